@@ -1,0 +1,76 @@
+"""Apache Kafka from Maven Central: the reference broker, its tools, Streams and Connect."""
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+from confluent_kafka.admin import AdminClient
+from loopback import free_members
+from maven import resolve_jars
+
+from orderwire.aio.child_process import reap, spawn
+
+VERSION = "4.1.1"
+PROPERTIES = """
+process.roles=broker,controller
+node.id=1
+controller.quorum.voters=1@{controller}
+controller.listener.names=CONTROLLER
+listeners=PLAINTEXT://{broker},CONTROLLER://{controller}
+log.dirs={folder}/data
+offsets.topic.replication.factor=1
+offsets.topic.num.partitions=1
+transaction.state.log.replication.factor=1
+transaction.state.log.min.isr=1
+transaction.state.log.num.partitions=1
+group.initial.rebalance.delay.ms=0
+log.cleaner.backoff.ms=100
+log.cleaner.dedupe.buffer.size=2000000
+"""
+
+
+@cache
+def class_path(*modules: str) -> str:
+    """Return the jars of Kafka's modules, such as `kafka-streams`, and their dependencies."""
+    with tempfile.TemporaryDirectory() as folder:
+        found = [resolve_jars(Path(folder), f"org.apache.kafka:{m}:{VERSION}") for m in modules]
+    return os.pathsep.join(dict.fromkeys(jar for jars in found for jar in jars))
+
+
+def java(*modules: str) -> list[str]:
+    """Return the command line of a small JVM that starts quickly."""
+    options = ["-Xmx384m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+    return ["java", *options, "-cp", class_path(*modules)]
+
+
+def tool(name: str, address: str, *arguments: object) -> str:
+    """Run a class of `org.apache.kafka.tools`, such as `TopicCommand`, and return its output."""
+    main = name if name.startswith("kafka.") else f"org.apache.kafka.tools.{name}"
+    command = [*java("kafka_2.13", "kafka-tools"), main, "--bootstrap-server", address]
+    done = subprocess.run(
+        [*command, *map(str, arguments)], capture_output=True, text=True, timeout=120, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@contextmanager
+def running_kafka(folder: Path, *properties: str) -> Iterator[str]:
+    """Run one Kafka node on loopback and yield its address; `properties` are NAME=VALUE."""
+    command = java("kafka_2.13")
+    addresses = free_members("broker", "controller")
+    settings = folder / "server.properties"
+    settings.write_text(PROPERTIES.format(folder=folder, **addresses) + "\n".join(properties))
+    storage = ["kafka.tools.StorageTool", "format", "-t", "b3JkZXJ3aXJlLXRlc3RzIQ", "-c", settings]
+    subprocess.run([*command, *storage], check=True, capture_output=True)
+    process = spawn([*command, "kafka.Kafka", str(settings)], folder / "kafka.log")
+    try:
+        config = {"bootstrap.servers": addresses["broker"], "reconnect.backoff.max.ms": 200}
+        AdminClient(config | {"log_level": 0}).list_topics(timeout=180)
+        yield addresses["broker"]
+    finally:
+        reap(process)
