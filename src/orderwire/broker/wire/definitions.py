@@ -1,17 +1,21 @@
 """Reads the protocol's JSON message definitions into a small model.
 
-The definitions are Apache Kafka's own (clients/src/main/resources/common/message), which the
-kafka-python package carries: JSON with `//` comments.
+The definitions are Apache Kafka's own: JSON with `//` comments, in the kafka-clients jar that
+Maven downloads.
 """
 
-import importlib.resources
 import json
 import re
+import subprocess
+import tempfile
+import zipfile
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
-_RESOURCES = "kafka.protocol.schemas.resources"
+_ARTIFACT = "org.apache.kafka:kafka-clients:4.1.1"
 _COMMENT = re.compile(r"^\s*//.*$", re.MULTILINE)
 _VERSION_MAX = 32_767
 
@@ -63,9 +67,19 @@ class Message(msgspec.Struct, frozen=True):
     fields: tuple[Field, ...]
 
 
+@cache
+def _sources() -> dict[str, str]:
+    with tempfile.TemporaryDirectory() as folder:
+        options = [f"-Dartifact={_ARTIFACT}", f"-DoutputDirectory={folder}"]
+        subprocess.run(["mvn", "-q", "-B", "dependency:copy", *options], cwd=folder, check=True)
+        with zipfile.ZipFile(next(Path(folder).glob("*.jar"))) as jar:
+            names = [name for name in jar.namelist() if name.endswith(".json")]
+            return {name: jar.read(name).decode() for name in names}
+
+
 def load_message(name: str) -> Message:
     """Read one definition by its name, such as ProduceRequest."""
-    text = importlib.resources.files(_RESOURCES).joinpath(f"{name}.json").read_text("utf-8")
+    text = _sources()[f"common/message/{name}.json"]
     raw: dict[str, Any] = json.loads(_COMMENT.sub("", text))
     shared = {struct["name"]: struct["fields"] for struct in raw.get("commonStructs", ())}
     return Message(

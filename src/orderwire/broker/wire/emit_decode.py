@@ -91,9 +91,14 @@ class _Decoder:
             self.pend(FIXED[slot.field.type], local(slot))
             return
         if slot.nested is not None and not slot.field.array:
-            assert not slot.nullable, f"{slot.field.name}: nullable structs are not supported"
+            if slot.nullable:
+                self.pend("b", "n")
             self.flush()
-            self.line(f"{local(slot)}, at = _decode_{self._names(slot.nested)}(data, at)")
+            if slot.nullable:
+                self.line(f"{local(slot)}: {self._types(slot)} = None")
+                self.line("if n >= 0:")
+            call = f"{local(slot)}, at = _decode_{self._names(slot.nested)}(data, at)"
+            self.line("    " * slot.nullable + call)
             return
         self.pend(slot.prefix_format(), "n")
         self.flush()

@@ -68,8 +68,13 @@ class _Encoder:
         if slot.fixed():
             self.pend(FIXED[slot.field.type], value)
         elif slot.nested is not None and not slot.field.array:
+            if slot.nullable:
+                self.pend("b", f"-1 if {value} is None else 1")
             self.flush()
-            self.line(f"_encode_{self._names(slot.nested)}({value}, {self._out})")
+            if slot.nullable:
+                self.line(f"if {value} is not None:")
+            call = f"_encode_{self._names(slot.nested)}({value}, {self._out})"
+            self.line("    " * slot.nullable + call)
         elif slot.field.array:
             self._array(slot, value)
         elif slot.field.type == "string":
