@@ -113,6 +113,11 @@ class BrokerState:
         """Of the cluster, or of this broker when it is alone."""
         return self._cluster_id if self.replicas is None else self.replicas.cluster.cluster_id
 
+    @property
+    def upgraded(self) -> bool:
+        """Whether features that a 0.1.0 broker cannot read may be used."""
+        return self.replicas is None or self.replicas.cluster.is_upgraded()
+
     def _recover_groups(self, now: Instant) -> None:
         for record in self._journal.recover():
             self.groups.replay(record, now)

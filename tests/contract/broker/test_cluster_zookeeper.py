@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from cluster_member import joined, topic_of, until
 
+from orderwire.aio.cluster.driver import ZookeeperDriver
 from orderwire.aio.cluster.zookeeper import BrokerIdTaken, ClusterTimes
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
 from orderwire.aio.zookeeper.client import ZookeeperClient
@@ -95,6 +96,30 @@ def test_brokers_find_each_other_and_topics(place: str) -> None:
                 await one.topics.delete(grown)  # Of another id.
                 assert one.topics.get("orders") == again
             assert await until(lambda: list(one.brokers) == [1]) < 2_000
+
+    asyncio.run(work())
+
+
+def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(place: str) -> None:
+    def driver(me: BrokerId) -> ZookeeperDriver:
+        return ZookeeperDriver(place, me, f"new {me}")
+
+    async def work() -> None:
+        (old, member), new, upgraded = joined(place, 2), driver(ONE), driver(TWO)
+        address = ("127.0.0.1", 1)
+        try:
+            async with old:
+                await new.start(type(member)(), address, address)
+                await until(lambda: "2" in new._zookeeper.outdated.znodes)
+            await until(lambda: len(new.brokers()) == 1)
+            assert not new.is_upgraded()
+            await upgraded.start(type(member)(), address, address)
+            await until(lambda: new.is_upgraded() and not new._zookeeper.outdated.znodes)
+            await upgraded.close()
+            await until(lambda: len(new.brokers()) == 1)
+            assert new.is_upgraded()
+        finally:
+            await new.close()
 
     asyncio.run(work())
 

@@ -121,6 +121,9 @@ class FakeDriver:
             if one != self.me
         }
 
+    def is_upgraded(self) -> bool:
+        return True
+
     def knows_every_topic(self) -> bool:
         return True
 

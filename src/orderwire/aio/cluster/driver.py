@@ -19,7 +19,7 @@ from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Ensemble
 from orderwire.aio.zookeeper.protection import protect_cluster
 from orderwire.broker.coordination.commands import Failure
-from orderwire.broker.coordination.layout import BrokerData
+from orderwire.broker.coordination.layout import FEATURE_LEVEL, BrokerData
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
@@ -94,7 +94,9 @@ class ZookeeperDriver:
         servers = Ensemble.parse(self._ensemble).servers
         client = await routable(client, servers, "--advertise")
         internal = await routable(internal, servers, "--internal-advertise")
-        broker = BrokerData(*client, join_address(*internal), self._incarnation)
+        broker = BrokerData(
+            *client, join_address(*internal), self._incarnation, level=FEATURE_LEVEL
+        )
         self._zookeeper = ClusterZookeeper(
             self._ensemble,
             self._me,
@@ -135,6 +137,11 @@ class ZookeeperDriver:
     def is_sure(self) -> bool:
         """Whether our session lives for certain."""
         return self._zookeeper is not None and self._zookeeper.is_sure()
+
+    def is_upgraded(self) -> bool:
+        """Whether no broker runs an older release."""
+        zookeeper = self._zookeeper
+        return zookeeper is not None and zookeeper.sessions > 0 and not zookeeper.outdated.names()
 
     def brokers(self) -> Sequence[BrokerAddress]:
         """Every broker that lives, ascending."""

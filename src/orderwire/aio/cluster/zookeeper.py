@@ -23,6 +23,7 @@ from typing import Protocol, Self
 import msgspec
 
 from orderwire.aio.cluster.metadata import LocalMetadata
+from orderwire.aio.cluster.outdated import OutdatedBrokers
 from orderwire.aio.cluster.zookeeper_marks import LazyMarks
 from orderwire.aio.cluster.zookeeper_partition import Coordinated, Depose, FollowedPartition, Seer
 from orderwire.aio.cluster.zookeeper_topics import FollowedTopics
@@ -171,6 +172,7 @@ class ClusterZookeeper:
         self._access = access
         self._times = times or ClusterTimes()
         self._members = ZnodeFolder(self.scope, BROKERS, self._brokers_told)
+        self.outdated = OutdatedBrokers(self.scope, broker.level, lambda: self.brokers)
         self.topics = FollowedTopics(
             self.scope,
             self._topic_told,
@@ -519,7 +521,7 @@ class ClusterZookeeper:
     # -- what is there ----------------------------------------------------------------------
 
     def _folders(self) -> tuple[ZnodeFolder, ...]:
-        return self._members, self.topics.folder, self.config, self.users
+        return self._members, self.outdated, self.topics.folder, self.config, self.users
 
     def _every_partition(self) -> list[FollowedPartition]:
         return [each for partitions in self.partitions.values() for each in partitions]
@@ -552,6 +554,7 @@ class ClusterZookeeper:
                 self.scope.found_malformed(error)
         if brokers != self.brokers:
             self.brokers = dict(sorted(brokers.items()))
+            self.outdated.kick()
             self._member.brokers_changed()
 
     def _topic_told(self, topic: Topic) -> None:

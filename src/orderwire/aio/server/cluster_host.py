@@ -91,6 +91,10 @@ class Driver(Protocol):
         """As `Cluster.is_sure`."""
         ...
 
+    def is_upgraded(self) -> bool:
+        """As `Cluster.is_upgraded`."""
+        ...
+
     def brokers(self) -> Sequence[BrokerAddress]:
         """As `Cluster.brokers`."""
         ...
@@ -245,6 +249,10 @@ class ClusterHost:
     def is_sure(self) -> bool:
         """Whether our session lives for certain."""
         return self.driver.is_sure()
+
+    def is_upgraded(self) -> bool:
+        """Whether no broker runs an older release."""
+        return self.driver.is_upgraded()
 
     def brokers(self) -> Sequence[BrokerAddress]:
         """Every broker that lives, ascending."""

@@ -3,7 +3,7 @@
 Everything is below `/orderwire`, in the chroot of the ensemble's address:
 `brokers/<id>` · `topics/<name>/<index>/{epoch,original,isr,syncStart,syncEnd,lost,lock/<id>}` ·
 `config/acls` · `config/users/<name>` · `cluster_id` · `producer_ids` · `deleted/<topic id>` ·
-`checkpoints/<directory id>` · `generation` · `recovering`.
+`checkpoints/<directory id>` · `generation` · `recovering` · `outdated/<id>`.
 """
 
 import re
@@ -27,8 +27,11 @@ DELETED = f"{ROOT}/deleted"
 CHECKPOINTS = f"{ROOT}/checkpoints"
 GENERATION = f"{ROOT}/generation"
 RECOVERING = f"{ROOT}/recovering"
-FOLDERS = (BROKERS, TOPICS, USERS, DELETED)
+OUTDATED = f"{ROOT}/outdated"
+FOLDERS = (BROKERS, TOPICS, USERS, DELETED, OUTDATED)
 """What has to be there before all else."""
+FEATURE_LEVEL = 1
+"""Raised by a release that writes or sends something that older brokers cannot read."""
 BROKER_ID_MAX = (1 << 31) - 1
 REPLICAS_MAX = 128
 """Brokers of one partition."""
@@ -54,6 +57,8 @@ class BrokerData(msgspec.Struct, frozen=True):
     """New at every start of a process."""
     listeners: dict[str, str] = {}
     """Further listeners for clients by name, as HOST:PORT."""
+    level: int = 0
+    """The `FEATURE_LEVEL` of its release."""
 
 
 class OriginalData(msgspec.Struct, frozen=True):

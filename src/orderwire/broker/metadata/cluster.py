@@ -73,6 +73,10 @@ class Cluster(Protocol):
         stopped without noticing yet.  [S004:4.6]"""
         ...
 
+    def is_upgraded(self) -> bool:
+        """Whether no broker, live or stopped, was last seen running an older release."""
+        ...
+
     def brokers(self) -> Sequence[BrokerAddress]:
         """Every broker that lives as far as known, ascending by id."""
         ...

@@ -17,6 +17,11 @@ class Refusal(msgspec.Struct, frozen=True):
     message: str
 
 
+def needs_upgrade(feature: str, error: ErrorCode = ErrorCode.INVALID_REQUEST) -> Refusal:
+    """Refuse a feature during a rolling upgrade."""
+    return Refusal(error, f"{feature} is unavailable until every broker is upgraded from 0.1.0")
+
+
 class ConfigType(IntEnum):
     """Kafka's numbers for the type of a configuration value."""
 
