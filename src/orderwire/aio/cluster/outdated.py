@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from orderwire.aio.zookeeper.errors import NoZnode
 from orderwire.aio.zookeeper.folder import ZnodeFolder
 from orderwire.aio.zookeeper.scope import SessionScope
-from orderwire.broker.coordination.layout import OUTDATED, BrokerData
+from orderwire.broker.coordination.layout import FEATURE_LEVEL, OUTDATED, BrokerData
 from orderwire.broker.replication.view import BrokerId
 
 
@@ -14,16 +14,15 @@ class OutdatedBrokers(ZnodeFolder):
     """Keeps a znode for each broker that last registered below this broker's feature level."""
 
     def __init__(
-        self, scope: SessionScope, level: int, live: Callable[[], Mapping[BrokerId, BrokerData]]
+        self, scope: SessionScope, live: Callable[[], Mapping[BrokerId, BrokerData]]
     ) -> None:
         super().__init__(scope, OUTDATED)
-        self._level = level
         self._live = live
 
     def names(self) -> set[str]:
         """Return the ids of the outdated brokers."""
         live = {str(broker): data.level for broker, data in self._live().items()}
-        return {name for name in (*self.znodes, *live) if live.get(name, -1) < self._level}
+        return {name for name in (*self.znodes, *live) if live.get(name, -1) < FEATURE_LEVEL}
 
     def pending(self) -> bool:
         """Whether the folder must be read or corrected."""

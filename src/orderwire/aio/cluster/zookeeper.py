@@ -172,7 +172,7 @@ class ClusterZookeeper:
         self._access = access
         self._times = times or ClusterTimes()
         self._members = ZnodeFolder(self.scope, BROKERS, self._brokers_told)
-        self.outdated = OutdatedBrokers(self.scope, broker.level, lambda: self.brokers)
+        self.outdated = OutdatedBrokers(self.scope, lambda: self.brokers)
         self.topics = FollowedTopics(
             self.scope,
             self._topic_told,
