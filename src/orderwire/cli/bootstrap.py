@@ -1,7 +1,6 @@
 """`orderwire bootstrap`: the server that gives a domain's participants their ids."""
 
 import asyncio
-import logging
 import time
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,8 @@ from orderwire.aio.net.addresses import split_address
 from orderwire.cli.bootstrap_state import Keeper, must_recover, runtime_path
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
-from orderwire.cli.output import EXIT_GOOD, emit, emit_json, log_to_stderr, progress
+from orderwire.cli.options.server import server_command
+from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import ID_SPACE_MAX, BootstrapSettings
@@ -23,7 +23,9 @@ from orderwire.kernel import NS_PER_S
 DEFAULT_ADDRESS = "127.0.0.1:7400"
 
 
-@click.command(epilog="Example:  orderwire bootstrap --listen 127.0.0.1:7400 --domain plant")
+@server_command(
+    "bootstrap", epilog="Example:  orderwire bootstrap --listen 127.0.0.1:7400 --domain plant"
+)
 @click.option(
     "--listen",
     default=DEFAULT_ADDRESS,
@@ -102,7 +104,6 @@ def command(
     --first is given.
     """
     check_listen(listen, is_protected=tls_cert is not None or insecure)
-    log_to_stderr(logging.INFO)
 
     async def work(stop: asyncio.Event) -> int:
         if tied:

@@ -1,7 +1,6 @@
 """`orderwire broker`: one broker for any client of the Kafka protocol."""
 
 import asyncio
-import logging
 import signal
 import sys
 from collections.abc import Callable
@@ -24,7 +23,8 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.cli.options.broker_security import security_of, security_options
 from orderwire.cli.options.cluster import member_options, taken
 from orderwire.cli.options.pairs import pairs
-from orderwire.cli.output import EXIT_FAILED, emit, emit_json, log_to_stderr, progress
+from orderwire.cli.options.server import server_command
+from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.cli.running import end_with_input
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
@@ -42,8 +42,8 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
     raise click.UsageError(f"{option} is {text!r}; expected HOST:PORT, as in 127.0.0.1:9092")
 
 
-@click.command(
-    epilog="Example:  orderwire broker --data /var/lib/orderwire --listen 127.0.0.1:9092"
+@server_command(
+    "broker", epilog="Example:  orderwire broker --data /var/lib/orderwire --listen 127.0.0.1:9092"
 )
 @click.option(
     "--data",
@@ -217,7 +217,6 @@ def command(
     except msgspec.ValidationError as error:
         raise click.UsageError(f"--limit: {error}") from None
     told = None if advertise is None else parse_address(advertise, "--advertise")
-    log_to_stderr(logging.INFO)
 
     async def run() -> int:
         server = await BrokerServer.start(

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import ipaddress
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -17,16 +16,18 @@ from orderwire.aio.total.views import SESSION_NS, RelayPlace
 from orderwire.aio.zookeeper.access import SESSION_MS_MIN
 from orderwire.aio.zookeeper.client import ClientSettings
 from orderwire.cli.options.protection import check_listen, credentials, protected
+from orderwire.cli.options.server import server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
-from orderwire.cli.output import EXIT_GOOD, emit, emit_json, log_to_stderr, progress
+from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import end_with_input, run_until_stopped
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
 
 DEFAULT_ADDRESS = "127.0.0.1:7500"
 
 
-@click.command(
-    epilog="Example:  orderwire channel --listen 127.0.0.1:7500 --multicast 239.1.2.3:7501"
+@server_command(
+    "channel",
+    epilog="Example:  orderwire channel --listen 127.0.0.1:7500 --multicast 239.1.2.3:7501",
 )
 @click.option(
     "--listen",
@@ -135,7 +136,6 @@ def command(
             "that members can connect to"
         )
     check_listen(listen, is_protected=insecure or tls_cert is not None)
-    log_to_stderr(logging.INFO)
 
     async def work(stop: asyncio.Event) -> int:
         if tied:
@@ -192,7 +192,7 @@ def _refuse_idle(zookeeper: str | None, multicast: str | None) -> None:
         ("session_ms", "--zookeeper", zookeeper),
         ("multicast_interface", "--multicast", multicast),
     ):
-        if given is None and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+        if given is None and context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             option = name.replace("_", "-")
             raise click.UsageError(f"--{option} has no effect without {needed}")
 

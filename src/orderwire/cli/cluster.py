@@ -25,6 +25,7 @@ from orderwire.cli.cluster_recover import command as recover
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.cluster import internal_tls_options, session_option
 from orderwire.cli.options.protection import credentials
+from orderwire.cli.options.server import server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, EXIT_USAGE, emit, emit_json, progress
 from orderwire.cli.running import run_until_stopped
@@ -59,7 +60,9 @@ def command() -> None:
 command.add_command(recover)
 
 
-@command.command(epilog="Example:  orderwire cluster up --replicas 3 --mode active-active")
+@server_command(
+    "cluster up", epilog="Example:  orderwire cluster up --replicas 3 --mode active-active"
+)
 @click.option(
     "--replicas",
     default=3,
@@ -177,6 +180,9 @@ def up(
                 await asyncio.to_thread(cluster.stop)
 
     run_until_stopped(work)
+
+
+command.add_command(up)
 
 
 async def _started(

@@ -15,6 +15,7 @@ from orderwire.aio.zookeeper.server import (
     managed_zookeeper,
 )
 from orderwire.cli.options.protection import credentials, protected
+from orderwire.cli.options.server import server_command
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
 
@@ -32,7 +33,9 @@ def heap_option(name: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]
     )
 
 
-@click.command(epilog="Example:  orderwire zookeeper --port 2181 --data zookeeper-data")
+@server_command(
+    "zookeeper", epilog="Example:  orderwire zookeeper --port 2181 --data zookeeper-data"
+)
 @click.option(
     "--port",
     default=2181,

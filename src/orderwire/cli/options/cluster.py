@@ -82,7 +82,7 @@ class MemberOptions(msgspec.Struct, frozen=True, kw_only=True):
                 if self.history_topic is None
                 else HistoryOptions(
                     topic=self.history_topic,
-                    client=pairs(self.history_client, "--history-client"),
+                    client=pairs(self.history_client, "--history-client", secret=True),
                 )
             ),
         )

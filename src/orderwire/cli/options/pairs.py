@@ -5,12 +5,13 @@ from collections.abc import Sequence
 import click
 
 
-def pairs(texts: Sequence[str], option: str) -> dict[str, str]:
+def pairs(texts: Sequence[str], option: str, *, secret: bool = False) -> dict[str, str]:
     """Split KEY=VALUE.  Raises click.UsageError."""
     found = {}
     for text in texts:
         key, equals, value = text.partition("=")
         if not equals:
-            raise click.UsageError(f"{option} is {text!r}; expected KEY=VALUE")
+            shown = "has no '='" if secret else f"is {text!r}"
+            raise click.UsageError(f"{option} {shown}; expected KEY=VALUE")
         found[key] = value
     return found

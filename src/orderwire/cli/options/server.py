@@ -1,0 +1,133 @@
+"""What every server command shares: --config, environment variables and --log-level."""
+
+import logging
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from orderwire.cli.options.config_file import key_of, read_config
+from orderwire.cli.output import log_to_stderr, progress
+
+LOG_LEVEL_VARIABLE = "ORDERWIRE_LOG_LEVEL"
+_LEVELS = ("debug", "info", "warning", "error")
+_SETTINGS = "orderwire.server"
+"""Key in `Context.meta` of the options that the command's function does not receive."""
+
+
+def server_command(name: str, **settings: Any) -> Callable[[Callable[..., Any]], click.Command]:
+    """Use instead of `click.command` for the server `orderwire NAME`.
+
+    Every visible option then falls back on the variable ORDERWIRE_NAME_OPTION, and on the file of
+    --config. Logging is set up before the function runs.
+    """
+    prefix = f"ORDERWIRE_{name.upper().replace(' ', '_')}_"
+    return click.command(name.split()[-1], cls=_ServerCommand, prefix=prefix, **settings)
+
+
+def _remember(context: click.Context, option: click.Parameter, value: Any) -> None:
+    context.meta.setdefault(_SETTINGS, {})[option.name] = value
+
+
+class _ServerCommand(click.Command):
+    def __init__(self, prefix: str, **settings: Any) -> None:
+        super().__init__(**settings)
+        self._prefix = prefix
+        shared: dict[str, Any] = {"expose_value": False, "callback": _remember}
+        self.params.append(
+            click.Option(
+                ["--log-level"],
+                default="info",
+                show_default=True,
+                type=click.Choice(_LEVELS, case_sensitive=False),
+                envvar=LOG_LEVEL_VARIABLE,
+                help="Least severe level that is logged to standard error.",
+                **shared,
+            )
+        )
+        self._options = {
+            key_of(option): option
+            for option in self.params
+            if isinstance(option, click.Option) and not option.hidden
+        }
+        for key, option in self._options.items():
+            general = [option.envvar] if isinstance(option.envvar, str) else option.envvar or []
+            option.envvar = [prefix + key.upper().replace("-", "_"), *general]
+        self.params.append(
+            click.Option(
+                ["--config"],
+                type=click.Path(path_type=Path, dir_okay=False),
+                envvar=[f"{prefix}CONFIG"],
+                is_eager=True,
+                expose_value=False,
+                callback=self._load,
+                help=f"TOML file with these options as keys. A variable {prefix}OPTION overrides "
+                "the file, and the command line overrides both.",
+            )
+        )
+
+    def _load(self, context: click.Context, option: click.Parameter, path: Path | None) -> None:
+        _remember(context, option, path)
+        if path is not None and not context.resilient_parsing:
+            values = read_config(path, self._options)
+            context.default_map = {str(self._options[key].name): values[key] for key in values}
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with self._naming_sources(ctx):
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        known = {name for option in self.params for name in option.envvar or ()}
+        for name in sorted(os.environ.keys() - known):
+            if name.startswith(self._prefix):
+                progress(f"warning: {name} is ignored, because it names no option; see --help")
+        with self._naming_sources(ctx), _logging_at(ctx.meta[_SETTINGS]["log_level"]):
+            return super().invoke(ctx)
+
+    @contextmanager
+    def _naming_sources(self, context: click.Context) -> Iterator[None]:
+        """Add to an error where the options that it mentions were set."""
+        try:
+            yield
+        except click.UsageError as error:
+            text = error.format_message()
+            sources = [
+                f"--{key} is set by {source}"
+                for key in dict.fromkeys(re.findall(r"(?<![\w-])--([\w-]+)", text))
+                if key in self._options and (source := self._source(context, key))
+            ]
+            if sources:
+                raise click.UsageError("\n".join([text, *sources]), context) from None
+            raise
+
+    def _source(self, context: click.Context, key: str) -> str | None:
+        option = self._options[key]
+        if context.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE:
+            return None
+        for name in option.envvar or ():
+            if os.environ.get(name):
+                return f"the environment variable {name}"
+        if option.name in (context.default_map or ()):
+            return f"the key {key!r} in {context.meta[_SETTINGS]['config']}"
+        return None
+
+
+@contextmanager
+def _logging_at(name: str) -> Iterator[None]:
+    """Set the level for this process and its children."""
+    level = logging.getLevelNamesMapping()[name.upper()]
+    log_to_stderr(max(level, logging.WARNING))  # Kazoo's debug log contains passwords
+    logger = logging.getLogger("orderwire")
+    level_before, variable_before = logger.level, os.environ.get(LOG_LEVEL_VARIABLE, "")
+    logger.setLevel(level)
+    os.environ[LOG_LEVEL_VARIABLE] = name
+    try:
+        yield
+    finally:
+        logger.setLevel(level_before)
+        os.environ[LOG_LEVEL_VARIABLE] = variable_before
