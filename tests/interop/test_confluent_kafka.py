@@ -235,8 +235,8 @@ def test_administration(broker: BrokerProcess) -> None:
     admin.create_topics([made])[topic].result(SECONDS_MAX)
     with pytest.raises(KafkaException, match="already exists"):
         admin.create_topics([made])[topic].result(SECONDS_MAX)
-    with pytest.raises(KafkaException, match="compaction is not supported"):
-        admin.create_topics([NewTopic("c", 1, config={"cleanup.policy": "compact"})])["c"].result(
+    with pytest.raises(KafkaException, match="shred"):
+        admin.create_topics([NewTopic("c", 1, config={"cleanup.policy": "shred"})])["c"].result(
             SECONDS_MAX
         )
     admin.create_partitions([NewPartitions(topic, 3)])[topic].result(SECONDS_MAX)

@@ -401,11 +401,17 @@ def log_config(topics: TopicStore, topic: Topic) -> LogConfig:
     def number(name: str) -> int:
         return int(topics.config(topic, name))
 
+    policy = {each.strip() for each in topics.config(topic, "cleanup.policy").split(",")}
     return LogConfig(
+        cleanup_policy=",".join(sorted(policy)),
+        delete_retention_ms=number("delete.retention.ms"),
+        min_compaction_lag_ms=number("min.compaction.lag.ms"),
+        max_compaction_lag_ms=number("max.compaction.lag.ms"),
+        min_cleanable_dirty_ratio=float(topics.config(topic, "min.cleanable.dirty.ratio")),
         segment_bytes=number("segment.bytes"),
         segment_ms=number("segment.ms"),
-        retention_bytes=number("retention.bytes"),
-        retention_ms=number("retention.ms"),
+        retention_bytes=number("retention.bytes") if "delete" in policy else -1,
+        retention_ms=number("retention.ms") if "delete" in policy else -1,
         max_message_bytes=number("max.message.bytes"),
         timestamp_after_max_ms=number("message.timestamp.after.max.ms"),
         timestamp_before_max_ms=number("message.timestamp.before.max.ms"),

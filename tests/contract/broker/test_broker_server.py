@@ -335,7 +335,7 @@ def test_interrupt_ends_the_process_properly(tmp_path: Path) -> None:
         (["--listen", "nonsense"], "HOST:PORT"),
         (["--limit", "connections_max"], "KEY=VALUE"),
         (["--limit", "no_such=1"], "no_such"),
-        (["--topic-config", "cleanup.policy=compact"], "compaction"),
+        (["--topic-config", "cleanup.policy=shred"], "cleanup.policy"),
     ],
 )
 def test_wrong_use_exits_with_2(tmp_path: Path, options: list[str], why: str) -> None:

@@ -470,7 +470,7 @@ def test_errors_that_are_retried_at_once_are_held_back() -> None:
         (CreatableTopic("ok", 10_001, 1), ErrorCode.INVALID_PARTITIONS),
         (CreatableTopic("ok", 1, 3), ErrorCode.INVALID_REPLICATION_FACTOR),
         (
-            CreatableTopic("ok", 1, 1, configs=[CreatableTopicConfig("cleanup.policy", "compact")]),
+            CreatableTopic("ok", 1, 1, configs=[CreatableTopicConfig("cleanup.policy", "shred")]),
             ErrorCode.INVALID_CONFIG,
         ),
         (
@@ -531,7 +531,8 @@ def test_changed_configuration_reaches_the_log() -> None:
     assert node.produce("t", batch(bytes(200))).error_code == ErrorCode.MESSAGE_TOO_LARGE
     assert change("max.message.bytes", 1, None) == 0
     assert node.produce("t", batch(bytes(200))).error_code == 0
-    assert change("cleanup.policy", 2, "compact") == ErrorCode.INVALID_CONFIG
+    assert change("cleanup.policy", 2, "shred") == ErrorCode.INVALID_CONFIG
+    assert change("cleanup.policy", 2, "compact") == 0
     assert change("cleanup.policy", 2, "delete") == 0
     assert change("retention.ms", 2, "5") == ErrorCode.INVALID_CONFIG
     assert change("no.such", 0, "5") == ErrorCode.INVALID_CONFIG

@@ -36,7 +36,15 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     producers_max: int = 100_000
     """The longest silent producers are forgotten beyond this."""
     cleanup_policy: str = "delete"
-    """Only `delete`: compaction is refused."""
+    """`delete`, `compact` or `compact,delete`."""
+    delete_retention_ms: int = _DAY_MS
+    """How long a tombstone or transaction marker stays after it is first compacted."""
+    min_compaction_lag_ms: int = 0
+    """A segment with a younger record is not compacted."""
+    max_compaction_lag_ms: int = UNLIMITED
+    """An uncompacted record of this age starts compaction, whatever the dirty ratio."""
+    min_cleanable_dirty_ratio: float = 0.5
+    """Compaction starts when the uncompacted share of the bytes exceeds this."""
     timestamp_after_max_ms: int = UNLIMITED
     """How far a record's timestamp may be ahead of the broker's clock."""
     timestamp_before_max_ms: int = UNLIMITED
@@ -47,13 +55,19 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The log's owner starts a sync this long after an append."""
 
     def __post_init__(self) -> None:
-        if self.cleanup_policy != "delete":
+        if self.cleanup_policy not in ("delete", "compact", "compact,delete"):
             raise LocalProtocolError(
-                f"cleanup.policy is {self.cleanup_policy!r}; only 'delete' is supported"
+                f"cleanup.policy is {self.cleanup_policy!r}; expected 'delete', 'compact' or"
+                " 'compact,delete'"
             )
         for name in ("segment_bytes", "segment_ms", "max_message_bytes", "index_interval_bytes"):
             if getattr(self, name) < 1:
                 raise LocalProtocolError(f"{name} is {getattr(self, name)}; it must be at least 1")
+
+    @property
+    def compacts(self) -> bool:
+        """Whether the cleanup policy includes compaction."""
+        return self.cleanup_policy != "delete"
 
 
 class Appended(msgspec.Struct, frozen=True, gc=False, tag="appended"):

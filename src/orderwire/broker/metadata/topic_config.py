@@ -83,9 +83,9 @@ def _ratio(value: str) -> str | None:
 
 
 def _cleanup_policy(value: str) -> str | None:
-    if "compact" in value.split(","):
-        return "log compaction is not supported: use cleanup.policy=delete"
-    return None if value == "delete" else f"{value!r} is not supported; supported: delete"
+    if {each.strip() for each in value.split(",")} <= {"compact", "delete"}:
+        return None
+    return f"{value!r} is not supported; supported: delete, compact, or both with a comma"
 
 
 _LONG_FROM_MINUS_1 = _between(-1, INT64_MAX)
@@ -97,8 +97,36 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "cleanup.policy",
             ConfigType.LIST,
             "delete",
-            "Old segments are deleted. Compaction is not supported.",
+            "delete: apply retention. compact: keep each key's last record. Or compact,delete.",
             _cleanup_policy,
+        ),
+        ConfigKey(
+            "delete.retention.ms",
+            ConfigType.LONG,
+            "86400000",
+            "How long a tombstone or transaction marker stays after it is first compacted.",
+            _between(0, INT64_MAX),
+        ),
+        ConfigKey(
+            "max.compaction.lag.ms",
+            ConfigType.LONG,
+            str(INT64_MAX),
+            "Age at which a record is compacted regardless of min.cleanable.dirty.ratio.",
+            _between(1, INT64_MAX),
+        ),
+        ConfigKey(
+            "min.cleanable.dirty.ratio",
+            ConfigType.DOUBLE,
+            "0.5",
+            "Share of a partition's bytes that must be uncompacted before compaction starts.",
+            _ratio,
+        ),
+        ConfigKey(
+            "min.compaction.lag.ms",
+            ConfigType.LONG,
+            "0",
+            "Age below which a record is not compacted.",
+            _between(0, INT64_MAX),
         ),
         ConfigKey(
             "compression.type",
@@ -259,25 +287,11 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
         ),
         # Kept and shown because clients set them; they choose nothing here.
         ConfigKey(
-            "delete.retention.ms",
-            ConfigType.LONG,
-            "86400000",
-            "Stored but unused: applies only to compaction.",
-            _between(0, INT64_MAX),
-        ),
-        ConfigKey(
             "file.delete.delay.ms",
             ConfigType.LONG,
             "60000",
             "Stored but unused: files are deleted immediately, and reads in progress complete.",
             _between(0, INT64_MAX),
-        ),
-        ConfigKey(
-            "min.cleanable.dirty.ratio",
-            ConfigType.DOUBLE,
-            "0.5",
-            "Stored but unused: applies only to compaction.",
-            _ratio,
         ),
         ConfigKey(
             "unclean.leader.election.enable",

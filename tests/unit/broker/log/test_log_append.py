@@ -142,9 +142,9 @@ def test_a_consumer_gets_everything_whatever_it_asks_for(max_bytes: int) -> None
     assert everything(log, max_bytes) == list(enumerate(values))
 
 
-def test_compaction_and_useless_values_are_refused() -> None:
-    with pytest.raises(LocalProtocolError, match=r"cleanup\.policy is 'compact'"):
-        LogConfig(cleanup_policy="compact")
+def test_unknown_policies_and_useless_values_are_refused() -> None:
+    with pytest.raises(LocalProtocolError, match=r"cleanup\.policy is 'shred'"):
+        LogConfig(cleanup_policy="shred")
     with pytest.raises(LocalProtocolError, match="segment_bytes is 0"):
         LogConfig(segment_bytes=0)
 
