@@ -4,12 +4,14 @@ Everything here follows from the batches' headers; snapshots only save time and 
 """
 
 from collections import deque
+from collections.abc import Iterator
 
 import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Appended, Refused
 from orderwire.broker.log.sealed import seal, unseal
+from orderwire.broker.log.transactions import TransactionIndex, TransactionSnapshot
 
 BATCHES_KEPT = 5
 """A producer has at most this many requests in flight, so a retry is one of the last five."""
@@ -52,9 +54,10 @@ class _ProducerRow(msgspec.Struct, array_like=True):
     batches: list[ProducerBatch]
 
 
-class _ProducerFile(msgspec.Struct, array_like=True):
+class _ProducerFile(msgspec.Struct, array_like=True, omit_defaults=True):
     offset: int
     rows: list[_ProducerRow]
+    transactions: TransactionSnapshot | None = None
 
 
 class ProducerTable:
@@ -62,12 +65,23 @@ class ProducerTable:
 
     def __init__(self) -> None:
         self._producers: dict[int, _Producer] = {}
+        self.transactions = TransactionIndex()
 
     def __len__(self) -> int:
         return len(self._producers)
 
+    def __bool__(self) -> bool:
+        transactions = self.transactions
+        return bool(self._producers or transactions.producers) or transactions.has_aborted_from(0)
+
     def __contains__(self, producer_id: int) -> bool:
         return producer_id in self._producers
+
+    def describe(self) -> Iterator[tuple[int, int, int, int]]:
+        """Yield each producer's id, epoch, last sequence and time of its last batch."""
+        for producer_id, known in self._producers.items():
+            last = known.batches[-1].last_sequence if known.batches else -1
+            yield producer_id, known.epoch, last, known.seen_ms
 
     def adopt(self, producer_id: int, other: "ProducerTable") -> None:
         """Begin with what another table knows of this producer."""
@@ -159,6 +173,7 @@ class ProducerTable:
 
     def expire(self, before_ms: int, producers_max: int) -> None:
         """Forget producers that were last seen before this time, and the oldest beyond a number."""
+        self.transactions.expire(before_ms, producers_max)
         while self._producers:
             producer_id, producer = next(iter(self._producers.items()))
             if producer.seen_ms >= before_ms and len(self._producers) <= producers_max:
@@ -171,7 +186,7 @@ class ProducerTable:
             _ProducerRow(producer_id, producer.epoch, producer.seen_ms, list(producer.batches))
             for producer_id, producer in self._producers.items()
         ]
-        return seal(_ProducerFile(offset, rows))
+        return seal(_ProducerFile(offset, rows, self.transactions.snapshot()))
 
     @classmethod
     def from_bytes(cls, data: bytes | None, offset: int) -> "ProducerTable | None":
@@ -184,4 +199,6 @@ class ProducerTable:
             producer = table._producers[row.producer_id] = _Producer(row.epoch)
             producer.seen_ms = row.seen_ms
             producer.batches.extend(row.batches)
+        if file.transactions is not None:
+            table.transactions.restore(file.transactions)
         return table
