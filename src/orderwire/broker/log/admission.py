@@ -8,6 +8,7 @@ from crc32c import crc32c
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Appended, LogConfig, Refused
 from orderwire.broker.log.producers import ProducerBatch
+from orderwire.broker.log.transactions import TransactionIndex
 from orderwire.broker.log.validation import Validator, set_max_timestamp
 from orderwire.broker.wire.batch import (
     BATCH_HEADER,
@@ -19,8 +20,13 @@ from orderwire.broker.wire.batch import (
     MAGIC_AT,
     TRANSACTIONAL,
 )
+from orderwire.broker.wire.marker import read_marker
 
 _unpack_header = BATCH_HEADER.unpack_from
+NO_TRANSACTIONS = Refused(
+    ErrorCode.INVALID_RECORD,
+    "active-active topics do not support transactions; use orderwire.mode=active-standby",
+)
 
 
 Batch = tuple[int, int, int, int]
@@ -47,6 +53,8 @@ class Admitted(msgspec.Struct, frozen=True, gc=False):
     batches: list[Batch]
     next_offset: int
     sequenced: list[Sequenced]
+    transactional: bool = False
+    """Whether a batch belongs to a transaction or ends one."""
 
 
 def admit(
@@ -57,16 +65,19 @@ def admit(
     *,
     internal: bool,
     now_ms: int | None = None,
+    transactions: TransactionIndex | None = None,
 ) -> Admitted | Appended | Refused:
     """Check records that would begin at this offset.  Appended means that they are there already.
 
     `internal` allows control batches, and batches that stand for more offsets than records.
     With `now_ms` the records inside a producer's batches are validated too, and a wrong
-    maxTimestamp is corrected in the caller's buffer.
+    maxTimestamp is corrected in the caller's buffer. Without `transactions`, transactional batches
+    are refused.
     """
     validator = None if internal or now_ms is None else Validator(config, now_ms)
     size = len(records)
     at = 0
+    transactional = False
     batches: list[Batch] = []
     sequenced: list[Sequenced] = []
     while at < size:
@@ -100,10 +111,15 @@ def admit(
             return Refused(
                 ErrorCode.CORRUPT_MESSAGE, "the checksum of a batch does not match its content"
             )
-        if not internal and (attributes & (CONTROL | TRANSACTIONAL) or delta != count - 1):
+        if not internal and (attributes & CONTROL or delta != count - 1):
             return _unacceptable(attributes, count, delta)
         if count < 1 or delta < 0:
             return _unacceptable(attributes, count, delta)
+        if attributes & TRANSACTIONAL:
+            transactional = True
+            refusal = _check_transactional(records, at, producer_id, producer_epoch, transactions)
+            if refusal is not None:
+                return refusal
         if producer_id >= 0 and sequence >= 0:
             if batches or end < size:
                 return Refused(
@@ -137,7 +153,22 @@ def admit(
             ErrorCode.INVALID_RECORD,
             f"{len(batches)} batches in one request; expected 1 to {config.batches_per_append_max}",
         )
-    return Admitted(batches, offset, sequenced)
+    return Admitted(batches, offset, sequenced, transactional)
+
+
+def _check_transactional(
+    records: bytearray | memoryview,
+    at: int,
+    producer_id: int,
+    epoch: int,
+    transactions: TransactionIndex | None,
+) -> Refused | None:
+    if transactions is None:
+        return NO_TRANSACTIONS
+    marker = read_marker(records, at)
+    if marker is not None:
+        return transactions.check_marker(marker)
+    return transactions.check_batch(producer_id, epoch)
 
 
 def _not_a_batch(records: bytearray | memoryview, at: int) -> Refused:
@@ -155,10 +186,8 @@ def _not_a_batch(records: bytearray | memoryview, at: int) -> Refused:
 
 
 def _unacceptable(attributes: int, count: int, delta: int) -> Refused:
-    if attributes & (CONTROL | TRANSACTIONAL):
-        return Refused(
-            ErrorCode.INVALID_RECORD, "control and transactional batches are not supported"
-        )
+    if attributes & CONTROL:
+        return Refused(ErrorCode.INVALID_RECORD, "a producer must not send control batches")
     return Refused(
         ErrorCode.INVALID_RECORD,
         f"a batch of {count} records with last offset delta {delta}; expected {count - 1}",

@@ -14,6 +14,7 @@ from orderwire.broker.log.producers import ProducerBatch, ProducerTable
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.log.segment import INDEX, LOG, PRODUCERS, Segment, segment_name
 from orderwire.broker.log.storage import LogDamaged, LogFile, Storage, StorageError
+from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL
 
 START = "start"
 """Holds the log start offset once it is not the first segment's."""
@@ -137,7 +138,10 @@ def producers_of(
             table, first = snapshot, number
             break
     for segment in segments[first:]:
-        for _, header in segment.headers(segment.base_offset, epochs, interval_bytes):
+        for at, header in segment.headers(segment.base_offset, epochs, interval_bytes):
+            if header.attributes & TRANSACTIONAL:
+                size = header.size_bytes if header.attributes & CONTROL else 0
+                table.transactions.note(header, segment.file.read(at, size), 0, now_ms)
             if header.producer_id >= 0 and header.base_sequence >= 0:
                 noted = ProducerBatch(
                     header.base_sequence,

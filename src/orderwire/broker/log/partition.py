@@ -49,6 +49,7 @@ from orderwire.broker.log.segment import DELETED, INDEX, LOG, PRODUCERS, Segment
 from orderwire.broker.log.storage import LogDamaged, LogFile, Storage, StorageError, StorageFull
 from orderwire.broker.log.syncing import SyncJob
 from orderwire.broker.log.times import find_time, newest_from
+from orderwire.broker.log.transactions import Aborted
 from orderwire.broker.wire.batch import PLACE, BatchHeader, walk
 from orderwire.broker.wire.parts import Buffer, FileSlice, Part
 from orderwire.kernel.errors import LocalProtocolError
@@ -142,8 +143,16 @@ class PartitionLog:
         if self._broken is not None or self._closed:
             self._check_usable()
         first = self.end_offset
-        config = self.config
-        admitted = admit(records, first, config, self.producers, internal=internal, now_ms=now_ms)
+        producers = self.producers
+        admitted = admit(
+            records,
+            first,
+            self.config,
+            producers,
+            internal=internal,
+            now_ms=now_ms,
+            transactions=producers.transactions,
+        )
         if not isinstance(admitted, Admitted):
             return admitted
         for base, position, length, _ in admitted.batches:
@@ -228,6 +237,8 @@ class PartitionLog:
         active.next_offset = self.end_offset = admitted.next_offset
         for producer_id, producer_epoch, noted in admitted.sequenced:
             self.producers.note(producer_id, producer_epoch, noted, now_ms)
+        if admitted.transactional:
+            self.producers.transactions.note_all(records, now_ms)
         active.written_ms = now_ms
         if self.end_offset - self.synced_offset >= self.config.flush_messages:
             self.sync()
@@ -256,6 +267,23 @@ class PartitionLog:
         except LogDamaged as error:
             self.found_damaged(str(error))
             raise
+
+    def last_stable_offset(self, high_watermark: int) -> int:
+        """Return the offset below which every transaction is committed or aborted."""
+        stable = self.producers.transactions.stable_end(high_watermark)
+        return stable if stable == high_watermark else max(stable, self.start_offset)
+
+    def aborted_transactions(self, start: int, end: int) -> list[Aborted]:
+        """Return the aborted transactions that overlap `start` up to `end`, in marker order."""
+        return list(self.producers.transactions.aborted(start, end))
+
+    def read_end(self, offset: int, size: int) -> int:
+        """Return an upper bound for the offsets in `size` bytes that were read from `offset`."""
+        segment = self._segment_of(offset)
+        index = segment.index(self.epochs, self.config.index_interval_bytes)
+        position, _ = segment.find(offset, index.before_offset(offset), self.epochs)
+        after = bisect_right(index.positions, position + size - 1)
+        return index.offsets[after] if after < len(index.offsets) else segment.next_offset
 
     def found_damaged(self, reason: str) -> None:
         """Write down what is wrong, durably: a crash does not forget it.  Raises StorageError."""
@@ -617,6 +645,7 @@ class PartitionLog:
             self._unsynced = [file for file in self._unsynced if file is not gone.file]
             del self._bases[0]
         self.epochs.forget(self._bases[0])
+        self.producers.transactions.forget_before(offset)
         self._remove_deleted(now_ms)
 
     def _remove_deleted(self, now_ms: int) -> None:

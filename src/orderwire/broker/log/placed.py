@@ -18,6 +18,7 @@ from orderwire.broker.wire.batch import (
     HEADER_BYTES,
     LENGTH_OVERHEAD,
     MAGIC,
+    TRANSACTIONAL,
 )
 
 _unpack_header = BATCH_HEADER.unpack_from
@@ -44,6 +45,7 @@ def admit_placed(view: memoryview, offset: int, epoch: int) -> list[Run] | Refus
     sequenced: list[Sequenced] = []
     first = offset
     run_epoch = epoch
+    transactional = False
     while at < size:
         if size - at < HEADER_BYTES:
             return _torn(at, size)
@@ -53,7 +55,7 @@ def admit_placed(view: memoryview, offset: int, epoch: int) -> list[Run] | Refus
             batch_epoch,
             magic,
             crc,
-            _,
+            attributes,
             delta,
             base_timestamp,
             newest,
@@ -88,9 +90,12 @@ def admit_placed(view: memoryview, offset: int, epoch: int) -> list[Run] | Refus
             )
         if batch_epoch != run_epoch:
             if batches:
-                runs.append(Run(run_epoch, run_at, at, Admitted(batches, offset, sequenced)))
+                admitted = Admitted(batches, offset, sequenced, transactional)
+                runs.append(Run(run_epoch, run_at, at, admitted))
             batches, sequenced = [], []
             run_at, run_epoch = at, batch_epoch
+        if attributes & TRANSACTIONAL:
+            transactional = True
         if producer_id >= 0 and sequence >= 0:
             until = (sequence + delta) & 0x7FFF_FFFF
             noted = ProducerBatch(sequence, until, offset, offset + delta)
@@ -102,7 +107,7 @@ def admit_placed(view: memoryview, offset: int, epoch: int) -> list[Run] | Refus
         at = end
     if not batches:
         return Refused(ErrorCode.INVALID_RECORD, f"no batch to append at offset {first}")
-    runs.append(Run(run_epoch, run_at, at, Admitted(batches, offset, sequenced)))
+    runs.append(Run(run_epoch, run_at, at, Admitted(batches, offset, sequenced, transactional)))
     return runs
 
 

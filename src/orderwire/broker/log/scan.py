@@ -14,11 +14,18 @@ from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.producers import ProducerBatch, ProducerTable
 from orderwire.broker.log.storage import LogFile
 from orderwire.broker.log.validation import stored_max_timestamp
-from orderwire.broker.wire.batch import CRC_FROM, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC
+from orderwire.broker.wire.batch import (
+    CRC_FROM,
+    HEADER_BYTES,
+    LENGTH_OVERHEAD,
+    MAGIC,
+    TRANSACTIONAL,
+    read_header,
+)
 
 _CHUNK_BYTES = 4 << 20
-_SCANNED = Struct(">qiibI2xiqqqhi4x")
-"""The header without attributes and record count."""
+_SCANNED = Struct(">qiibIhiqqqhi4x")
+"""The header without the record count."""
 NO_TIME = -1
 
 
@@ -75,6 +82,7 @@ def scan(
                 epoch,
                 magic,
                 crc,
+                attributes,
                 delta,
                 base_timestamp,
                 newest_of_batch,
@@ -136,6 +144,8 @@ def scan(
             last = (sequence + delta) & 0x7FFF_FFFF
             noted = ProducerBatch(sequence, last, expected, expected + delta)
             producers.note(producer_id, producer_epoch, noted, now_ms)
+        if attributes & TRANSACTIONAL:
+            producers.transactions.note(read_header(view, at), view, at, now_ms)
         expected += delta + 1
         position += end - at
         at = end

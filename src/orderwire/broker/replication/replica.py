@@ -9,6 +9,9 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import Instant
 
+MARKER_CONNECTION = -1
+"""Passed to `produce` as the connection of transaction markers, which no client may write."""
+
 
 class SyncWork(Protocol):
     """What has to be put on disk; may run in another thread."""

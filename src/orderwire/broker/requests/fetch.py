@@ -4,13 +4,14 @@ Sessions are not kept: every response carries session id 0, which clients take a
 """
 
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
-from orderwire.broker.log import LogDamaged, Refused, StorageError
+from orderwire.broker.log import LogDamaged, PartitionLog, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply_of_parts
 from orderwire.broker.requests.permission import Operation, may_topic, unseen_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.fetch import (
+    AbortedTransaction,
     FetchableTopicResponse,
     FetchPartition,
     FetchResponse,
@@ -23,7 +24,7 @@ from orderwire.kernel.errors import RemoteProtocolError
 
 _BY_ID_FROM = 13
 """First version that names topics by id."""
-_READ_COMMITTED = 1
+READ_COMMITTED = 1
 _PREFERRED_FROM = 11
 """First version in which a consumer can be sent to another replica."""
 
@@ -230,6 +231,9 @@ class FetchPlan:
         if error is not ErrorCode.NONE:
             return PartitionData(ask.partition, error, -1, records=b"")
         high = partition.high_watermark
+        stable = log.last_stable_offset(high)
+        committed = self.request.body.isolation_level == READ_COMMITTED
+        upper = stable if committed else high
         records: Part = b""
         elsewhere = self._elsewhere.get(partition, -1)
         if elsewhere >= 0:  # records beside it would be dropped by some clients
@@ -237,9 +241,9 @@ class FetchPlan:
             first = False
         else:
             limit = min(ask.partition_max_bytes, left)
-        if ask.fetch_offset < high and (first or limit > 0):
+        if ask.fetch_offset < upper and (first or limit > 0):
             try:
-                read = log.read(ask.fetch_offset, max(limit, 0), high)
+                read = log.read(ask.fetch_offset, max(limit, 0), upper)
             except LogDamaged as damage:
                 read = Refused(broker.damaged(partition, damage), str(damage))
             except StorageError as failure:
@@ -248,17 +252,27 @@ class FetchPlan:
                 return PartitionData(ask.partition, read.error, -1, records=b"")
             if first or len(read) <= limit:
                 records = read
-        committed = self.request.body.isolation_level == _READ_COMMITTED
         return PartitionData(
             ask.partition,
             ErrorCode.NONE,
             high,
-            high,
+            stable,
             log.start_offset,
-            aborted_transactions=() if committed else None,
+            aborted_transactions=_aborted(log, ask.fetch_offset, len(records))
+            if committed
+            else None,
             preferred_read_replica=elsewhere,
             records=records,
         )
+
+
+def _aborted(log: PartitionLog, offset: int, size: int) -> list[AbortedTransaction]:
+    """List the aborted transactions in `size` bytes that were just read from `offset`."""
+    if not size or not log.producers.transactions.has_aborted_from(offset):
+        return []
+    found = log.aborted_transactions(offset, log.read_end(offset, size))
+    found.sort(key=lambda each: each.first_offset)
+    return [AbortedTransaction(each.producer_id, each.first_offset) for each in found]
 
 
 def _position_error(

@@ -8,6 +8,7 @@ from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
+from orderwire.broker.requests.fetch import READ_COMMITTED
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.delete_records import (
@@ -42,7 +43,7 @@ def list_offsets(broker: BrokerState, request: Request, now: Instant) -> Reply |
         found = []
         for ask in topic.partitions:
             if may_topic(broker, request, Operation.DESCRIBE, topic.name):
-                answer = _offset_at(broker, topic.name, ask)
+                answer = _offset_at(broker, topic.name, ask, request.body.isolation_level)
             else:
                 answer = ListOffsetsPartitionResponse(ask.partition_index, _MAY_NOT)
             hasty = hasty or answer.error_code in RETRIED_AT_ONCE
@@ -53,7 +54,7 @@ def list_offsets(broker: BrokerState, request: Request, now: Instant) -> Reply |
 
 
 def _offset_at(
-    broker: BrokerState, topic: str, ask: ListOffsetsPartition
+    broker: BrokerState, topic: str, ask: ListOffsetsPartition, isolation_level: int
 ) -> ListOffsetsPartitionResponse:
     index = ask.partition_index
     partition = broker.partition(topic, index)
@@ -67,14 +68,17 @@ def _offset_at(
         return _found(partition, -1, log.start_offset)
     if _high_watermark_may_be_stale(partition):
         return ListOffsetsPartitionResponse(index, ErrorCode.LEADER_NOT_AVAILABLE)
+    end = partition.high_watermark
+    if isolation_level == READ_COMMITTED:
+        end = log.last_stable_offset(end)
     if ask.timestamp == LATEST:
-        return _found(partition, -1, partition.high_watermark)
+        return _found(partition, -1, end)
     if ask.timestamp < 0 and ask.timestamp != MAX_TIMESTAMP:
         return ListOffsetsPartitionResponse(index, ErrorCode.UNSUPPORTED_VERSION)
     try:
         if ask.timestamp == MAX_TIMESTAMP:
-            return _timed(partition, log.newest_record())
-        return _timed(partition, log.offset_for_time(ask.timestamp))
+            return _timed(partition, log.newest_record(), end)
+        return _timed(partition, log.offset_for_time(ask.timestamp), end)
     except LogDamaged as damage:
         return ListOffsetsPartitionResponse(index, broker.damaged(partition, damage))
 
@@ -91,8 +95,8 @@ def _high_watermark_may_be_stale(partition: Partition) -> bool:
     return partition.high_watermark < inherited_end
 
 
-def _timed(partition: Partition, at: TimedOffset | None) -> ListOffsetsPartitionResponse:
-    if at is None or at.offset >= partition.high_watermark:
+def _timed(partition: Partition, at: TimedOffset | None, end: int) -> ListOffsetsPartitionResponse:
+    if at is None or at.offset >= end:
         return ListOffsetsPartitionResponse(partition.index, ErrorCode.NONE, -1, -1, -1)
     return _found(partition, at.timestamp, at.offset)
 

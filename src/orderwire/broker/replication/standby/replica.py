@@ -34,7 +34,7 @@ from orderwire.broker.replication.effects import (
 )
 from orderwire.broker.replication.gaps import retriable
 from orderwire.broker.replication.leadership import Office
-from orderwire.broker.replication.replica import SyncWork
+from orderwire.broker.replication.replica import MARKER_CONNECTION, SyncWork
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.following import Following, Own
 from orderwire.broker.replication.standby.messages import (
@@ -340,7 +340,8 @@ class ActiveStandby:
             ]
         lent = memoryview(records)
         owned = bytearray(lent) if lent.readonly else lent
-        result = self.log.append(owned, term.epoch, now // NS_PER_MS)
+        internal = connection == MARKER_CONNECTION
+        result = self.log.append(owned, term.epoch, now // NS_PER_MS, internal=internal)
         if isinstance(result, Refused):
             return [Answer(token, retriable(result))]
         effects: Effects = []
