@@ -1,4 +1,4 @@
-"""The coordinator's memory on disk: a snapshot and the journal of what changed since.
+"""Standalone groups in the format of release 0.1.0, which a broker imports at startup.
 
 Every record is framed as length (u32), CRC-32C (u32), MessagePack bytes.  A snapshot replaces its
 file as a whole; journal `n` continues snapshot `n`.  A torn or damaged tail of the journal is cut
@@ -11,7 +11,7 @@ import msgspec
 
 from orderwire.broker.consumer_groups.group_model import DurableRecord
 from orderwire.broker.log.frames import pack_frame, read_frames
-from orderwire.broker.log.storage import LogFile, Storage, StorageError, StorageFull
+from orderwire.broker.log.storage import LogFile, Storage, StorageError
 from orderwire.kernel.errors import OrderwireError
 
 _SNAPSHOT = "groups.snapshot"
@@ -44,8 +44,18 @@ class Journal:
         self._file: LogFile | None = None
         self._snapshot_bytes = 0
         self._broken: StorageError | None = None
-        self._incomplete = False
-        """Records did not fit on the disk, so only a snapshot may follow."""
+
+    @property
+    def exists(self) -> bool:
+        """Whether there are files to import."""
+        return not {_SNAPSHOT, _journal_name(0)}.isdisjoint(self._files.names())
+
+    def remove(self) -> None:
+        """Delete the files after `recover`. An interrupted call leaves all records or none."""
+        self.replace([])
+        self._files.sync_directory()
+        self._files.remove(_SNAPSHOT)
+        self._files.sync_directory()
 
     def recover(self) -> list[DurableRecord]:
         """Return every record in order, and cut off a torn tail.  Raises SnapshotDamaged."""
@@ -91,15 +101,6 @@ class Journal:
                 self._broken = error
             raise
 
-    def try_append(self, framed: bytes) -> bool:
-        """Append, or return False if the disk is full; a snapshot is then due."""
-        try:
-            if not self._incomplete:
-                self.append(framed)
-        except StorageFull:
-            self._incomplete = True
-        return not self._incomplete
-
     def sync(self) -> None:
         """Return when every appended record survives a power failure."""
         if self._file is not None:
@@ -108,16 +109,14 @@ class Journal:
     @property
     def is_long(self) -> bool:
         """Whether it is time for a snapshot."""
-        if self._incomplete or self._file is None:
-            return self._incomplete
-        return self._file.size > max(JOURNAL_BYTES_MAX, self._snapshot_bytes)
+        size = 0 if self._file is None else self._file.size
+        return size > max(JOURNAL_BYTES_MAX, self._snapshot_bytes)
 
     def replace(self, framed: Iterable[bytes]) -> None:
         """Replace snapshot and journal by these records, framed."""
         old = _journal_name(self._number)
         data = b"".join([frame(_Head(self._number + 1)), *framed])
         self._files.replace_file(_SNAPSHOT, data)
-        self._incomplete = False
         self._number += 1
         self._snapshot_bytes = len(data)
         self._file = None

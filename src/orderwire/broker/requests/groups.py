@@ -68,7 +68,7 @@ def join_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
         id_required=request.version >= 4,
         skip_assignment_known=request.version >= 9,
     )
-    at = _coordinator(broker, request, Operation.READ, body.group_id)
+    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         refused = join_response(request, JoinResult(error=at, member_id=body.member_id))
         return _elsewhere(request, refused)
@@ -88,11 +88,12 @@ def _warn_of_limit(broker: BrokerState, group_id: str, now: Instant) -> None:
 
 
 def _coordinator(
-    broker: BrokerState, request: Request, operation: Operation, group_id: str
+    broker: BrokerState, request: Request, operation: Operation, group_id: str, now: Instant
 ) -> Coordinator | ErrorCode:
     """Return who may be asked for a group, or why this client may not, or not here."""
     if not may_group(broker, request, operation, group_id):
         return ErrorCode.GROUP_AUTHORIZATION_FAILED
+    broker.shards.open_standalone(now)
     return broker.coordinator(group_id)
 
 
@@ -113,7 +114,7 @@ def sync_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
         protocol_name=body.protocol_name,
         assignments=tuple((one.member_id, bytes(one.assignment)) for one in body.assignments),
     )
-    at = _coordinator(broker, request, Operation.READ, body.group_id)
+    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, sync_response(SyncResult(error=at)))
     at.expect(request)
@@ -124,7 +125,7 @@ def sync_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
 def heartbeat(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Note that a member lives."""
     body = request.body
-    at = _coordinator(broker, request, Operation.READ, body.group_id)
+    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, HeartbeatResponse(error_code=at))
     error = at.groups.heartbeat(
@@ -139,7 +140,7 @@ def leave_group(broker: BrokerState, request: Request, now: Instant) -> Reply | 
     leaving: list[tuple[str, str | None]] = [(body.member_id, None)]
     if request.version >= 3:
         leaving = [(one.member_id, one.group_instance_id) for one in body.members]
-    at = _coordinator(broker, request, Operation.READ, body.group_id)
+    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, LeaveGroupResponse(error_code=at))
     error, results, effects = at.groups.leave(body.group_id, leaving, now)
@@ -153,7 +154,7 @@ def leave_group(broker: BrokerState, request: Request, now: Instant) -> Reply | 
 def offset_commit(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Store how far a group has read; answered when that is as durable as the data."""
     body = request.body
-    at = _coordinator(broker, request, Operation.READ, body.group_id)
+    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, _commit_response(body, {}, at))
     whole = at.groups.commit_error(
@@ -227,7 +228,7 @@ def offset_fetch(broker: BrokerState, request: Request, now: Instant) -> Reply |
         groups: list[OffsetFetchResponseGroup] = []
         keeping: list[Coordinator] = []
         for group in body.groups:
-            answer = _fetched_group(broker, request, group)
+            answer = _fetched_group(broker, request, group, now)
             at = broker.coordinator(group.group_id)
             if not answer.error_code and not isinstance(at, ErrorCode) and at.is_keeping:
                 keeping.append(at)
@@ -249,7 +250,7 @@ def offset_fetch(broker: BrokerState, request: Request, now: Instant) -> Reply |
         hasty = any(group.error_code in RETRIED_AT_ONCE for group in groups)
         delay_ns = RETRY_DELAY_NS if hasty else 0
         return reply(request, OffsetFetchResponse(groups=groups), delay_ns=delay_ns)
-    at = _coordinator(broker, request, Operation.DESCRIBE, body.group_id)
+    at = _coordinator(broker, request, Operation.DESCRIBE, body.group_id, now)
 
     def failed(error: ErrorCode) -> OffsetFetchResponse:
         asked = [
@@ -294,9 +295,9 @@ def _seen(
 
 
 def _fetched_group(
-    broker: BrokerState, request: Request, group: OffsetFetchRequestGroup
+    broker: BrokerState, request: Request, group: OffsetFetchRequestGroup, now: Instant
 ) -> OffsetFetchResponseGroup:
-    at = _coordinator(broker, request, Operation.DESCRIBE, group.group_id)
+    at = _coordinator(broker, request, Operation.DESCRIBE, group.group_id, now)
     if isinstance(at, ErrorCode):
         return OffsetFetchResponseGroup(group.group_id, error_code=at)
     kept = _seen(broker, request, at.groups.offsets_of(group.group_id))
@@ -329,7 +330,7 @@ def _position(committed: CommittedOffset | None) -> tuple[int, int, str]:
 
 def describe_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Describe groups; one that does not exist is Dead."""
-    described = [_description(broker, request, group_id) for group_id in request.body.groups]
+    described = [_description(broker, request, group_id, now) for group_id in request.body.groups]
     response = DescribeGroupsResponse(
         groups=[
             DescribedGroup(
@@ -356,8 +357,10 @@ def describe_groups(broker: BrokerState, request: Request, now: Instant) -> Repl
     return reply(request, response)
 
 
-def _description(broker: BrokerState, request: Request, group_id: str) -> GroupDescription:
-    at = _coordinator(broker, request, Operation.DESCRIBE, group_id)
+def _description(
+    broker: BrokerState, request: Request, group_id: str, now: Instant
+) -> GroupDescription:
+    at = _coordinator(broker, request, Operation.DESCRIBE, group_id, now)
     if isinstance(at, ErrorCode):
         return GroupDescription(error=at, group_id=group_id)
     return at.groups.describe(group_id)
@@ -380,7 +383,7 @@ def delete_groups(broker: BrokerState, request: Request, now: Instant) -> Reply 
     results = []
     changed: list[Coordinator] = []
     for group_id in names:
-        at = _coordinator(broker, request, Operation.DELETE, group_id)
+        at = _coordinator(broker, request, Operation.DELETE, group_id, now)
         if isinstance(at, ErrorCode):
             results.append(DeletableGroupResult(group_id, at))
             continue

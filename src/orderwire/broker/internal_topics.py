@@ -1,0 +1,525 @@
+"""State machines that persist in an internal topic: the group and transaction coordinators.
+
+Each partition of the topic holds one shard of the state. The partition's leader replays it, appends
+every change and responds once the change is committed. A shard that cannot write is discarded and
+replayed again. Snapshots let the log start advance. A standalone broker has one partition.
+"""
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Generic, Protocol, TypeAlias, TypeVar
+
+import msgspec
+
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.log import Appended, LogDamaged, Refused, StorageError, StorageFull
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
+from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.operator_warnings import OperatorWarnings
+from orderwire.broker.parked import ParkedRequests
+from orderwire.broker.partitions import LEADER_EPOCH, Partition
+from orderwire.broker.ports import PartitionOwner
+from orderwire.broker.replica_manager.replicas import Replicas
+from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
+from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
+
+_READ_BYTES = 4 << 20
+_RECORDS_PER_BATCH_MAX = 10_000
+_BYTES_PER_BATCH = 1 << 20
+SNAPSHOT_PART_BYTES = 4 << 20
+"""A snapshot is written in parts of about this size, with other changes between them."""
+SNAPSHOT_FROM_BYTES = 8 << 20
+"""A partition gets a snapshot when it exceeds this size and twice the size of its last one."""
+RELOAD_NS = NS_PER_S
+"""Delay before a shard that failed to write is replayed."""
+INTERNAL_CONFIGS = {
+    "orderwire.mode": "active-standby",
+    "cleanup.policy": "delete",
+    "retention.ms": "-1",
+    "retention.bytes": "-1",
+    "max.message.bytes": str(64 << 20),
+    "segment.bytes": str(8 << 20),
+}
+"""The settings of an internal topic."""
+
+Failed: TypeAlias = Callable[[ErrorCode], msgspec.Struct]
+"""Builds the response to a request whose changes were not committed."""
+_Waiter: TypeAlias = tuple[Callable[[Instant], None], Callable[[], None] | None]
+
+
+class ShardHost(PartitionOwner, Protocol):
+    """What shards need to persist their state and respond to requests."""
+
+    parked: ParkedRequests
+    warnings: OperatorWarnings
+
+    @property
+    def replicas(self) -> Replicas | None:
+        """None on a standalone broker."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster or of the standalone broker."""
+
+    @property
+    def upgraded(self) -> bool:
+        """Whether every broker reads this release's formats."""
+
+    def appended(self, partition: Partition) -> None:
+        """Report an append on a standalone broker."""
+
+    def dirty(self, partition: Partition) -> None:
+        """Include the partition in the next group commit."""
+
+
+class HeldReply:
+    """A response that waits for one or more shards to commit."""
+
+    __slots__ = ("_failed", "_parked", "_response", "missing", "request")
+
+    def __init__(
+        self, parked: ParkedRequests, request: Request, response: msgspec.Struct, failed: Failed
+    ) -> None:
+        self.request = request
+        self.missing = 0
+        self._parked = parked
+        self._response = response
+        self._failed = failed
+
+    @property
+    def token(self) -> int:
+        """The request's token."""
+        return self.request.token
+
+    def committed(self, now: Instant) -> None:
+        """Count one shard, and respond if it was the last."""
+        self.missing -= 1
+        if not self.missing:
+            self._parked.answer(self.token, reply(self.request, self._response))
+
+    def lost(self) -> None:
+        """Respond that the coordinator has moved."""
+        self._parked.answer(self.token, self.refusal())
+
+    def refusal(self) -> Reply:
+        """The response that sends the client to look for the coordinator."""
+        return reply(self.request, self._failed(ErrorCode.NOT_COORDINATOR), delay_ns=RETRY_DELAY_NS)
+
+    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
+        """Fail at the deadline."""
+        return self.refusal() if at_deadline else None
+
+    def leave(self) -> None:
+        """The write continues."""
+
+
+def kept_by_all(
+    broker: ShardHost,
+    coordinators: Sequence["StateShard"],
+    request: Request,
+    response: msgspec.Struct,
+    failed: Failed,
+    now: Instant,
+) -> Reply | Outcome:
+    """Respond once each of these shards has committed everything written so far."""
+    held = HeldReply(broker.parked, request, response, failed)
+    if any(shard.failed for shard in coordinators):
+        return held.refusal()
+    if broker.replicas is None:
+        return reply(request, response, durable=True)
+    for shard in coordinators:
+        shard.hold(held)
+    if not held.missing:
+        return reply(request, response)
+    broker.parked.park(held, Instant(now + broker.settings.commit_wait_ns))
+    return Outcome.PENDING
+
+
+class StateShard(ABC):
+    """The state in one partition of an internal topic, while this broker leads it.
+
+    A subclass changes its state in memory first and then calls `write`. Snapshot parts and changes
+    interleave in the log, and replay may begin before a snapshot or at one. Each record must
+    therefore replace or delete a piece of state, never modify it.
+    """
+
+    def __init__(self, broker: ShardHost, partition: Partition) -> None:
+        self.partition = partition
+        self.until = partition.log.end_offset
+        """Replay ends here, and begins once this offset is committed."""
+        self.loaded = False
+        self.failed = False
+        """The state may be ahead of the log. Writes are ignored, and another object takes over."""
+        self.again_at: Instant | None = None
+        """When a failed shard is replayed, if this broker still leads it."""
+        self._broker = broker
+        self._records: list[Record] = []
+        self._waiters: list[_Waiter] = []
+        """Wait for `_records`."""
+        self._writing: list[_Waiter] | None = None
+        """Wait for the write in flight to the replicas."""
+        self._unsynced: deque[tuple[int, _Waiter]] = deque()
+        """On a standalone broker: wait for the high watermark to reach an offset."""
+        self._bytes = 0
+        """What a replay would read; the log's files may be longer."""
+        self._written_bytes = 0
+        self._bytes_since = 0
+        """Bytes from the start of the snapshot in progress."""
+        self._snapshot_bytes = 0
+        self._snapshot_left: deque[str] | None = None
+        """Ids that the snapshot in progress still lacks."""
+        self._snapshot_after: int | None = None
+        """Number of records that precede the snapshot in the write in flight."""
+        self._snapshot_from = 0
+        self._snapshot_end: int | None = None
+        """End of a complete snapshot, until the log starts with it."""
+
+    # -- the state machine ------------------------------------------------------------------
+
+    @abstractmethod
+    def replay(self, record: Record, now: Instant) -> None:
+        """Apply one record of the log."""
+
+    @abstractmethod
+    def start(self, now: Instant) -> None:
+        """Begin to serve after the replay. It may write."""
+
+    @abstractmethod
+    def ids(self) -> Iterable[str]:
+        """Return the ids that a snapshot covers."""
+
+    @abstractmethod
+    def records_of(self, key: str) -> Iterable[Record]:
+        """Return the records that rebuild the current state of an id, if it still exists."""
+
+    @abstractmethod
+    def next_deadline(self) -> Instant | None:
+        """When `wake` is next due."""
+
+    @abstractmethod
+    def wake(self, now: Instant) -> None:
+        """Act on every deadline at or before `now`."""
+
+    # -- persistence ------------------------------------------------------------------------
+
+    def load(self, now: Instant) -> None:
+        """Replay the log and start. Raises StorageError, or RemoteProtocolError if corrupt."""
+        log = self.partition.log
+        at = log.start_offset
+        while at < self.until:
+            data = log.copy(at, _READ_BYTES, self.until)
+            assert not isinstance(data, Refused)
+            if not data:
+                break
+            self._bytes += len(data)
+            for record in read_records(data):
+                if record.offset >= at:
+                    self.replay(record, now)
+                    at = record.offset + 1
+        self.loaded = True
+        self.start(now)
+
+    def write(self, records: Iterable[Record], now: Instant) -> None:
+        """Append records in order, with the timestamp `now`. A failure may keep only a prefix."""
+        self._records += records
+        self._write(now)
+
+    def when_durable(
+        self, done: Callable[[Instant], None], lost: Callable[[], None] | None, now: Instant
+    ) -> None:
+        """Call `done` once everything written so far is committed, or `lost` if the shard fails.
+
+        Either may run before this returns. After `lost` the records may or may not survive.
+        """
+        end = self.partition.log.end_offset
+        if self.failed:
+            if lost is not None:
+                lost()
+        elif self.partition.replica is None and self.partition.high_watermark < end:
+            self._unsynced.append((end, (done, lost)))
+        elif not self._wait((done, lost)):
+            done(now)
+
+    def kept(
+        self, request: Request, response: msgspec.Struct, failed: Failed, now: Instant
+    ) -> Reply | Outcome:
+        """Respond once everything written so far is committed."""
+        return kept_by_all(self._broker, (self,), request, response, failed, now)
+
+    def hold(self, held: HeldReply) -> bool:
+        """Delay a response until the replicas have everything; False if they already do."""
+        waits = self._wait((held.committed, held.lost))
+        held.missing += waits
+        return waits
+
+    @property
+    def is_keeping(self) -> bool:
+        """Whether a successor might lack something that was written."""
+        return bool(self._records) or self._writing is not None
+
+    def fail(self) -> None:
+        """Stop serving, and notify everything that waits."""
+        self.failed = True
+        waiters = [*(self._writing or ()), *self._waiters, *(each for _, each in self._unsynced)]
+        self._writing, self._waiters, self._unsynced = None, [], deque()
+        for _, lost in waiters:
+            if lost is not None:
+                lost()
+
+    def _wait(self, waiter: _Waiter) -> bool:
+        waiters = self._waiters if self._records else self._writing
+        if waiters is not None:
+            waiters.append(waiter)
+        return waiters is not None
+
+    def _write(self, now: Instant) -> None:
+        """Append the queued records and the next part of a snapshot; one write at a time."""
+        if self._writing is not None or self.failed or not (self._records or self._snapshot_left):
+            return
+        records, self._records = self._records, []
+        self._writing, self._waiters = self._waiters, []
+        data = build_batches(records, now // NS_PER_MS)
+        is_long = self._bytes > max(SNAPSHOT_FROM_BYTES, 2 * self._snapshot_bytes)
+        if is_long and self._snapshot_end is None and self._snapshot_left is None:
+            self._snapshot_left = deque(self.ids())
+            self._snapshot_after = len(records)
+            self._snapshot_bytes = self._bytes_since = 0
+        if self._snapshot_left is not None:
+            part = build_batches(self._part(self._snapshot_left), now // NS_PER_MS)
+            self._snapshot_bytes += len(part)
+            self._bytes_since += len(part) if self._snapshot_after is not None else 0
+            data += part
+        self._written_bytes = len(data)
+        if not data:  # the rest of the snapshot was deleted meanwhile
+            end = self.partition.log.end_offset
+            self._written(Appended(end, end - 1), now)
+        elif self._broker.replicas is None:
+            self._written(self._append(data, now), now)
+        else:
+            self._broker.replicas.produce(self.partition, self, 0, 0, data, -1, now)
+            self._reload_if_failed(now)
+
+    def _part(self, left: deque[str]) -> Iterator[Record]:
+        size = 0
+        while left and size < SNAPSHOT_PART_BYTES:
+            for record in self.records_of(left.popleft()):
+                size += _size(record)
+                yield record
+
+    def _append(self, data: bytearray, now: Instant) -> Appended | Refused:
+        partition = self.partition
+        try:
+            result = partition.log.append(data, LEADER_EPOCH, now // NS_PER_MS, internal=True)
+        except StorageError as error:
+            result = Refused(ErrorCode.KAFKA_STORAGE_ERROR, str(error))
+        if isinstance(result, Refused):
+            message = f"cannot write to {partition.topic}: {result.message}"
+            self._broker.warnings.add("internal topic", message, now)
+        else:
+            self._broker.appended(partition)
+        return result
+
+    def answered(self, position: int, result: Appended | Refused) -> None:
+        """Take the replica's result of the write in flight."""
+        assert self._broker.replicas is not None
+        if isinstance(result, Refused):
+            self.fail()
+        self._broker.replicas.later(lambda now: self._written(result, now))
+
+    def _reload_if_failed(self, now: Instant) -> None:
+        if self.failed and self.again_at is None:
+            self.again_at = Instant(now + RELOAD_NS)
+
+    def _written(self, result: Appended | Refused, now: Instant) -> None:
+        if self.failed or isinstance(result, Refused):
+            self.fail()
+            self._reload_if_failed(now)
+            return
+        self._bytes += self._written_bytes
+        if self._snapshot_after is not None:
+            self._snapshot_from = result.base_offset + self._snapshot_after
+            self._snapshot_after = None
+        elif self._snapshot_left is not None:
+            self._bytes_since += self._written_bytes
+        if self._snapshot_left is not None and not self._snapshot_left:
+            self._snapshot_left = None
+            self._snapshot_end = result.last_offset + 1
+            self._bytes = self._bytes_since
+        waiters, self._writing = self._writing or [], None
+        for done, _ in waiters:
+            done(now)
+        if self.partition.replica is not None:
+            self.advanced(now)
+        elif self._snapshot_left or self._snapshot_end is not None:
+            self._broker.dirty(self.partition)  # `advanced` follows the sync, even with flush=none
+
+    def advanced(self, now: Instant) -> None:
+        """Continue after a commit: notify waiters, trim the log, write what is queued."""
+        partition = self.partition
+        while self._unsynced and self._unsynced[0][0] <= partition.high_watermark:
+            _, (done, _) = self._unsynced.popleft()
+            done(now)
+        safe = partition.high_watermark if partition.replica else partition.log.synced_offset
+        if self._snapshot_end is not None and safe >= self._snapshot_end and not self.failed:
+            self._snapshot_end = None
+            self._broker.delete_records(partition, self._snapshot_from, now)
+        self._write(now)
+
+
+def _size(record: Record) -> int:
+    return len(record.key or b"") + len(record.value or b"")
+
+
+def build_batches(records: Iterable[Record], now_ms: int) -> bytearray:
+    """Timestamp records and pack them in order."""
+    data = bytearray()
+    some: list[Record] = []
+    size = 0
+    for record in records:
+        if some and (
+            size + _size(record) > _BYTES_PER_BATCH or len(some) >= _RECORDS_PER_BATCH_MAX
+        ):
+            data += build_batch(some)
+            some, size = [], 0
+        some.append(Record(record.value, record.key, now_ms))
+        size += _size(record)
+    if some:
+        data += build_batch(some)
+    return data
+
+
+def standalone_topic(name: str, cluster_id: str) -> Topic:
+    """Return a standalone broker's internal topic. Its id distinguishes it from a client's."""
+    seed = cluster_id if name == GROUPS_TOPIC else cluster_id + name
+    return Topic(name, hashlib.sha256(seed.encode()).digest()[:16], 1, INTERNAL_CONFIGS)
+
+
+def free_reserved_names(topics: TopicStore, cluster_id: str) -> Iterator[str]:
+    """Rename client topics that took an internal name before it was reserved; yield warnings."""
+    for name in sorted(INTERNAL_TOPICS):
+        found, internal = topics.get(name), standalone_topic(name, cluster_id)
+        if found is not None and found.topic_id != internal.topic_id:
+            renamed = f"{name}-{found.topic_id.hex()}"
+            topics.take(msgspec.structs.replace(found, name=renamed))
+            topics.take(internal)
+            yield f"topic {name} was renamed to {renamed}, because its name is reserved"
+
+
+S = TypeVar("S", bound=StateShard)
+
+
+class StateShards(Generic[S]):
+    """The shards of one internal topic that this broker leads."""
+
+    def __init__(self, broker: ShardHost, topic: str, make: Callable[[Partition], S]) -> None:
+        self.topic = topic
+        self._broker = broker
+        self._make = make
+        self._shards: dict[int, S] = {}
+
+    def __iter__(self) -> Iterator[S]:
+        """Yield the shards that are serving."""
+        for index in sorted(self._shards):
+            shard = self.at(index)
+            if not isinstance(shard, ErrorCode):
+                yield shard
+
+    def index_of(self, key: str) -> int | None:
+        """Return the partition that holds a key; None until the topic exists."""
+        topic = self._broker.topics.get(self.topic)
+        return None if topic is None else group_partition(key, topic.partitions)
+
+    def of(self, group_id: str) -> S | ErrorCode:
+        """Return the shard of a group id or transactional id, or why it is not served here."""
+        index = self.index_of(group_id)
+        return ErrorCode.COORDINATOR_NOT_AVAILABLE if index is None else self.at(index)
+
+    def at(self, index: int) -> S | ErrorCode:
+        """Return the shard in a partition, or why it is not served here."""
+        shard = self._shards.get(index)
+        replicas = self._broker.replicas
+        if shard is None or not _leads(shard) or (replicas and not replicas.cluster.is_sure()):
+            return ErrorCode.NOT_COORDINATOR
+        if shard.failed or not shard.loaded:
+            return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+        return shard
+
+    def open_standalone(self, now: Instant, *, create: bool = True) -> None:
+        """On a standalone broker, create the topic if necessary and load its shard."""
+        broker = self._broker
+        if broker.replicas is not None or self._shards:
+            return
+        if create and broker.topics.get(self.topic) is None:
+            with suppress(StorageFull):
+                topic = standalone_topic(self.topic, broker.cluster_id)
+                broker.topics.take(topic)
+                broker.open_partitions(topic, now)
+        partition = broker.partition(self.topic, 0)
+        if partition is not None:
+            self.recovered(partition, now)
+
+    def recovered(self, partition: Partition, now: Instant) -> None:
+        """Take over a partition that this broker now leads."""
+        if partition.topic == self.topic:
+            self._drop(partition.index)
+            self._shards[partition.index] = self._make(partition)
+            self.advanced(partition, now)
+
+    def advanced(self, partition: Partition, now: Instant) -> None:
+        """Report that more of a partition is committed."""
+        shard = self._shards.get(partition.index)
+        if shard is None or shard.partition is not partition:
+            return
+        if shard.loaded:
+            shard.advanced(now)
+        elif partition.high_watermark >= shard.until or partition.replica is None:
+            try:
+                shard.load(now)
+            except LogDamaged as damage:
+                self._broker.damaged(partition, damage)
+
+    def deposed(self, partition: Partition) -> None:
+        """Drop the shard of a partition that this broker no longer leads."""
+        if partition.topic == self.topic:
+            self._drop(partition.index)
+
+    def topic_gone(self, topic: Topic, now: Instant) -> None:
+        """Report a deleted topic."""
+        if topic.name == self.topic:
+            for index in list(self._shards):
+                self._drop(index)
+
+    def next_deadline(self) -> Instant | None:
+        """When `wake` is next due."""
+        soonest = None
+        for shard in self._shards.values():
+            if shard.loaded:
+                due = shard.again_at if shard.failed else shard.next_deadline()
+                if due is not None and (soonest is None or due < soonest):
+                    soonest = due
+        return soonest
+
+    def wake(self, now: Instant) -> None:
+        """Act on every deadline at or before `now`."""
+        for index, shard in list(self._shards.items()):
+            if not _leads(shard):
+                self._drop(index)
+            elif shard.failed:
+                if shard.again_at is not None and shard.again_at <= now:
+                    self.recovered(shard.partition, now)
+            elif shard.loaded:
+                shard.wake(now)
+
+    def _drop(self, index: int) -> None:
+        shard = self._shards.pop(index, None)
+        if shard is not None:
+            shard.fail()
+
+
+def _leads(shard: StateShard) -> bool:
+    replica = shard.partition.replica
+    return replica is None or replica.takes_produce
