@@ -7,12 +7,12 @@ after every call, runs `Commit`s in a worker thread, and wakes it at `next_deadl
 from struct import Struct
 
 from orderwire.broker.commit import Commit
-from orderwire.broker.consumer_groups.journal import frame
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import (
     StorageFull,
     SyncJob,
 )
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replication.replica import SyncWork
@@ -113,8 +113,9 @@ class Broker(BrokerState):
             due = min(due, of_replicas)
         if self._flush_due:
             due = min(due, *self._flush_due.values())
-        of_groups = (self.shards or self.groups).next_deadline()
-        return due if of_groups is None else min(due, of_groups)
+        for shards in self.internal.values():
+            due = min(due, shards.next_deadline() or due)
+        return due
 
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`."""
@@ -122,10 +123,8 @@ class Broker(BrokerState):
             self.replicas.wake(now)
         self.parked.wake(now)
         self.scrub.wake(now)
-        if self.shards is not None:
-            self.shards.wake(now)
-        else:
-            self.apply(self.groups.wake(now))
+        for shards in self.internal.values():
+            shards.wake(now)
         if self._next_retention <= now:
             self._next_retention = Instant(now + self.settings.retention_check_ns)
             self._apply_retention(now)
@@ -171,6 +170,8 @@ class Broker(BrokerState):
                 topic = self.topics.get(name)
                 if topic and self.exists(name, index) and self.partition(name, index) is None:
                     self._partitions[name][index] = self._open_standalone(topic, index, now)
+                    if name in self.internal:
+                        self.internal[name].open_standalone(now)
 
     def follow_wall_clock(self, wall_ns: int, now: Instant) -> None:
         """Keep the timestamp limits relative to the system clock.
@@ -188,9 +189,7 @@ class Broker(BrokerState):
     @property
     def has_unsynced(self) -> bool:
         """Whether `take_commit` would return something."""
-        if self._dirty:
-            return True
-        return bool(self._journal_pending) and self.settings.flush is not Flush.NONE
+        return bool(self._dirty)
 
     def take_commit(self, now: Instant) -> Commit | None:
         """Return what is to be put on disk now, or None; `committed` must follow it."""
@@ -205,14 +204,7 @@ class Broker(BrokerState):
                 self.replicas.lost.syncing(each)
                 logs.append((each, 0, each.replica.begin_sync(now)))
         self._dirty = {}
-        framed = b""
-        snapshot = None
-        if self.settings.flush is not Flush.NONE:
-            framed = b"".join(self._journal_pending)
-            self._journal_pending.clear()
-            if self._journal.is_long:
-                snapshot = [frame(record) for record in self.groups.records()]
-        return Commit(logs, self._journal, framed, snapshot)
+        return Commit(logs)
 
     def committed(self, commit: Commit, now: Instant) -> None:
         """Note that a commit is on disk: its data becomes visible to consumers."""
@@ -226,6 +218,8 @@ class Broker(BrokerState):
                     assert isinstance(job, SyncJob)
                     partition.log.end_sync(job)
                 self.advance(partition, end)
+                if partition.topic in INTERNAL_TOPICS:
+                    self.groups_advanced(partition, now)
             elif job is not None:
                 assert self.replicas is not None
                 self._end_sync(self.replicas, partition, job, now)

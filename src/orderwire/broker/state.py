@@ -2,16 +2,17 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
+from typing import Any
 
 import msgspec
 
-from orderwire.broker.consumer_groups.coordinator import GroupCoordinator
-from orderwire.broker.consumer_groups.group_model import Answer, GroupEffects, JoinResult
-from orderwire.broker.consumer_groups.journal import Journal, frame
-from orderwire.broker.consumer_groups.responses import group_response, join_response, sync_response
-from orderwire.broker.coordinators import Alone, Coordinator, Shards
+from orderwire.broker.consumer_groups.group_model import GroupEffects
+from orderwire.broker.consumer_groups.journal import Journal
+from orderwire.broker.consumer_groups.responses import group_response
+from orderwire.broker.coordinators import Coordinator, Shards
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
+from orderwire.broker.internal_topics import StateShards, free_reserved_names
 from orderwire.broker.log import (
     LogConfig,
     LogDamaged,
@@ -23,7 +24,7 @@ from orderwire.broker.log import (
 )
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Cluster
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, Cluster
 from orderwire.broker.metadata.producer_ids import ProducerIds
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
@@ -31,7 +32,6 @@ from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Replicas
-from orderwire.broker.replies import reply
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
 from orderwire.broker.settings import BrokerSettings
@@ -71,27 +71,26 @@ class BrokerState:
         self.guard = guard
         """Who may do what; None: everybody everything."""
         self._cluster_id, self.producer_ids = ProducerIds.open(files, chance)
-        self.shards: Shards | None = None
-        """The coordinators of groups here, in a cluster."""
-        self._alone = Alone(self)
+        self.files = files
+        self.chance = chance
+        self.shards = Shards(self, settings.groups, chance, group_response)
+        """The group coordinators on this broker."""
+        self.internal: dict[str, StateShards[Any]] = {GROUPS_TOPIC: self.shards}
+        """All coordinators, by the name of their internal topic."""
         self.replicas: Replicas | None = None
         """What keeps partitions the same elsewhere; None at a broker that is alone."""
         if cluster is not None:
             assert open_replica is not None
             self.replicas = Replicas(self, cluster, open_replica)
-            self.shards = Shards(self, settings.groups, chance, group_response)
             files_of_topics: Storage = MemoryStorage()  # ZooKeeper has them
         else:
             files_of_topics = files
         self.topics = TopicStore(files_of_topics, settings.topics, chance, space)
-        self.groups = GroupCoordinator(settings.groups, chance)
         self.aside: DoAside = aside or (lambda job, then, now: then(job(), now))
         self._open_log = open_log
         self._remove_logs = remove_logs
         self._partitions: dict[str, list[Partition | None]] = {}
         """None stands for a partition that has no replica here."""
-        self._journal = Journal(files)
-        self._journal_pending: list[bytes] = []
         self._dirty: dict[Partition, None] = {}
         self._flush_due: dict[Partition, Instant] = {}
         """Partitions with unsynced records and a `flush.ms`."""
@@ -104,9 +103,12 @@ class BrokerState:
         self._next_checkpoint = Instant(now + settings.checkpoint_ns)
         self.scrub = Scrub(self, now)
         """Looks for bits that have flipped."""
+        for warning in free_reserved_names(self.topics, self._cluster_id):
+            self.warnings.add(warning, warning, now)
         for topic in self.topics:
             self.open_partitions(topic, now)
-        self._recover_groups(now)
+        for name, shards in self.internal.items():
+            shards.open_standalone(now, create=name == GROUPS_TOPIC and Journal(files).exists)
 
     @property
     def cluster_id(self) -> str:
@@ -118,16 +120,6 @@ class BrokerState:
         """Whether features that a 0.1.0 broker cannot read may be used."""
         return self.replicas is None or self.replicas.cluster.is_upgraded()
 
-    def _recover_groups(self, now: Instant) -> None:
-        for record in self._journal.recover():
-            self.groups.replay(record, now)
-        ends = {
-            (partition.topic, partition.index): partition.log.end_offset
-            for partition in self.all_partitions()
-        }
-        self.apply(self.groups.clamp_offsets(ends | dict.fromkeys(self._unopened, UNLIMITED)))
-        self.groups.start(now)
-
     def space_refusal(self, size: int) -> Refused | None:
         """Account for `size` bytes of new records, or return the reason to refuse them."""
         return None if self.space is None else self.space.refusal(size)
@@ -136,56 +128,31 @@ class BrokerState:
 
     def coordinator(self, group_id: str) -> Coordinator | ErrorCode:
         """Return what keeps a group, or why it is not here."""
-        return self._alone if self.shards is None else self.shards.of(group_id)
+        return self.shards.of(group_id)
 
     def coordinators(self) -> Sequence[Coordinator]:
         """Everything here that keeps groups."""
-        return (self._alone,) if self.shards is None else tuple(self.shards)
+        return tuple(self.shards)
 
     def groups_recovered(self, partition: Partition, now: Instant) -> None:
-        """We may write to a partition of the internal topic."""
-        if self.shards is not None:
-            self.shards.recovered(partition, now)
+        """We may write to a partition of an internal topic."""
+        for shards in self.internal.values():
+            shards.recovered(partition, now)
 
     def groups_advanced(self, partition: Partition, now: Instant) -> None:
-        """More of a partition of the internal topic is committed."""
-        if self.shards is not None:
-            self.shards.advanced(partition, now)
+        """More of a partition of an internal topic is committed."""
+        for shards in self.internal.values():
+            shards.advanced(partition, now)
 
     def groups_deposed(self, partition: Partition) -> None:
-        """We are no original of a partition of the internal topic any more."""
-        if self.shards is not None:
-            self.shards.deposed(partition)
+        """We are no original of a partition of an internal topic any more."""
+        for shards in self.internal.values():
+            shards.deposed(partition)
 
     def apply(self, effects: GroupEffects) -> None:
-        """Write and answer what the coordinator says, in its order."""
-        if not effects:
-            return
-        durable = False
-        for effect in effects:
-            if isinstance(effect, Answer):
-                self._answer(effect, durable=durable)
-            else:
-                durable = True
-                self._journal_pending.append(frame(effect.record))
-        if self.settings.flush is Flush.NONE:
-            self._write_journal()
-
-    def _answer(self, answer: Answer, *, durable: bool) -> None:
-        request = self.parked.expected(answer.token)
-        if request is None:  # its connection is gone
-            return
-        if isinstance(answer.result, JoinResult):
-            done = reply(request, join_response(request, answer.result), durable=durable)
-        else:
-            done = reply(request, sync_response(answer.result), durable=durable)
-        self.parked.answer(answer.token, done)
-
-    def _write_journal(self) -> None:
-        self._journal.try_append(b"".join(self._journal_pending))
-        self._journal_pending.clear()
-        if self._journal.is_long:
-            self._journal.replace([frame(record) for record in self.groups.records()])
+        """Apply effects to a standalone broker's group coordinator."""
+        (shard,) = self.shards
+        shard.apply(effects, Instant(shard.partition.log.written_ms * NS_PER_MS))
 
     # -- partitions -------------------------------------------------------------------------
 
@@ -277,10 +244,8 @@ class BrokerState:
                 self._flush_due.pop(partition, None)
                 partition.close()
         self.remove_logs(topic)
-        if self.shards is not None:
-            self.shards.topic_gone(topic, now)
-        else:
-            self.apply(self.groups.forget_topics({topic.name}))
+        for shards in self.internal.values():
+            shards.topic_gone(topic, now)
 
     def remove_logs(self, topic: Topic) -> None:
         """Delete a deleted topic's files, unless they are still being opened."""
@@ -321,7 +286,7 @@ class BrokerState:
         """Return what the topic's configuration means to its logs."""
         config = log_config(self.topics, topic)
         # Group records take their timestamps from the broker's monotonic clock.
-        offset_ms = 0 if topic.name == GROUPS_TOPIC else self._clock_offset_ms
+        offset_ms = 0 if topic.name in INTERNAL_TOPICS else self._clock_offset_ms
         config = msgspec.structs.replace(
             config,
             timestamp_after_max_ms=config.timestamp_after_max_ms + offset_ms,

@@ -8,7 +8,9 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from orderwire.broker.flush import Flush
+from orderwire.broker.internal_topics import standalone_topic
 from orderwire.broker.log.faulty import FaultyStorage
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import ApiKey
@@ -44,13 +46,18 @@ class Machine:
         self.number = 0
 
     def boot(self) -> None:
-        self.node = Node(SETTINGS, self.files, {(self.topic_id, 0): self.log})
+        self.node = Node(
+            SETTINGS,
+            self.files,
+            {(self.topic_id, 0): self.log, (self.offsets_id, 0): self.offsets_log},
+        )
 
     def begin(self) -> None:
         """Make the topic, on the disk that forgets."""
         self.topic_id = self.node.create("t")
         self.node.broker.close(self.node.now)
-        self.log = FaultyStorage()
+        self.log, self.offsets_log = FaultyStorage(), FaultyStorage()
+        self.offsets_id = standalone_topic(GROUPS_TOPIC, self.node.broker.cluster_id).topic_id
         self.boot()
 
     def produce(self) -> None:
@@ -84,6 +91,7 @@ class Machine:
     def power_failure(self) -> None:
         self.files = self.files.after_crash(self.chance)
         self.log = self.log.after_crash(self.chance)
+        self.offsets_log = self.offsets_log.after_crash(self.chance)
         self.waiting.clear()
         self.waiting_commit = -1
         self.boot()
@@ -100,7 +108,8 @@ class Machine:
             offset = records[-1].offset + 1
         for at, value in self.told.items():
             assert found.get(at) == value, f"acknowledged at {at}, now {found.get(at)!r}"
-        kept = self.node.broker.groups.offsets_of("g").get(("t", 0))
+        shards = self.node.broker.coordinators()
+        kept = shards[0].groups.offsets_of("g").get(("t", 0)) if shards else None
         if self.committed >= 0:
             assert kept is not None
             assert kept.offset >= self.committed

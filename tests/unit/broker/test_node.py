@@ -125,33 +125,6 @@ def test_a_disk_fault_under_a_deleted_topic_does_not_end_the_broker() -> None:
     node.broker.committed(commit, node.now)
 
 
-def test_commit_puts_the_data_down_before_the_offsets_that_refer_to_it() -> None:
-    """After a power failure no group is ahead of its data."""
-    disk = FaultyDisk()
-    files = FaultyStorage(disk)
-    node = Node(SAFE, files)
-    node.create("t")
-    node.produce("t", batch(b"a", b"b"))
-    assert node.broker.has_unsynced
-    commit_offset(node, 2)
-    order: list[str] = []
-    commit = node.broker.take_commit(node.now)
-    assert commit is not None
-    (_, _, job), *_ = commit.logs
-    assert job is not None
-    run = job.run
-    job.run = lambda: (order.append("data"), run())[1]  # type: ignore[method-assign]
-    append = node.broker._journal.append
-
-    def noted(framed: bytes) -> None:
-        order.append("offsets")
-        append(framed)
-
-    node.broker._journal.append = noted  # type: ignore[method-assign]
-    commit.run()
-    assert order == ["data", "offsets"]
-
-
 def commit_offset(node: Node, offset: int, topic: str = "t") -> int:
     place = [OffsetCommitRequestPartition(0, offset, 0, "m")]
     ask = OffsetCommitRequest("g", topics=[OffsetCommitRequestTopic(topic, place)])
@@ -169,7 +142,7 @@ def test_offsets_and_topics_survive_a_restart_in_memory_of_the_disk() -> None:
     again = Node(SAFE, node.files, node.logs)
     assert again.broker.cluster_id == node.broker.cluster_id
     described = again.ask(ApiKey.METADATA, 12, MetadataRequest(None)).topics
-    assert [(one.name, bytes(one.topic_id), len(one.partitions)) for one in described] == [
+    assert [(one.name, bytes(one.topic_id), len(one.partitions)) for one in described[1:]] == [
         ("t", topic_id, 2)
     ]
     assert values(again.fetch("t")) == [b"a", b"b"]

@@ -10,7 +10,7 @@ from broker_harness.logs import batch
 from broker_harness.nodes import decode
 from broker_harness.replicated_world import ALL, ID, Puppet, World, produce, produced
 
-from orderwire.broker import coordinators
+from orderwire.broker import internal_topics
 from orderwire.broker.coordinators import RELOAD_NS
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, PartitionLog, Refused
@@ -958,7 +958,7 @@ NAMES = [f"group{number}" for number in range(5)]
 
 def busy(monkeypatch: pytest.MonkeyPatch) -> tuple[Groups, list[int]]:
     """Groups that have committed so often that their partition began anew more than once."""
-    monkeypatch.setattr(coordinators, "SNAPSHOT_FROM_BYTES", 4_000)
+    monkeypatch.setattr(internal_topics, "SNAPSHOT_FROM_BYTES", 4_000)
     world = Groups()
     for number in range(200):
         world.commit(number, NAMES[number % 5])
@@ -984,8 +984,8 @@ def test_a_snapshot_shortens_what_a_successor_reads(monkeypatch: pytest.MonkeyPa
 def test_a_large_snapshot_is_written_in_parts_with_commits_between_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(coordinators, "SNAPSHOT_FROM_BYTES", 6_000)
-    monkeypatch.setattr(coordinators, "SNAPSHOT_PART_BYTES", 100)
+    monkeypatch.setattr(internal_topics, "SNAPSHOT_FROM_BYTES", 6_000)
+    monkeypatch.setattr(internal_topics, "SNAPSHOT_PART_BYTES", 100)
     names = [f"group{number}" for number in range(40)]
     world = Groups()
     expected = dict.fromkeys(names, -1)
@@ -1025,7 +1025,7 @@ def test_a_successor_whose_log_begins_earlier_knows_the_same(
 def test_a_group_that_is_deleted_with_a_snapshot_does_not_come_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(coordinators, "SNAPSHOT_FROM_BYTES", 1_000)
+    monkeypatch.setattr(internal_topics, "SNAPSHOT_FROM_BYTES", 1_000)
     world = Groups()
     world.commit(7, "gone")
     world.keep()

@@ -1,7 +1,6 @@
 """Read a stopped broker's data directory for recovery, and convert a standalone one."""
 
 import contextlib
-import hashlib
 import re
 import secrets
 import time
@@ -20,19 +19,21 @@ from orderwire.aio.storage.files import (
 )
 from orderwire.broker.consumer_groups.group_model import DurableRecord
 from orderwire.broker.consumer_groups.journal import Journal
+from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
 from orderwire.broker.coordination.directory import RECORD_VERSION, DirectoryRecord, PartitionState
 from orderwire.broker.coordination.layout import CONFIG, USERS
 from orderwire.broker.coordination.recovery import RecoveryRefused, summarize_replica
 from orderwire.broker.coordination.recovery_plan import DirectorySummary
-from orderwire.broker.coordinators import GROUPS_CONFIGS
+from orderwire.broker.internal_topics import INTERNAL_CONFIGS, standalone_topic
 from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, PartitionLog, Refused
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
 from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.codec import MALFORMED
+from orderwire.broker.wire.records import build_batch, read_records
 from orderwire.kernel import NS_PER_MS, RemoteProtocolError, parsed
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -110,16 +111,20 @@ class StoppedDirectory:
             summary.replicas.setdefault(key, {})[index] = log
         unnamed = key not in summary.record.topics and key not in summary.hints
         if unnamed and any(map(_holds_group_records, partitions.values())):
-            summary.hints[key] = Topic(GROUPS_TOPIC, bytes.fromhex(key), 0, GROUPS_CONFIGS)
+            summary.hints[key] = Topic(GROUPS_TOPIC, bytes.fromhex(key), 0, INTERNAL_CONFIGS)
 
     def _first_record(
         self, own: _BrokerFile, topics: list[Topic], me: BrokerId, replication: int
     ) -> DirectoryRecord:
         """Describe a standalone broker as a cluster of one, keeping its cluster and topic ids."""
-        if any(topic.name == GROUPS_TOPIC for topic in topics):
-            raise RecoveryRefused(
-                f"{self.path} has a topic named {GROUPS_TOPIC}, which a cluster reserves; delete it"
-            )
+        for topic in topics:
+            if topic.name in INTERNAL_TOPICS and (
+                topic.topic_id != standalone_topic(topic.name, own.cluster_id).topic_id
+            ):
+                raise RecoveryRefused(
+                    f"{self.path} has a client's topic named {topic.name}, which is reserved; start"
+                    " the standalone broker once to rename it"
+                )
         record = DirectoryRecord(
             version=RECORD_VERSION,
             cluster_id=own.cluster_id,
@@ -128,10 +133,11 @@ class StoppedDirectory:
             checkpoint=1,
             next_producer_id=own.next_producer_id,
         )
-        # A fixed id lets an interrupted conversion be repeated.
-        groups_id = hashlib.sha256(own.cluster_id.encode()).digest()[:16]
-        groups = Topic(GROUPS_TOPIC, groups_id, BrokerSettings().group_partitions, GROUPS_CONFIGS)
-        for topic in (*topics, groups):
+        if not any(topic.name == GROUPS_TOPIC for topic in topics):
+            # A fixed id lets an interrupted conversion be repeated.
+            groups = standalone_topic(GROUPS_TOPIC, own.cluster_id)
+            topics = [*topics, replace(groups, partitions=BrokerSettings().group_partitions)]
+        for topic in topics:
             key, count = topic.topic_id.hex(), topic.partitions
             configs = topic.configs | {"orderwire.mode": Mode.ACTIVE_STANDBY.value}
             record.topics[key] = replace(
@@ -167,10 +173,10 @@ class StoppedDirectory:
 def _adopt(path: Path, records: list[DurableRecord]) -> None:
     """Append group records to a log, and mark the whole log as committed."""
     storage, now_ms = DiskStorage(path), time.time_ns() // NS_PER_MS
-    config = LogConfig(max_message_bytes=int(GROUPS_CONFIGS["max.message.bytes"]))
+    config = LogConfig(max_message_bytes=int(INTERNAL_CONFIGS["max.message.bytes"]))
     with contextlib.closing(PartitionLog.open(storage, config, now_ms, cuts_damage=False)) as log:
         for record in records:
-            batch = build_batch([Record(msgspec.msgpack.encode(record), timestamp=now_ms)])
+            batch = build_batch([replace(encode_record(record, keyed=True), timestamp=now_ms)])
             if isinstance(result := log.append(batch, 0, now_ms), Refused):
                 raise RecoveryRefused(f"cannot copy group {record.group_id!r}: {result.message}")
     kept = Kept(storage)
@@ -180,8 +186,11 @@ def _adopt(path: Path, records: list[DurableRecord]) -> None:
 
 def _holds_group_records(partition: Path) -> bool:
     for segment in sorted(partition.glob("*.log"))[:1]:
-        with segment.open("rb") as file, contextlib.suppress(RemoteProtocolError, *UNREADABLE):
+        with (
+            segment.open("rb") as file,
+            contextlib.suppress(RemoteProtocolError, *UNREADABLE, *MALFORMED),
+        ):
             for record in read_records(file.read(_SAMPLE_BYTES)):
-                msgspec.msgpack.Decoder(DurableRecord).decode(record.value or b"")
+                decode_record(record)
                 return True
     return False

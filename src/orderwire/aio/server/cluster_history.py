@@ -19,7 +19,7 @@ from orderwire.aio.server.history_options import HistoryOptions
 from orderwire.aio.server.history_publisher import HistoryPublisher, Job, RowSink, topic_sink
 from orderwire.aio.server.history_spool import Advanced, HistorySpool, Row, Told
 from orderwire.broker.log import LogDamaged, Refused, StorageError
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication import effects
 from orderwire.broker.replication.view import BrokerId
@@ -127,7 +127,7 @@ class ClusterHistory:
             self._arm()
 
     def _tell(self, topic: str, index: int, event: Told) -> None:
-        if self._closed or topic in (self.options.topic, GROUPS_TOPIC):
+        if self._closed or topic in (self.options.topic, *INTERNAL_TOPICS):
             return
         key = (topic, index)
         if self._backlog >= ROWS_MAX:

@@ -570,11 +570,7 @@ class BrokerServer:
             return
         self._current = None
         for slot, reply in waiting:
-            if commit.groups_saved:
-                slot.fill(reply)
-            else:
-                self._refuse(slot.connection.client.host, "cannot save groups: the disk is full")
-                slot.connection.abort()
+            slot.fill(reply)
         self._committing = False
         if self._commits or self._unsynced or self.broker.has_unsynced:
             self._commit_soon()

@@ -12,7 +12,7 @@ from orderwire.broker.coordination.recovery import (
     ReplicaSummary,
     rebuild_partition,
 )
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.metadata.topics import Topic, name_error
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
@@ -90,7 +90,7 @@ def plan_recovery(
             raise RecoveryRefused(error or f"topic name {name!r} is in use; choose another")
         taken.add(name)
         topic = replace(topic, name=name)
-        if name != GROUPS_TOPIC and not any(key in each.topics for each in saved):
+        if name not in INTERNAL_TOPICS and not any(key in each.topics for each in saved):
             topic = replace(topic, configs=topic.configs | _NO_RETENTION)
             mode = topic.configs.get("orderwire.mode", Mode.ACTIVE_STANDBY.value)
             plan.warnings.append(

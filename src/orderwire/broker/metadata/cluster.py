@@ -23,6 +23,8 @@ Done: TypeAlias = Callable[[Refusal | None], None]
 """Called once: None when it was done."""
 GROUPS_TOPIC = "__consumer_offsets"
 """Holds consumer groups and their offsets.  Always active-standby."""
+INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, "__transaction_state"})
+"""Written only by coordinators."""
 
 
 class Question(IntEnum):

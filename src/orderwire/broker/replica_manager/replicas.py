@@ -14,7 +14,7 @@ import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, LogDamaged, Refused, StorageFull
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Cluster, Done
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Cluster, Done
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.partitions import Partition
@@ -224,7 +224,7 @@ class Replicas:
 
     def _space_refusal(self, partition: Partition, size: int) -> Refused | None:
         space = self._broker.space
-        if space is None or (partition.topic == GROUPS_TOPIC and not space.exhausted):
+        if space is None or (partition.topic in INTERNAL_TOPICS and not space.exhausted):
             return None
         refusal = space.refusal(size)
         if refusal is not None and partition.replica and not partition.replica.takes_produce:
@@ -273,13 +273,13 @@ class Replicas:
                 if self.on_advance is not None:
                     self.on_advance(partition, effect.high_watermark)  # type: ignore[union-attr]
                 broker.advance(partition, effect.high_watermark)  # type: ignore[union-attr]
-                if partition.topic == GROUPS_TOPIC:
+                if partition.topic in INTERNAL_TOPICS:
                     self.later(partial(broker.groups_advanced, partition))
             elif kind is Sync:
                 broker.dirty(partition)
             else:
                 self.cluster.carry_out(partition.of, partition.index, effect)
-                if kind is Note and partition.topic == GROUPS_TOPIC:
+                if kind is Note and partition.topic in INTERNAL_TOPICS:
                     event = type(effect.event)  # type: ignore[union-attr]
                     if event is Recovered:
                         self.later(partial(broker.groups_recovered, partition))
@@ -569,7 +569,7 @@ class Replicas:
         records = getattr(message, "records", None) or getattr(message, "data", None)
         if type(message) is CommittedLog and message.offset < partition.log.end_offset:
             records = None  # a rejoining replica compares these with the batches that it has
-        if records and space and partition.topic != GROUPS_TOPIC and not partition.given_up:
+        if records and space and partition.topic not in INTERNAL_TOPICS and not partition.given_up:
             fits = space.takes_replicated(len(records))
             if space.full is not None and self.is_original(partition):
                 if partition.mode is Mode.ACTIVE_ACTIVE_LANES:  # the sender still accepts writes

@@ -7,9 +7,9 @@ from zlib import crc32
 
 import msgspec
 
-from orderwire.broker.coordinators import GROUPS_CONFIGS
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Done, placed
+from orderwire.broker.internal_topics import INTERNAL_CONFIGS
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Done, placed
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.view import BrokerId
@@ -193,7 +193,7 @@ def warn_of_single_replica(broker: BrokerState, topic: Topic, now: Instant) -> N
 
 def of_the_cluster(broker: BrokerState, name: str) -> Refusal | None:
     """Refuse what a client wants to do to the topic that keeps the groups: they would be lost."""
-    if broker.replicas is None or name != GROUPS_TOPIC:
+    if name not in INTERNAL_TOPICS:
         return None
     return Refusal(ErrorCode.INVALID_TOPIC_EXCEPTION, f"{name} is an internal topic")
 
@@ -204,14 +204,18 @@ def made_by_itself(broker: BrokerState, name: str, now: Instant) -> Topic | Refu
     In a cluster that takes time: it is begun, and the client is told to ask again.
     """
     replicas = broker.replicas
+    if replicas is None and name in INTERNAL_TOPICS:
+        if name in broker.internal:
+            broker.internal[name].open_standalone(now)
+        return broker.topics.get(name) or Refusal(ErrorCode.LEADER_NOT_AVAILABLE, "not created yet")
     if replicas is None:
         made = broker.topics.create(name, -1, {})
         if isinstance(made, Topic):
             broker.open_partitions(made, now)
         return made
     partitions, configs = -1, dict[str, str]()
-    if name == GROUPS_TOPIC:
-        partitions, configs = broker.settings.group_partitions, GROUPS_CONFIGS
+    if name in INTERNAL_TOPICS:
+        partitions, configs = broker.settings.group_partitions, INTERNAL_CONFIGS
     checked = broker.topics.create(name, partitions, configs, dry_run=True)
     if isinstance(checked, Refusal):
         return checked

@@ -7,6 +7,7 @@ from typing import TypeAlias
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
+    INTERNAL_TOPICS,
     BrokerAddress,
     group_partition,
     named_leader,
@@ -235,7 +236,7 @@ class _Replicated:
         return MetadataResponseTopic(
             name=topic.name,
             topic_id=topic.topic_id,
-            is_internal=topic.name == GROUPS_TOPIC,
+            is_internal=topic.name in INTERNAL_TOPICS,
             partitions=[
                 self._partition(index, members, self._view(topic, index), lanes=lanes)
                 for index, members in enumerate(topic.replicas)

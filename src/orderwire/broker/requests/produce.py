@@ -2,7 +2,7 @@
 
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import Appended, Refused, StorageError
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Client, Outcome, Reply, Request, reply
@@ -81,7 +81,7 @@ def produce(broker: BrokerState, request: Request, now: Instant) -> Reply | Outc
                     of = known.topic_id if known else bytes(topic.topic_id) if by_id else name
                     broker.refused.absent(of, data.index, data.records)
                 answer = PartitionProduceResponse(data.index, error, -1)
-            elif partition.replica is not None and partition.topic == GROUPS_TOPIC:
+            elif partition.topic in INTERNAL_TOPICS:
                 answer = PartitionProduceResponse(data.index, ErrorCode.INVALID_TOPIC_EXCEPTION, -1)
             elif partition.replica is not None and data.records:
                 waiting.ask(partition, answers, data.records, now)
@@ -176,15 +176,13 @@ def produce_single(
         except UnicodeDecodeError:
             return None
     partition = broker.partition(name, index)
-    if partition is None or not records or acks not in ACKS_WITH_REPLY:
+    if partition is None or not records or acks not in ACKS_WITH_REPLY or name in INTERNAL_TOPICS:
         return None
     if partition.replica is not None and not partition.replica.takes_produce:
         return None  # it may be held until ours does
     if not may(broker, client, Operation.WRITE, ResourceType.TOPIC, name):
         return None
     if partition.replica is not None:
-        if name == GROUPS_TOPIC:
-            return None
         waiting = SingleWaiting(broker, token, version, correlation_id, topic, partition)
         waiting.ask(client.connection, records, acks, now)
         if waiting.done is not None:

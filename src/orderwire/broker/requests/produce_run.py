@@ -5,7 +5,7 @@ from crc32c import crc32c
 
 from orderwire.broker.log import Admitted, Batch, ProducerBatch, Refused, Sequenced, StorageError
 from orderwire.broker.log.validation import Validator, set_max_timestamp
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replies import Client, Reply
 from orderwire.broker.requests.permission import Operation, ResourceType, may
@@ -64,8 +64,10 @@ def produce_run(
         broker, client, Operation.WRITE, ResourceType.TOPIC, partition.topic
     ):
         return None
+    if partition.topic in INTERNAL_TOPICS:
+        return None
     if partition.replica is not None:
-        if partition.topic == GROUPS_TOPIC or not partition.replica.takes_produce:
+        if not partition.replica.takes_produce:
             return None
         count_max = min(requests_max, partition.log.config.batches_per_append_max)
         found = _alike(shape, data, at, count_max, request_bytes_max)
