@@ -4,14 +4,13 @@ import asyncio
 import signal
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import click
 import msgspec
 
-from orderwire.aio.net.addresses import is_loopback, join_address, split_address
+from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.server.cluster_member import ClusterJoining
 from orderwire.aio.server.server import BrokerLimits, BrokerServer
 from orderwire.broker.consumer_groups.group_model import GroupSettings
@@ -22,6 +21,7 @@ from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
 from orderwire.cli.options.broker_security import security_of, security_options
 from orderwire.cli.options.cluster import member_options, taken
+from orderwire.cli.options.listeners import LISTENER_OPTION, Settings, listeners_of, parse_address
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.server import server_command
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
@@ -30,16 +30,13 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 
 _GROUPS_MAX = GroupSettings().groups_max
+_RACK_CHARACTERS_MAX = 255
 
 
-def parse_address(text: str, option: str) -> tuple[str, int]:
-    """Split HOST:PORT; an IPv6 address stands in brackets.  Raises click.UsageError."""
-    host, _, port = text.rpartition(":")
-    if host and port.isdecimal():
-        bare = host.strip("[]")  # brackets are optional here, and "[]" means every interface
-        with suppress(LocalProtocolError):
-            return bare, split_address(join_address(bare or "::", int(port)))[1]
-    raise click.UsageError(f"{option} is {text!r}; expected HOST:PORT, as in 127.0.0.1:9092")
+def _check_rack(context: click.Context, option: click.Parameter, rack: str | None) -> str | None:
+    if rack is not None and not (0 < len(rack) <= _RACK_CHARACTERS_MAX and rack.isprintable()):
+        raise click.BadParameter(f"{rack[:40]!r}; expected 1 to {_RACK_CHARACTERS_MAX} characters")
+    return rack
 
 
 @server_command(
@@ -62,12 +59,18 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
     help="HOST:PORT advertised to clients. Default: the listener's address; for 0.0.0.0 or ::, an"
     " address of this machine.",
 )
+@LISTENER_OPTION
 @click.option(
     "--node-id",
     default=1,
     show_default=True,
     type=click.IntRange(0, (1 << 31) - 1),
     help="Broker id, unique within a cluster.",
+)
+@click.option(
+    "--rack",
+    callback=_check_rack,
+    help="Rack or availability zone. The replicas of a new partition are spread over racks.",
 )
 @click.option(
     "--flush",
@@ -171,6 +174,8 @@ def command(
     tied: bool,
     as_json: bool,
     groups_max: int = _GROUPS_MAX,
+    listener: tuple[Settings, ...] = (),
+    rack: str | None = None,
     **member: Any,
 ) -> None:
     """Run a Kafka-protocol broker.
@@ -185,7 +190,9 @@ def command(
             "authentication; listen on 127.0.0.1, pass --tls-cert, --tls-key and --sasl, or pass "
             "--insecure"
         )
-    security, users = secured.settings(), secured.accounts()
+    listeners = listeners_of(listener, insecure=insecure)
+    security = secured.settings(sasl_elsewhere=any(one.mechanisms for one in listeners))
+    users = secured.accounts()
     defaults = pairs(topic_config, "--topic-config")
     refusal = check_configs(defaults)
     if refusal is not None:
@@ -200,6 +207,7 @@ def command(
         defaults.setdefault("min.insync.replicas", "2")
     settings = BrokerSettings(
         node_id=node_id,
+        rack=rack,
         flush=Flush(flush),
         scrub_bytes_per_s=scrub_bytes_per_s,
         topics=TopicSettings(
@@ -229,6 +237,7 @@ def command(
             cluster=None if joined is None else ClusterJoining(joined, node_id),
             security=security,
             tls=tls,
+            listeners=listeners,
         )
         await server.set_users(users)
         stop = asyncio.Event()
@@ -238,13 +247,16 @@ def command(
             server.loop.add_signal_handler(name, stop.set)
         server.failed.add_done_callback(lambda _: stop.set())
         address = join_address(*server.address)
+        named = {name: join_address(*bound) for name, bound in server.addresses.items()}
         if as_json:
-            listening = {"listen": address}
+            listening: dict[str, Any] = {"listen": address, "listeners": named}
             if server.host is not None:
                 listening["internal"] = join_address(*server.host.links.address)
             emit_json(listening)
         else:
             emit(f"listening on {address}")
+            for name, bound in named.items():
+                emit(f"listener {name} on {bound}")
         await stop.wait()
         failed = server.failed.result() if server.failed.done() else None
         await server.close()

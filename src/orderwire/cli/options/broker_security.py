@@ -19,6 +19,23 @@ from orderwire.kernel.text import decode_text
 _USERS_FILE_BYTES_MAX = 1 << 20
 
 
+def server_tls(
+    cert: Path | str | None, key: Path | str | None, option: str = "--tls"
+) -> ssl.SSLContext | None:
+    """Load a listener's certificate, if any. Raises click.UsageError and LocalProtocolError."""
+    if cert is None and key is None:
+        return None
+    if cert is None or key is None:
+        raise click.UsageError(f"{option}-cert and {option}-key must be used together")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    try:
+        context.load_cert_chain(cert, key)
+    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+        raise LocalProtocolError(f"cannot load the TLS files {cert} and {key}: {error}") from error
+    return context
+
+
 class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
     """What the options say."""
 
@@ -35,29 +52,18 @@ class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
 
         Raises click.UsageError, and LocalProtocolError when files do not fit.
         """
-        if self.tls_cert is None and self.tls_key is None:
-            return None
-        if self.tls_cert is None or self.tls_key is None:
-            raise click.UsageError("--tls-cert and --tls-key must be used together")
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        try:
-            context.load_cert_chain(self.tls_cert, self.tls_key)
-        except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-            files = f"{self.tls_cert} and {self.tls_key}"
-            raise LocalProtocolError(f"cannot load the TLS files {files}: {error}") from error
-        return context
+        return server_tls(self.tls_cert, self.tls_key)
 
     @property
     def is_protected(self) -> bool:
         """Whether strangers learn nothing: encrypted, and asked who they are."""
         return self.tls_cert is not None and bool(self.sasl)
 
-    def settings(self) -> SecuritySettings | None:
+    def settings(self, *, sasl_elsewhere: bool = False) -> SecuritySettings | None:
         """Return what is demanded; None: nothing.  Raises click.UsageError."""
         if self.allow_without_acl and not self.authorize:
             raise click.UsageError("--allow-without-acl requires --authorize")
-        if not self.sasl:
+        if not (self.sasl or sasl_elsewhere):
             if self.authorize or self.users is not None or self.super_user:
                 raise click.UsageError("--authorize, --users and --super-user require --sasl")
             return None

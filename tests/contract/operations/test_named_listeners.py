@@ -1,0 +1,107 @@
+"""Clients are referred to the listener that they came through, and meet its security."""
+
+import contextlib
+import socket
+
+import pytest
+import released
+from certificates import Authority
+from confluent_kafka import Consumer, KafkaException, Producer, admin
+
+from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
+from orderwire.aio.launch.cluster import ClusterProcess
+
+TIMEOUT_S = 60
+pytestmark = pytest.mark.interop
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def brokers_of(client):
+    found = admin.AdminClient(client).list_topics(timeout=TIMEOUT_S).brokers
+    return {number: f"{broker.host}:{broker.port}" for number, broker in found.items()}
+
+
+def test_each_listener_has_its_own_address_and_security(tmp_path):
+    authority = Authority(tmp_path, "plant")
+    cert, key = authority.issue("broker")
+    (tmp_path / "users").write_text("root=root-password\n")
+    (tmp_path / "users").chmod(0o600)
+    secure, translated = free_port(), free_port()
+    (tmp_path / "broker.toml").write_text(f"""
+        users = "users"
+        authorize = true
+        super-user = "User:root"
+        rack = "hall 1"
+        [[listener]]
+        name = "secure"
+        listen = "127.0.0.1:{secure}"
+        tls-cert = "{cert.relative_to(tmp_path)}"
+        tls-key = "{key.relative_to(tmp_path)}"
+        sasl = ["PLAIN", "SCRAM-SHA-256"]
+        [[listener]]
+        name = "translated"
+        listen = "127.0.0.1:{translated}"
+        advertise = "localhost:{translated}"
+    """)
+    with BrokerProcess.start(tmp_path / "data", f"--config={tmp_path}/broker.toml") as broker:
+        root = released.login(f"127.0.0.1:{secure}", "root")
+        root |= {"security.protocol": "SASL_SSL", "ssl.ca.location": str(authority.ca)}
+        anonymous = {"bootstrap.servers": f"127.0.0.1:{translated}"}
+        assert brokers_of(root) == {1: f"127.0.0.1:{secure}"}
+        assert brokers_of(anonymous) == {1: f"localhost:{translated}"}
+        assert brokers_of({"bootstrap.servers": broker.address}) == {1: broker.address}
+
+        allowed, denied = admin.AdminClient(root), admin.AdminClient(anonymous)
+        released.results(allowed.create_topics([admin.NewTopic("orders", 2)]))
+        with pytest.raises(KafkaException, match="AUTHORIZATION_FAILED"):
+            released.results(denied.delete_topics(["orders"]))
+        (node,) = allowed.describe_cluster().result(TIMEOUT_S).nodes
+        assert (node.port, node.rack) == (secure, "hall 1")
+
+        with pytest.raises(BrokerDidNotStart, match="in use"):
+            BrokerProcess.start(tmp_path / "b", f"--listener=name=x,listen=127.0.0.1:{secure}")
+
+
+@pytest.mark.extended
+def test_a_cluster_refers_clients_to_their_listener_and_spreads_replicas_over_racks(tmp_path):
+    outside = {number: f"127.0.0.1:{free_port()}" for number in range(3)}
+    racks = ["a", "a", "b"]
+    each = [[f"--listener=name=outside,listen={outside[n]}", f"--rack={racks[n]}"] for n in outside]
+    partial = f"127.0.0.1:{free_port()}"
+    each[0].append(f"--listener=name=partial,listen={partial}")
+    with ClusterProcess.start(tmp_path, each=each) as cluster:
+        client = {"bootstrap.servers": outside[0]}
+        assert brokers_of(client) == outside
+        inside = {number: broker.address for number, broker in enumerate(cluster.brokers)}
+        assert brokers_of({"bootstrap.servers": cluster.bootstrap}) == inside
+
+        manager = admin.AdminClient(client)
+        released.results(manager.create_topics([admin.NewTopic("orders", 6, 2)]))
+        nodes = manager.describe_cluster().result(TIMEOUT_S).nodes
+        assert [(f"{n.host}:{n.port}", n.rack) for n in nodes] == [
+            *zip(outside.values(), racks, strict=True)
+        ]
+        partitions = manager.list_topics(timeout=TIMEOUT_S).topics["orders"].partitions.values()
+        assert all({racks[n] for n in each.replicas} == {"a", "b"} for each in partitions)
+        assert sorted(each.replicas[0] for each in partitions) == [0, 0, 1, 1, 2, 2]
+
+        producer = Producer(client)
+        for index in range(6):
+            producer.produce("orders", b"x", partition=index)
+        assert producer.flush(TIMEOUT_S) == 0
+        group = {"group.id": "billing", "auto.offset.reset": "earliest"}
+        with contextlib.closing(Consumer(client | group)) as consumer:
+            consumer.subscribe(["orders"])
+            assert [record.value() for record in consumer.consume(6, TIMEOUT_S)] == [b"x"] * 6
+            (found,) = released.results(manager.describe_consumer_groups(["billing"]))
+            coordinator = found.coordinator
+            assert f"{coordinator.host}:{coordinator.port}" == outside[coordinator.id]
+
+        isolated = admin.AdminClient({"bootstrap.servers": partial}).list_topics(timeout=TIMEOUT_S)
+        assert list(isolated.brokers) == [0]
+        assert {each.leader for each in isolated.topics["orders"].partitions.values()} == {0, -1}
+        assert "broker 1 has no --listener partial" in cluster.brokers[0].log.read_text()
