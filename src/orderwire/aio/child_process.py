@@ -14,12 +14,18 @@ from pathlib import Path
 from typing import Any
 
 LOG_TAIL_BYTES = 2_000
+_SERVER_SETTINGS = tuple(
+    f"ORDERWIRE_{name}_" for name in ("BOOTSTRAP", "BROKER", "CHANNEL", "WEB", "ZOOKEEPER")
+)
+"""Not inherited: they describe the operator's own server, and could join a child to its cluster."""
 
 
 @contextmanager
 def _defaults(log: Path) -> Iterator[dict[str, Any]]:
+    env = {key: value for key, value in os.environ.items() if not key.startswith(_SERVER_SETTINGS)}
     with log.open("ab") as out:
-        yield {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out, "start_new_session": True}
+        streams = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out}
+        yield streams | {"start_new_session": True, "env": env}
 
 
 def spawn(command: Sequence[str], log: Path, **options: Any) -> subprocess.Popen[bytes]:

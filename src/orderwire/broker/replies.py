@@ -32,6 +32,8 @@ class Client(msgspec.Struct, frozen=True):
     """Tells this broker's connections apart."""
     redirected: dict[object, int] = msgspec.field(default_factory=dict)
     """Until when a partition is read here though it was offered elsewhere."""
+    listener: str = ""
+    """The name of the listener that it connected to; empty for the main one."""
 
     @property
     def principal(self) -> str:

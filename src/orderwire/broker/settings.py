@@ -13,6 +13,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     node_id: int = 1
     """The broker's number in the cluster."""
+    rack: str | None = None
+    """Its failure domain. The replicas of a new partition are spread over racks."""
     flush: Flush = Flush.GROUP
     """When produce requests and offset commits are answered."""
     topics: TopicSettings = TopicSettings()

@@ -2,7 +2,6 @@
 
 import asyncio
 import ipaddress
-import logging
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -15,11 +14,12 @@ from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
-from orderwire.cli.output import EXIT_GOOD, emit, emit_json, log_to_stderr, progress
+from orderwire.cli.options.server import server_command
+from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import first_of, run_until_stopped
 
 
-@click.command(epilog="Example:  orderwire up --data plant-data --replicas 3")
+@server_command("up", epilog="Example:  orderwire up --data plant-data --replicas 3")
 @click.option(
     "--data",
     default="orderwire-data",
@@ -74,8 +74,6 @@ def command(
     check_listen(listen, is_protected=insecure or tls_cert is not None)
     if users is not None:
         broker_options = ("--sasl=SCRAM-SHA-256", f"--users={users}", *broker_options)
-    log_to_stderr()
-    logging.getLogger("orderwire.aio.launch").setLevel(logging.INFO)
 
     async def work(stop: asyncio.Event) -> int:
         host, port = await looked_up_ipv4(listen)

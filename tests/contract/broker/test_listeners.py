@@ -14,7 +14,7 @@ from protocol_harness.quiet_links import quiet_links
 from orderwire.aio.cluster import link as cluster_link
 from orderwire.aio.cluster import links as cluster_links
 from orderwire.aio.cluster.links import STRANGERS_MAX
-from orderwire.aio.server import server as broker_server
+from orderwire.aio.server import listener
 from orderwire.aio.server.server import BrokerLimits, BrokerServer
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
@@ -42,7 +42,7 @@ def is_shut(caller: socket.socket) -> bool:
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """However slow this machine is: who is shut was turned away, and has not been too slow."""
-    monkeypatch.setattr(broker_server, "_HANDSHAKE_S", 60.0)
+    monkeypatch.setattr(listener, "_HANDSHAKE_S", 60.0)
     monkeypatch.setattr(cluster_link, "HELLO_WAIT_S", 60.0)
     monkeypatch.setattr(cluster_links, "HELLO_WAIT_S", 60.0)
 

@@ -14,7 +14,7 @@ from orderwire.aio.cluster.security import ClusterSecurity
 from orderwire.aio.cluster.session import KeptSession
 from orderwire.aio.cluster.zookeeper import ClusterZookeeper
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
-from orderwire.aio.net.addresses import join_address
+from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Ensemble
 from orderwire.aio.zookeeper.protection import protect_cluster
@@ -85,7 +85,12 @@ class ZookeeperDriver:
         return "" if self._zookeeper is None else self._zookeeper.cluster_id
 
     async def start(
-        self, member: ClusterMember, client: tuple[str, int], internal: tuple[str, int]
+        self,
+        member: ClusterMember,
+        client: tuple[str, int],
+        internal: tuple[str, int],
+        listeners: Mapping[str, tuple[str, int]] | None = None,
+        rack: str | None = None,
     ) -> None:
         """Register this broker and read what there is.
 
@@ -94,8 +99,12 @@ class ZookeeperDriver:
         servers = Ensemble.parse(self._ensemble).servers
         client = await routable(client, servers, "--advertise")
         internal = await routable(internal, servers, "--internal-advertise")
+        named = {
+            name: join_address(*await routable(address, servers, f"advertise of --listener {name}"))
+            for name, address in (listeners or {}).items()
+        }
         broker = BrokerData(
-            *client, join_address(*internal), self._incarnation, level=FEATURE_LEVEL
+            *client, join_address(*internal), self._incarnation, named, FEATURE_LEVEL, rack
         )
         self._zookeeper = ClusterZookeeper(
             self._ensemble,
@@ -149,7 +158,8 @@ class ZookeeperDriver:
         if known is not self._addressed:  # it is replaced, never changed
             self._addressed = known
             self._addresses = tuple(
-                BrokerAddress(broker, data.host, data.port) for broker, data in known.items()
+                BrokerAddress(broker, data.host, data.port, data.rack, _listeners(data))
+                for broker, data in known.items()
             )
         return self._addresses
 
@@ -160,6 +170,12 @@ class ZookeeperDriver:
             if broker != self._me:
                 with contextlib.suppress(LocalProtocolError):
                     peers[broker] = peer_of(data.internal, data.incarnation)
+            if missing := self._known().get(self._me, data).listeners.keys() - data.listeners:
+                _LOG.warning(
+                    "broker %d has no --listener %s, whose clients cannot reach its partitions",
+                    broker,
+                    ", ".join(sorted(missing)),
+                )
         return peers
 
     def _known(self) -> Mapping[BrokerId, BrokerData]:
@@ -293,6 +309,14 @@ _REFUSED = {
     Failure.NO_ZNODE: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
     Failure.BAD_VERSION: ErrorCode.REQUEST_TIMED_OUT,
 }
+
+
+def _listeners(data: BrokerData) -> dict[str, tuple[str, int]]:
+    found = {}
+    for name, address in data.listeners.items():
+        with contextlib.suppress(LocalProtocolError):
+            found[name] = split_address(address)
+    return found
 
 
 def _by_zookeeper(topic: Topic) -> bool:

@@ -64,7 +64,12 @@ class Driver(Protocol):
         ...
 
     async def start(
-        self, member: ClusterMember, client: tuple[str, int], internal: tuple[str, int]
+        self,
+        member: ClusterMember,
+        client: tuple[str, int],
+        internal: tuple[str, int],
+        listeners: Mapping[str, tuple[str, int]] | None = None,
+        rack: str | None = None,
     ) -> None:
         """Tell of this broker where clients and brokers find it, and tell `member` of all there is.
 
@@ -198,7 +203,12 @@ class ClusterHost:
             status=self.status_bytes,
         )
 
-    async def start(self, server: HostOwner, client: tuple[str, int]) -> None:
+    async def start(
+        self,
+        server: HostOwner,
+        client: tuple[str, int],
+        listeners: Mapping[str, tuple[str, int]] | None = None,
+    ) -> None:
         """Join the cluster; the internal listener listens already."""
         self._server = server
         history = self._history
@@ -206,7 +216,11 @@ class ClusterHost:
             assert server.broker.replicas is not None
             server.broker.replicas.on_advance = history.advanced
         internal = without_wildcard(self._advertised, self.links.address[0]) or self.links.address
-        await self.driver.start(self, client, internal)
+        rack = server.broker.settings.rack
+        if listeners or rack:
+            await self.driver.start(self, client, internal, listeners, rack)
+        else:  # a driver written for 0.1.0 takes neither
+            await self.driver.start(self, client, internal)
         if self.metadata is not None:
             self.metadata.on_mismatch = server.fail
             self._broker.replicas.has_seen_peers |= self.metadata.has_peers

@@ -7,6 +7,7 @@ from typing import Protocol, cast
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.server.limits import BrokerLimits
+from orderwire.aio.server.listener import Listener
 from orderwire.aio.server.outbox import Outbox
 from orderwire.aio.server.tls_outbox import TlsOutbox
 from orderwire.broker.log import StorageError
@@ -60,7 +61,7 @@ class ConnectionOwner(Protocol):
     holds_durable: bool
     next_token: Callable[[], int]
 
-    def login(self) -> Login | None:
+    def login(self, listener: Listener | None) -> Login | None:
         """Start authentication; None if it is not required."""
 
     def advertised_to(self, host: str, port: int) -> tuple[str, int]:
@@ -97,8 +98,9 @@ class ConnectionOwner(Protocol):
 class Connection(BufferedProtocol):
     """Parses every complete frame of a read, and sends the replies of a read together."""
 
-    def __init__(self, server: ConnectionOwner) -> None:
+    def __init__(self, server: ConnectionOwner, listener: Listener | None = None) -> None:
         self._server = server
+        self._listener = listener
         self._limits = server.limits
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
         self._head = 0
@@ -142,9 +144,11 @@ class Connection(BufferedProtocol):
         self._transport = cast(Transport, transport)
         peer = self._transport.get_extra_info("peername") or ("",)
         own = self._transport.get_extra_info("sockname") or ("", 0)
-        host, port = self._server.advertised_to(str(own[0]), int(own[1]))
+        server, listener = self._server, self._listener
+        host, port = (listener or server).advertised_to(str(own[0]), int(own[1]))
+        name = "" if listener is None else listener.name
         self.client = Client(
-            str(peer[0]), host, port, self._server.login(), self._server.next_token()
+            str(peer[0]), host, port, server.login(listener), server.next_token(), listener=name
         )
         self.opened = self.last = self.frame_since = self._server.clock.now()
         if not self._server.admit(self):

@@ -7,7 +7,7 @@ import secrets
 import time
 from asyncio import AbstractEventLoop, Server, TimerHandle
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
@@ -25,6 +25,7 @@ from orderwire.aio.server.cluster_host import ClusterHost
 from orderwire.aio.server.connection import Connection, Slot
 from orderwire.aio.server.limits import BrokerFailed as BrokerFailed
 from orderwire.aio.server.limits import BrokerLimits as BrokerLimits
+from orderwire.aio.server.listener import Listener
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.aio.storage.private import PrivateStorage
 from orderwire.broker.coordination.directory import MetadataMismatch
@@ -47,11 +48,8 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
 
 _LOG = logging.getLogger(__name__)
-_HANDSHAKE_S = 10.0
-"""How long a client may take over its TLS handshake."""
 _TICK_S = 1.0
 """How often time limits of connections and free disk space are checked."""
-_BACKLOG = 1_024
 _DRAIN_S = 2.0
 """How long a stopping broker waits for clients to take replies that are on their way."""
 _LATE_NS = 20 * NS_PER_MS
@@ -78,7 +76,7 @@ class Joining(Protocol):
 
 
 class BrokerServer:
-    """One broker, one listener."""
+    """One broker and its client listeners."""
 
     def __init__(
         self,
@@ -98,6 +96,8 @@ class BrokerServer:
         self.refusals: Counter[str] = Counter()
         """Closed or refused connections by peer address."""
         self.address: tuple[str, int] = ("", 0)
+        self.addresses: dict[str, tuple[str, int]] = {}
+        """Where the named listeners are bound."""
         self.failed: asyncio.Future[BrokerFailed] = self.loop.create_future()
         """Done when the broker had to stop by itself."""
         self._files = files
@@ -122,7 +122,7 @@ class BrokerServer:
         """Who waits for the commit that is being written."""
         self._has_read = False  # whether a late timer has waited for what had come
         self._ticker: TimerHandle | None = None
-        self._server: Server | TlsListener | None = None
+        self._servers: list[Server | TlsListener] = []
         self.host = host
         """This broker's part in its cluster; None when it is alone."""
         self.next_token: Callable[[], int] = count(1).__next__
@@ -151,7 +151,7 @@ class BrokerServer:
         future = self.loop.run_in_executor(self._opener, job)
 
         def opened(done: "asyncio.Future[Any]") -> None:
-            if done.cancelled() or self._server is None or self.failed.done():
+            if done.cancelled() or not self._servers or self.failed.done():
                 return
             try:
                 then(done.result(), self.clock.now())
@@ -178,16 +178,21 @@ class BrokerServer:
         cluster: Joining | None = None,
         security: SecuritySettings | None = None,
         tls: SSLContext | None = None,
+        listeners: Sequence[Listener] = (),
     ) -> "BrokerServer":
         """Recover the data directory and listen; with `cluster`, as a member of one.
 
         Port 0 takes a free one; `address` tells which.  `advertise` is the address clients are
-        told to use; by default the one they connected to.  With `tls` every connection is
-        encrypted.  Raises DataDirectoryInUse, and OSError when the address cannot be bound.
+        told to use; by default the one they connected to.  `tls` and the mechanisms of
+        `security` apply to this main listener; further `listeners` have their own.  Raises
+        DataDirectoryInUse, and OSError when an address cannot be bound.
         """
+        if security is None and any(listener.mechanisms for listener in listeners):
+            security = SecuritySettings()
         descriptors.raise_limit()
         files = BrokerFiles(data, alone=cluster is None)
         member: ClusterHost | None = None
+        server: BrokerServer | None = None
         try:
             if cluster is not None:
                 member = await cluster.join(data)
@@ -203,8 +208,10 @@ class BrokerServer:
                 None if security is None else cls._guarded(data, security, alone=cluster is None),
                 tls,
             )
-            await server._listen(host, port)
+            await server._listen(host, port, listeners)
         except BaseException:
+            for listening in () if server is None else server._servers:
+                listening.close()
             if member is not None:
                 await member.close()
             files.close()
@@ -221,24 +228,18 @@ class BrokerServer:
         store.tell(guard)
         return guard
 
-    async def _listen(self, host: str, port: int) -> None:
-        if self._tls is not None:
-            self._server = TlsListener(
-                self._tls,
-                lambda: Connection(self),
-                may_enter=self._may_enter,
-                handshake_s=_HANDSHAKE_S,
-            )
-            await self._server.bind(host, port, _BACKLOG)
-            self.address = self._server.address
-        else:
-            self._server = await self.loop.create_server(
-                lambda: Connection(self), host, port, backlog=_BACKLOG, start_serving=False
-            )
-            name = self._server.sockets[0].getsockname()
-            self.address = (str(name[0]), int(name[1]))
+    async def _listen(self, host: str, port: int, listeners: Sequence[Listener]) -> None:
+        main = Listener(name="", host=host, port=port, tls=self._tls)
+        server, self.address = await main.bind(partial(Connection, self), self._may_enter)
+        self._servers.append(server)
+        advertised = {}
+        for listener in listeners:
+            accept = partial(Connection, self, listener)
+            server, self.addresses[listener.name] = await listener.bind(accept, self._may_enter)
+            self._servers.append(server)
+            advertised[listener.name] = listener.advertised_to(*self.addresses[listener.name])
         if self.host is not None:
-            await self.host.start(self, self.advertised_to(*self.address))
+            await self.host.start(self, self.advertised_to(*self.address), advertised)
         topics = {topic.topic_id.hex() for topic in self.broker.topics}
         if self.host is not None and self.host.driver.knows_every_topic():
             deleted = () if self.host.metadata is None else self.host.metadata.record.deleted
@@ -246,20 +247,22 @@ class BrokerServer:
                 self._worker.submit(self._files.discard, aside)
         else:
             self._files.report_strays(topics)
-        if isinstance(self._server, TlsListener):
-            self._server.start()
-        else:
-            await self._server.start_serving()
+        for server in self._servers:
+            if isinstance(server, TlsListener):
+                server.start()
+            else:
+                await server.start_serving()
         self._tick()
         self._timer.rearm()
 
     async def close(self) -> None:
         """Stop accepting, answer what is on its way to disk, sync, close logs and files."""
-        if self._server is None:
+        if not self._servers:
             return
         if self.host is not None and not self.failed.done():
             await self.host.before_close()
-        await accept_no_more(self._server)
+        for server in self._servers:
+            await accept_no_more(server)
         self._timer.fire_after(math.inf)  # not closed: requests in flight may set deadlines
         if self._ticker is not None:
             self._ticker.cancel()
@@ -280,7 +283,7 @@ class BrokerServer:
         for connection in list(self._connections):
             connection.abort()
         await turns()
-        self._server = None
+        self._servers = []
         self._worker.shutdown(wait=True)
         if self._opener is not None:
             self._opener.shutdown(wait=True, cancel_futures=True)
@@ -314,9 +317,10 @@ class BrokerServer:
             if refusal is not None:
                 raise BrokerFailed(f"cannot save user {name!r}: {refusal.message}")
 
-    def login(self) -> Login | None:
+    def login(self, listener: Listener | None = None) -> Login | None:
         """Begin the login of a new connection; None where nobody is asked."""
-        return None if self._guard is None else self._guard.login()
+        mechanisms = None if listener is None else listener.mechanisms
+        return None if self._guard is None else self._guard.login(mechanisms)
 
     def advertised_to(self, host: str, port: int) -> tuple[str, int]:
         """Return the address that a client on this socket address is told."""
@@ -324,8 +328,8 @@ class BrokerServer:
 
     def _may_enter(self, host: str) -> bool:
         """Whether another TLS handshake may begin: those under way count as connections."""
-        assert isinstance(self._server, TlsListener)
-        return self._has_room(host, self._server.handshakes)
+        pending = (one.handshakes for one in self._servers if isinstance(one, TlsListener))
+        return self._has_room(host, sum(pending, Counter()))
 
     def _has_room(self, host: str, handshakes: Counter[str]) -> bool:
         count = len(self._connections) + handshakes.total()
@@ -333,7 +337,8 @@ class BrokerServer:
         if count >= self.limits.connections_max:
             self._refuse(host, f"{count} connections are open")
             return False
-        if count >= descriptors.for_connections() // (2 if self._tls is None else 1):
+        all_tls = all(isinstance(server, TlsListener) for server in self._servers)
+        if count >= descriptors.for_connections() // (1 if all_tls else 2):
             self._refuse(
                 host,
                 f"{count} connections are open, the most that a limit of {descriptors.limit()} open"
@@ -466,7 +471,7 @@ class BrokerServer:
         future = self.loop.run_in_executor(self._scrub_worker, piece.run)
 
         def read(done: "asyncio.Future[Checked]") -> None:
-            if done.cancelled() or self._server is None or self.failed.done():
+            if done.cancelled() or not self._servers or self.failed.done():
                 return
             if done.exception() is None:
                 self.broker.scrub.done(piece, done.result(), self.clock.now())

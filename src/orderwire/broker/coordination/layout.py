@@ -59,6 +59,7 @@ class BrokerData(msgspec.Struct, frozen=True):
     """Further listeners for clients by name, as HOST:PORT."""
     level: int = 0
     """The `FEATURE_LEVEL` of its release."""
+    rack: str | None = None
 
 
 class OriginalData(msgspec.Struct, frozen=True):

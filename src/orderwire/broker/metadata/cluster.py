@@ -5,7 +5,7 @@ that may take time comes through a callback, in the broker's thread, perhaps bef
 returns.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from typing import Protocol, TypeAlias
 from zlib import crc32
@@ -13,6 +13,7 @@ from zlib import crc32
 import msgspec
 
 from orderwire.broker.log import Refused
+from orderwire.broker.metadata.racks import Racks, alternated, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import Effect
@@ -55,6 +56,9 @@ class BrokerAddress(msgspec.Struct, frozen=True):
     broker_id: BrokerId
     host: str
     port: int
+    rack: str | None = None
+    listeners: Mapping[str, tuple[str, int]] = {}
+    """The advertised addresses of its named listeners."""
 
 
 class Cluster(Protocol):
@@ -188,15 +192,22 @@ class ClusterMember(Protocol):
 
 
 def placed(
-    brokers: Sequence[BrokerId], partitions: int, replication: int, first: int = 0
+    brokers: Sequence[BrokerId],
+    partitions: int,
+    replication: int,
+    first: int = 0,
+    racks: Racks | None = None,
 ) -> tuple[tuple[BrokerId, ...], ...]:
     """Spread partitions from index `first` on over brokers, in turn; each list begins with who is
     preferred as original."""
-    count = len(brokers)
-    return tuple(
-        tuple(brokers[(index + step) % count] for step in range(replication))
-        for index in range(first, first + partitions)
-    )
+    ring = alternated(brokers, racks or {})
+    lists = []
+    for start in range(len(ring)):
+        members: list[BrokerId] = []
+        for _ in range(replication):
+            members.append(next_replica(ring[start:] + ring[:start], members, racks or {}))
+        lists.append(tuple(members))
+    return tuple(lists[index % len(ring)] for index in range(first, first + partitions))
 
 
 def named_leader(client_id: str, host: str, members: Sequence[BrokerId]) -> BrokerId:

@@ -160,7 +160,9 @@ def with_replicas(
         return Refusal(ErrorCode.INVALID_REPLICATION_FACTOR, message)
     turn = crc32(topic.name.encode()) % len(alive)
     first = len(topic.replicas)
-    spread = placed(alive[turn:] + alive[:turn], topic.partitions - first, replication, first)
+    racks = {one.broker_id: one.rack for one in broker.replicas.cluster.brokers()}
+    ring = alive[turn:] + alive[:turn]
+    spread = placed(ring, topic.partitions - first, replication, first, racks)
     return msgspec.structs.replace(topic, replicas=topic.replicas + spread)
 
 

@@ -116,11 +116,11 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
         topics = [_wanted(broker, request, ask, described, now, create=create) for ask in wanted]
     response = MetadataResponse(
         brokers=[
-            MetadataResponseBroker(one.broker_id, one.host, one.port)
+            MetadataResponseBroker(one.broker_id, one.host, one.port, one.rack)
             for one in brokers_told(broker, request)
         ],
         cluster_id=broker.cluster_id,
-        controller_id=_controller(broker),
+        controller_id=_controller(broker, request),
         topics=topics,
     )
     hasty = any(topic.error_code in RETRIED_AT_ONCE for topic in topics)
@@ -128,26 +128,31 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
 
 
 def brokers_told(broker: BrokerState, request: Request) -> Sequence[BrokerAddress]:
-    """Every broker that lives; ourselves as this client knows us."""
-    client = request.client
+    """The live brokers that have the client's listener, at their addresses on that listener."""
+    client, settings = request.client, broker.settings
     ours = BrokerAddress(
-        BrokerId(broker.settings.node_id), client.advertised_host, client.advertised_port
+        BrokerId(settings.node_id), client.advertised_host, client.advertised_port, settings.rack
     )
     if broker.replicas is None:
         return (ours,)
-    return [
-        ours if one.broker_id == ours.broker_id else one
-        for one in broker.replicas.cluster.brokers()
-    ]
+    found = []
+    for one in broker.replicas.cluster.brokers():
+        if one.broker_id == ours.broker_id:
+            found.append(ours)
+        elif not client.listener:
+            found.append(one)
+        elif client.listener in one.listeners:
+            found.append(BrokerAddress(one.broker_id, *one.listeners[client.listener], one.rack))
+    return found
 
 
-def _controller(broker: BrokerState) -> int:
+def _controller(broker: BrokerState, request: Request) -> int:
     """The first broker that we reach: any does, but clients wait in vain for one that has just
     been killed and whose session is not over yet."""
     if broker.replicas is None:
         return broker.settings.node_id
     replicas = broker.replicas
-    alive = (one.broker_id for one in replicas.cluster.brokers())
+    alive = (one.broker_id for one in brokers_told(broker, request))
     return next(filter(replicas.reaches, alive), replicas.me)
 
 
@@ -228,7 +233,8 @@ class _Replicated:
         self._view = cluster.view
         self._request = request
         self._alive = {one.broker_id for one in cluster.brokers()}
-        self._leading = {one for one in self._alive if not cluster.may_have_ended(one)}
+        reachable = (one.broker_id for one in brokers_told(broker, request))
+        self._leading = {one for one in reachable if not cluster.may_have_ended(one)}
 
     def described(self, topic: Topic) -> MetadataResponseTopic:
         """Describe a topic."""
@@ -281,9 +287,9 @@ def describe_cluster(broker: BrokerState, request: Request, now: Instant) -> Rep
         return reply(request, refusal)
     response = DescribeClusterResponse(
         cluster_id=broker.cluster_id,
-        controller_id=_controller(broker),
+        controller_id=_controller(broker, request),
         brokers=[
-            DescribeClusterBroker(one.broker_id, one.host, one.port)
+            DescribeClusterBroker(one.broker_id, one.host, one.port, one.rack)
             for one in brokers_told(broker, request)
         ],
     )

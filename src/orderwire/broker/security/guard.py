@@ -74,11 +74,11 @@ class Guard:
         self._chance = chance
         self._decisions: dict[tuple[str, str, Operation, ResourceType, str], bool] = {}
 
-    def login(self) -> Login | None:
+    def login(self, mechanisms: tuple[Mechanism, ...] | None = None) -> Login | None:
         """Begin the login of a new connection; None when nobody is asked."""
-        if not self.settings.mechanisms:
-            return None
-        return Login(self.accounts, self.settings.mechanisms, self._nonce)
+        if mechanisms is None:
+            mechanisms = self.settings.mechanisms
+        return Login(self.accounts, mechanisms, self._nonce) if mechanisms else None
 
     def _nonce(self) -> str:
         return self._chance.getrandbits(192).to_bytes(24, "big").hex()
