@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from asyncio import BaseTransport, BufferedProtocol, Transport
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import cast
 
 from orderwire.aio.cluster.frames import (
@@ -26,6 +26,8 @@ HELLO_WAIT_S = 5.0
 PING_S = 1.0
 SILENCE_S = 10.0
 """A connection that brings nothing for so long is closed: a broker sends pings more often."""
+DEFER_S = 0.01
+"""Longest that a deferred frame waits."""
 _JOIN_BYTES_MAX = 128 << 10
 
 
@@ -66,6 +68,9 @@ class Link(BufferedProtocol):
         self._buffer = FrameBuffer(HEADER, HELLO_BYTES_MAX)
         self._out: list[bytes | bytearray] = []
         self._out_bytes = 0
+        self.deferred: dict[Hashable, Callable[[], bytearray]] = {}
+        """Frames that a later one may make unnecessary; the owner removes them then."""
+        self._release: asyncio.TimerHandle | None = None
         self._why = "closed by the other side"
         self._heard = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
@@ -146,6 +151,22 @@ class Link(BufferedProtocol):
         self._out_bytes += len(frame)
         if self._out_bytes + self._transport.get_write_buffer_size() > BACKLOG_BYTES_MAX:
             self.close(f"{self._out_bytes} bytes and more wait for a peer that does not read")
+
+    def defer(self, key: Hashable, frame: Callable[[], bytearray]) -> None:
+        """Send a frame within `DEFER_S`, unless it is removed from `deferred` first."""
+        self.deferred[key] = frame
+        if self._release is None:
+            self._release = self._loop.call_later(DEFER_S, self.release)
+
+    def release(self) -> None:
+        """Send the deferred frames now."""
+        if self._release is not None:
+            self._release.cancel()
+            self._release = None
+        deferred, self.deferred = self.deferred, {}
+        for frame in deferred.values():
+            self.send(frame())
+        self.flush()
 
     def flush(self) -> None:
         """Send what is queued."""

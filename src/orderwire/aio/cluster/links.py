@@ -5,6 +5,7 @@ import logging
 from asyncio import Server
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import count
 
 import msgspec
@@ -27,6 +28,7 @@ from orderwire.aio.net.accepting import accept_no_more
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.net.tls_listener import TlsListener
+from orderwire.broker.replication.standby.messages import Records
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel.errors import RemoteProtocolError
 
@@ -134,6 +136,7 @@ class ClusterLinks:
         for task in [*self._dialling.values(), *self._probes]:
             task.cancel()
         for link in [*self._links.values(), *self._strangers]:
+            link.release()
             link.close("we are closing")
         if self._server is not None:
             await accept_no_more(self._server)
@@ -159,10 +162,18 @@ class ClusterLinks:
     ) -> None:
         """Send a message if there is a link; without one it is lost, as in a connection's end.
 
-        The same object told to several is one frame.
+        The same object told to several is one frame. A message that only advances a follower's
+        high watermark is deferred, because the partition's next records carry the same update.
         """
         link = self._links.get(to)
         if link is None:
+            return
+        superseded = link.deferred.pop((topic_id, index), None)
+        if type(message) is not Records:
+            if superseded is not None:
+                link.send(superseded())
+        elif not message.records:
+            link.defer((topic_id, index), partial(message_frame, kind, topic_id, index, message))
             return
         if message is not self._told:
             self._told, self._told_frame = message, message_frame(kind, topic_id, index, message)
@@ -173,6 +184,8 @@ class ClusterLinks:
         link = self._links.get(to)
         if link is None:
             return False
+        if link.deferred:
+            link.release()
         link.send(plain_frame(kind, content_of(message)))
         return True
 

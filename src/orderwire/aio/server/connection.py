@@ -25,6 +25,7 @@ BUFFER_BYTES = 64 << 10
 _GROW_AT_ONCE_BYTES = 1 << 20
 """A frame up to this size gets its buffer at once; a larger one as its bytes arrive."""
 _LENGTH_BYTES = 4
+_SKIP_RUNS_MAX = 32
 _JOIN_BYTES_MAX = 64 << 10
 """Replies of one read up to this size leave as one piece: cheaper than a vector of many."""
 
@@ -114,6 +115,8 @@ class Connection(BufferedProtocol):
         """Requests that the slots stand for."""
         self._shape: ProduceShape | None = None
         """Of the newest requests that might have been a run."""
+        self._run_misses = self._skip_runs = 0
+        """A client that alternates between partitions sends no runs, so look less often."""
         self._out: list[Reply] = []
         self._held_bytes = 0
         """Bytes of replies that are ready and not yet in the outbox."""
@@ -251,8 +254,14 @@ class Connection(BufferedProtocol):
                 self._starved = True
                 return
             self.last = self.frame_since = now = server.clock.now()
-            if have >= 2 * self._need and self._serve_run(now):
-                continue
+            if self._skip_runs > 0:
+                self._skip_runs -= 1
+            elif have >= 2 * self._need:
+                if self._serve_run(now):
+                    self._run_misses = 0
+                    continue
+                self._run_misses += 1
+                self._skip_runs = min(self._run_misses // 4, _SKIP_RUNS_MAX)
             token = server.next_token()
             outcome = serve(buffer[start : start + size], self.client, token, now)
             self._head = start + size

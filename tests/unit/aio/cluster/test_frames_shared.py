@@ -1,20 +1,24 @@
 """What is told to several brokers becomes a frame once."""
 
+import asyncio
 from typing import Any
 
 import msgspec
 import pytest
 
 from orderwire.aio.cluster import links as cluster_links
-from orderwire.aio.cluster.frames import Codec, FrameKind
+from orderwire.aio.cluster.frames import Ask, Codec, FrameKind, message_frame
+from orderwire.aio.cluster.link import Link
 from orderwire.aio.cluster.links import ClusterLinks
 from orderwire.broker.replication.active.messages import Commit, Copied
+from orderwire.broker.replication.standby.messages import Lead, Records
 from orderwire.broker.replication.view import BrokerId
 
 
 class _Link:
     def __init__(self) -> None:
         self.sent: list[Any] = []
+        self.deferred: dict[Any, Any] = {}
 
     def send(self, frame: Any) -> None:
         self.sent.append(frame)
@@ -69,3 +73,33 @@ def test_one_message_to_several_is_one_frame(monkeypatch: pytest.MonkeyPatch) ->
     links.flush()
     links.tell(BrokerId(1), FrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
     assert made == [copy, commit, commit], "nothing is held beyond a turn"
+
+
+def test_a_high_watermark_update_waits_for_the_next_records_or_a_timer():
+    kind, topic = FrameKind.ACTIVE_STANDBY, b"t" * 16
+    update, records = Records(1, 1, 5, 5, 0, 5, b""), Records(1, 1, 5, 5, 0, 6, b"batch")
+
+    async def work():
+        links, _ = _links(0)
+        sent = asyncio.Queue()
+        link = links._links[1] = Link(
+            hello=None, greeted=None, received=None, settled=None, ended=None
+        )
+        link.send = sent.put_nowait
+
+        def tell(*messages):
+            for index, message in messages:
+                links.tell(1, kind, topic, index, message)
+            return [sent.get_nowait() for _ in range(sent.qsize())]
+
+        def frames(index, *messages):
+            return [message_frame(kind, topic, index, each) for each in messages]
+
+        assert tell((0, update), (1, update), (0, records)) == frames(0, records)
+        assert [await sent.get()] == frames(1, update)
+        assert tell((0, update), (0, Lead(2, 1))) == frames(0, update, Lead(2, 1))
+        assert tell((0, update)) == []
+        links.ask(1, FrameKind.ASK, Ask(1, 2, topic, 0, 0))
+        assert tell()[:-1] == frames(0, update)
+
+    asyncio.run(work())
