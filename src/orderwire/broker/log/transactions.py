@@ -20,6 +20,9 @@ from orderwire.broker.wire.parts import Buffer
 _ABORTED = Struct("<qqqq")
 """In a snapshot: the fields of `Aborted`, then the first offset that was still open."""
 _UNCOMMITTED_MARKERS_MAX = 1_024
+UNVERIFIED = Refused(
+    ErrorCode.INVALID_TXN_STATE, "the partition is not part of an ongoing transaction"
+)
 
 
 class Aborted(msgspec.Struct, frozen=True, gc=False):
@@ -37,9 +40,8 @@ class TransactionalProducer(msgspec.Struct, gc=False, array_like=True):
     seen_ms: int
     first_offset: int = -1
     """Of its open transaction; -1 if there is none."""
-    marker_offset: int = -1
-    """Of its last marker, as is `coordinator_epoch`."""
     coordinator_epoch: int = -1
+    """Of its last marker."""
 
 
 class TransactionSnapshot(msgspec.Struct, array_like=True):
@@ -58,8 +60,8 @@ class TransactionIndex:
         """Least recently seen first."""
         self.open: dict[int, int] = {}
         """The first offset of each producer's open transaction, ascending."""
-        self.verified: tuple[int, int] | None = None
-        """The producer id and epoch that may open a transaction with the next append."""
+        self.verdict: tuple[int, int] | Refused = UNVERIFIED
+        """Who may open a transaction with the next append (producer id and epoch), or why not."""
         self._ending: deque[tuple[int, int]] = deque(maxlen=_UNCOMMITTED_MARKERS_MAX)
         """First and marker offset of transactions whose marker may not be replicated yet."""
         self._aborted = bytearray()
@@ -70,12 +72,9 @@ class TransactionIndex:
         known = self.producers.get(producer_id)
         if known is not None and epoch < known.epoch:
             return _fenced(producer_id, epoch, known)
-        if self.is_open(producer_id, epoch) or self.verified == (producer_id, epoch):
+        if self.is_open(producer_id, epoch) or self.verdict == (producer_id, epoch):
             return None
-        return Refused(
-            ErrorCode.INVALID_TXN_STATE,
-            f"producer {producer_id} has no open transaction that includes this partition",
-        )
+        return self.verdict if isinstance(self.verdict, Refused) else UNVERIFIED
 
     def check_marker(self, marker: Marker) -> Refused | None:
         """Refuse the marker of an earlier producer epoch or of a deposed coordinator."""
@@ -96,11 +95,6 @@ class TransactionIndex:
         """Whether the producer has an open transaction in this epoch."""
         return producer_id in self.open and self.producers[producer_id].epoch == epoch
 
-    def last_marker(self, producer_id: int) -> int:
-        """Return the offset of the producer's last marker, or -1."""
-        known = self.producers.get(producer_id)
-        return -1 if known is None else known.marker_offset
-
     def note_all(self, batches: Buffer, now_ms: int) -> None:
         """Apply the transactional batches among those that were just appended."""
         for at, header in walk(batches):
@@ -120,7 +114,7 @@ class TransactionIndex:
         marker = read_marker(data, at)
         if marker is None:
             return
-        end = known.marker_offset = header.last_offset
+        end = header.last_offset
         known.coordinator_epoch = marker.coordinator_epoch
         known.first_offset = -1
         first = self.open.pop(producer_id, None)

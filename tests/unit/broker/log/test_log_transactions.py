@@ -8,7 +8,7 @@ from broker_harness.logs import NOW_MS, content, open_log
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.log.faulty import FaultyStorage
-from orderwire.broker.log.transactions import Aborted
+from orderwire.broker.log.transactions import UNVERIFIED, Aborted
 from orderwire.broker.wire.batch import TRANSACTIONAL, walk
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.broker.wire.records import Record, build_batch
@@ -25,7 +25,7 @@ def write(log: PartitionLog, producer, epoch=0, *, verified=True):
         producer_epoch=epoch,
         base_sequence=known.get((producer, epoch), -1) + 1,
     )
-    log.producers.transactions.verified = (producer, epoch) if verified else None
+    log.producers.transactions.verdict = (producer, epoch) if verified else UNVERIFIED
     return log.append(batch, 0, NOW_MS)
 
 

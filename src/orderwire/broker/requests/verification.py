@@ -1,0 +1,126 @@
+"""Holds a transactional write until the coordinator confirms that a marker will follow it."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.log import Refused
+from orderwire.broker.log.transactions import UNVERIFIED
+from orderwire.broker.partitions import Partition
+from orderwire.broker.replication.settings import Mode
+from orderwire.broker.replies import Outcome, Reply, Request
+from orderwire.broker.state import BrokerState
+from orderwire.broker.transactions.model import Producer, TopicPartition
+from orderwire.broker.wire.batch import HEADER_BYTES, TRANSACTIONAL, read_header
+from orderwire.broker.wire.generated.produce import TopicProduceData
+from orderwire.broker.wire.single_produce import BY_ID_FROM
+from orderwire.kernel import Instant
+
+
+class Suspended:
+    """A parked request whose handler continues in a callback, which has its own timeout."""
+
+    def __init__(self, broker: BrokerState, request: Request) -> None:
+        self.token = request.token
+        self._parked = broker.parked
+        self._parked.hold(self)
+
+    def resume(self, handler: Callable[[], Reply | Outcome]) -> None:
+        """Continue, unless the connection has closed."""
+        if self.token in self._parked and isinstance(outcome := handler(), Reply):
+            self._parked.answer(self.token, outcome)
+
+    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
+        """Keep waiting."""
+        return None
+
+    def leave(self) -> None:
+        """`resume` notices that the request is gone."""
+
+
+def after_verification(
+    broker: BrokerState,
+    request: Request,
+    transactional_id: str,
+    producer_id: int,
+    producer_epoch: int,
+    partitions: Sequence[TopicPartition],
+    then: Callable[[Refused | None, Instant], Reply | Outcome],
+    now: Instant,
+) -> Outcome:
+    """Park a request, and let `then` serve it with the result of `Transactions.verify`."""
+    suspended = Suspended(broker, request)
+
+    def verified(refused: Refused | None, later: Instant) -> None:
+        suspended.resume(lambda: then(refused, later))
+
+    producer = producer_id, producer_epoch
+    broker.transactions.verify(transactional_id, producer, partitions, verified, now)
+    return Outcome.PARKED
+
+
+def verifies_produce(
+    broker: BrokerState,
+    request: Request,
+    produce: Callable[[Request, Instant], Reply | Outcome],
+    now: Instant,
+) -> bool:
+    """Park a Produce request that opens a transaction in a partition; False if it opens none."""
+    opening = [
+        (partition, producer)
+        for partition, producer in _transactional(broker, request)
+        if not partition.log.producers.transactions.is_open(*producer)
+        and (partition.replica is None or partition.replica.takes_produce)
+    ]
+    if not opening:
+        return False
+    producer = opening[0][1]
+    checked = dict.fromkeys(partition for partition, _ in opening)
+    body = replace(request.body, topic_data=[*map(_copied, request.body.topic_data)])
+    request = replace(request, body=body)
+
+    def then(refused: Refused | None, later: Instant) -> Reply | Outcome:
+        # Producers retry these errors in order, and the broker holds later batches back.
+        error = ErrorCode.NOT_ENOUGH_REPLICAS if broker.replicas else ErrorCode.KAFKA_STORAGE_ERROR
+        retry = Refused(error, "the transaction could not be verified with its coordinator")
+        if refused is not None and refused.error is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
+            refused = retry
+        indexes = []
+        for partition, _ in _transactional(broker, request):
+            indexes.append(index := partition.log.producers.transactions)
+            index.verdict = (refused or producer) if partition in checked else retry
+        try:
+            return produce(request, later)
+        finally:
+            for index in indexes:
+                index.verdict = UNVERIFIED
+
+    targets = [(each.topic, each.index) for each in checked]
+    after_verification(broker, request, body.transactional_id, *producer, targets, then, now)
+    return True
+
+
+def _transactional(broker: BrokerState, request: Request) -> Iterator[tuple[Partition, Producer]]:
+    """Yield the transactional batches for local partitions that support transactions."""
+    for topic in request.body.topic_data:
+        name = topic.name
+        if request.version >= BY_ID_FROM and (known := broker.topics.by_id(bytes(topic.topic_id))):
+            name = known.name
+        for data in topic.partition_data:
+            partition = broker.partition(name, data.index)
+            if partition is None or partition.mode not in (None, Mode.ACTIVE_STANDBY):
+                continue
+            if len(data.records or b"") >= HEADER_BYTES:
+                header = read_header(data.records)
+                if header.attributes & TRANSACTIONAL:
+                    yield partition, (header.producer_id, header.producer_epoch)
+
+
+def _copied(topic: TopicProduceData) -> TopicProduceData:
+    """Detach a topic's data from the connection's receive buffer."""
+    partitions = [
+        replace(data, records=memoryview(bytearray(data.records or b"")))
+        for data in topic.partition_data
+    ]
+    return replace(topic, topic_id=bytes(topic.topic_id), partition_data=partitions)

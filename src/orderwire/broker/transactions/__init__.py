@@ -1,0 +1,1 @@
+"""Kafka transactions: the coordinator, and the delivery of its markers."""

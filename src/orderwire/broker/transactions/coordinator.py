@@ -1,0 +1,220 @@
+"""The transaction coordinator's rules, as a state machine without I/O.
+
+Its owner persists `take_changes` in order, and responds only when they are durable. For a durable
+change to a prepared state it writes the markers and then calls `complete`.
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+
+from msgspec.structs import replace
+
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.transactions.model import (
+    EPOCH_MAX,
+    ID_CHARACTERS_MAX,
+    PREPARED,
+    Producer,
+    State,
+    TopicPartition,
+    Transaction,
+    TransactionCounters,
+    TransactionSettings,
+)
+from orderwire.kernel import NS_PER_MS, Instant
+
+_CHECK_INTERVAL_MS = 100
+"""Least time between two searches for timeouts."""
+_EXPIRED_PER_CHECK_MAX = 1_000
+
+
+class TransactionCoordinator:
+    """The transactional ids of one shard."""
+
+    def __init__(self, settings: TransactionSettings, counters: TransactionCounters) -> None:
+        self._settings = settings
+        self._counters = counters
+        self.active: dict[str, Transaction] = {}
+        """Ongoing and prepared transactions."""
+        self._idle: OrderedDict[str, Transaction] = OrderedDict()
+        """The other ids, least recently used first."""
+        self._changes: list[tuple[str, Transaction | None]] = []
+        self._check_ms: int | None = None
+
+    def __iter__(self) -> Iterator[tuple[str, Transaction]]:
+        yield from self.active.items()
+        yield from self._idle.items()
+
+    def get(self, key: str) -> Transaction | None:
+        """Return the state of a transactional id."""
+        return self.active.get(key) or self._idle.get(key)
+
+    def take_changes(self) -> list[tuple[str, Transaction | None]]:
+        """Return the new state of each id that changed; None deletes the id."""
+        changes, self._changes = self._changes, []
+        return changes
+
+    def replay(self, key: str, transaction: Transaction | None) -> None:
+        """Apply a change that is already persisted."""
+        self.active.pop(key, None)
+        self._idle.pop(key, None)
+        if transaction is not None:
+            is_active = transaction.state is State.ONGOING or transaction.state in PREPARED
+            (self.active if is_active else self._idle)[key] = transaction
+
+    def start(self, now: Instant) -> None:
+        """Finish a replay. A predecessor's clock must not postpone timeouts."""
+        now_ms = now // NS_PER_MS
+        for key, known in self.active.items():
+            self.active[key] = replace(known, started_ms=min(known.started_ms, now_ms))
+        self._idle = OrderedDict(sorted(self._idle.items(), key=lambda each: each[1].updated_ms))
+        self._check_ms = now_ms
+
+    def init_producer(
+        self, key: str, timeout_ms: int, held: Producer | None, new_id: int | None, now: Instant
+    ) -> Producer | ErrorCode | None:
+        """Give an id's producer a new epoch, which fences all earlier ones.
+
+        `held` is set when a producer bumps its own epoch. None means: call again with `new_id`.
+        """
+        if not 0 < len(key) <= ID_CHARACTERS_MAX:
+            return ErrorCode.INVALID_REQUEST
+        if not 0 < timeout_ms <= self._settings.timeout_max_ms:
+            return ErrorCode.INVALID_TRANSACTION_TIMEOUT
+        known = self.get(key)
+        if known is not None:
+            if held is not None and held not in (known.producer, known.previous):
+                return ErrorCode.PRODUCER_FENCED
+            if known.state in PREPARED:
+                return ErrorCode.CONCURRENT_TRANSACTIONS
+            if held is not None and held == known.previous and known.producer[1] <= EPOCH_MAX:
+                return known.producer
+            if known.state is State.ONGOING:
+                self._counters.fenced += 1
+                self._fence(key, known, held, now)
+                return ErrorCode.CONCURRENT_TRANSACTIONS
+        if known is not None and known.producer[1] < EPOCH_MAX:
+            producer = known.producer[0], known.producer[1] + 1
+        elif new_id is None:
+            return None
+        else:
+            producer = new_id, 0
+        if known is None and len(self.active) + len(self._idle) >= self._settings.ids_max:
+            if not self._idle:
+                return ErrorCode.CONCURRENT_TRANSACTIONS
+            self._change(next(iter(self._idle)), None)
+        self._change(key, Transaction(1, producer, timeout_ms, now // NS_PER_MS, previous=held))
+        return producer
+
+    def add_partitions(
+        self, key: str, producer: Producer, partitions: Iterable[TopicPartition], now: Instant
+    ) -> ErrorCode:
+        """Add partitions to the ongoing transaction, or begin one."""
+        known = self._owned(key, producer)
+        if isinstance(known, ErrorCode):
+            return known
+        if known.state in PREPARED:
+            return ErrorCode.CONCURRENT_TRANSACTIONS
+        merged = tuple(dict.fromkeys((*known.partitions, *partitions)))
+        if merged != known.partitions:
+            now_ms = now // NS_PER_MS
+            started_ms = known.started_ms if known.state is State.ONGOING else now_ms
+            ongoing = Transaction(
+                1, producer, known.timeout_ms, now_ms, State.ONGOING, started_ms, merged
+            )
+            self._change(key, ongoing)
+        return ErrorCode.NONE
+
+    def verify(
+        self, key: str, producer: Producer, partitions: Iterable[TopicPartition]
+    ) -> ErrorCode:
+        """Check that a write to these partitions will be followed by a marker."""
+        known = self._owned(key, producer)
+        if isinstance(known, ErrorCode):
+            return known
+        if known.state is State.ONGOING and set(known.partitions).issuperset(partitions):
+            return ErrorCode.NONE
+        return ErrorCode.INVALID_TXN_STATE
+
+    def end(self, key: str, producer: Producer, *, commit: bool, now: Instant) -> ErrorCode:
+        """Decide the ongoing transaction. Repeating the last decision succeeds."""
+        known = self._owned(key, producer)
+        if isinstance(known, ErrorCode):
+            return known
+        prepared = State.PREPARE_COMMIT if commit else State.PREPARE_ABORT
+        if known.state is State.ONGOING:
+            self._change(key, replace(known, state=prepared, updated_ms=now // NS_PER_MS))
+        elif known.state not in (prepared, _COMPLETED[prepared]):
+            return ErrorCode.INVALID_TXN_STATE
+        return ErrorCode.NONE
+
+    def complete(self, key: str, now: Instant) -> None:
+        """Record that every marker of a prepared transaction is durable."""
+        known = self.active[key]
+        if known.state is State.PREPARE_COMMIT:
+            self._counters.committed += 1
+        else:
+            self._counters.aborted += 1
+        state = _COMPLETED[known.state]
+        self._change(key, replace(known, state=state, partitions=(), updated_ms=now // NS_PER_MS))
+
+    def next_deadline(self) -> Instant | None:
+        """When `wake` is next due."""
+        return None if self._check_ms is None else Instant(self._check_ms * NS_PER_MS)
+
+    def wake(self, now: Instant) -> None:
+        """Abort transactions that have timed out, and forget expired ids."""
+        now_ms = now // NS_PER_MS
+        if self._check_ms is None or now_ms < self._check_ms:
+            return
+        for key, known in list(self.active.items()):
+            if known.state is State.ONGOING and self._due_ms(known) <= now_ms:
+                self._counters.timed_out += 1
+                self._fence(key, known, None, now)
+        waiting = [each for each in self.active.values() if each.state is State.ONGOING]
+        for _ in range(min(len(self._idle), _EXPIRED_PER_CHECK_MAX)):
+            key, known = next(iter(self._idle.items()))
+            if self._due_ms(known) > now_ms:
+                break
+            self._change(key, None)
+        if self._idle:
+            waiting.append(next(iter(self._idle.values())))
+        due = min(map(self._due_ms, waiting), default=None)
+        self._check_ms = None if due is None else max(due, now_ms + _CHECK_INTERVAL_MS)
+
+    def _due_ms(self, known: Transaction) -> int:
+        if known.state is State.ONGOING:
+            return known.started_ms + known.timeout_ms
+        return known.updated_ms + self._settings.id_expiration_ms
+
+    def _owned(self, key: str, producer: Producer) -> Transaction | ErrorCode:
+        known = self.get(key)
+        if known is None or known.producer[0] != producer[0]:
+            return ErrorCode.INVALID_PRODUCER_ID_MAPPING
+        if known.producer != producer or producer[1] > EPOCH_MAX:
+            return ErrorCode.PRODUCER_FENCED
+        return known
+
+    def _fence(self, key: str, known: Transaction, held: Producer | None, now: Instant) -> None:
+        """Abort in the next epoch, so that the markers also fence the producer's late writes."""
+        aborted = replace(
+            known,
+            producer=(known.producer[0], known.producer[1] + 1),
+            state=State.PREPARE_ABORT,
+            updated_ms=now // NS_PER_MS,
+            previous=held,
+        )
+        self._change(key, aborted)
+
+    def _change(self, key: str, transaction: Transaction | None) -> None:
+        self.replay(key, transaction)
+        self._changes.append((key, transaction))
+        if transaction is not None:
+            due = self._due_ms(transaction)
+            self._check_ms = due if self._check_ms is None else min(due, self._check_ms)
+
+
+_COMPLETED = {
+    State.PREPARE_COMMIT: State.COMPLETE_COMMIT,
+    State.PREPARE_ABORT: State.COMPLETE_ABORT,
+}

@@ -1,0 +1,138 @@
+"""Writes transaction markers, on this broker or through a partition's leader."""
+
+from collections import deque
+from typing import Protocol
+
+import msgspec
+
+from orderwire.broker.coordinators import Shards
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.internal_topics import ShardHost
+from orderwire.broker.log import Appended, Refused, StorageError
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
+from orderwire.broker.partitions import LEADER_EPOCH, Partition
+from orderwire.broker.replica_manager.replicas import mode_of
+from orderwire.broker.replication.replica import MARKER_CONNECTION
+from orderwire.broker.replication.settings import Mode
+from orderwire.broker.transactions.model import TopicPartition
+from orderwire.broker.wire.marker import Marker, build_marker
+from orderwire.kernel import NS_PER_MS, Instant
+
+NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
+
+
+class TransactionHost(ShardHost, Protocol):
+    """What transactions need of the broker."""
+
+    shards: Shards
+
+
+class Guard(msgspec.Struct, eq=False):
+    """A write that waits for verification. A marker that overtakes it makes the result stale."""
+
+    partitions: frozenset[TopicPartition]
+    overtaken: bool = False
+
+
+class _Replicating:
+    """Passes a replica's answer on."""
+
+    def __init__(self, done: Told) -> None:
+        self._done = done
+
+    def answered(self, position: int, result: Appended | Refused) -> None:
+        self._done(result if isinstance(result, Refused) else 0)
+
+
+class MarkerWriter:
+    """Makes single attempts. The coordinator retries."""
+
+    def __init__(self, broker: TransactionHost) -> None:
+        self._broker = broker
+        self.guards: dict[int, list[Guard]] = {}
+        """By producer id."""
+        self._unsynced: deque[tuple[Partition, int, Told]] = deque()
+        """Markers of a standalone broker, with their offsets."""
+
+    def send(self, marker: Marker, name: str, index: int, done: Told, now: Instant) -> None:
+        """Write a marker wherever the partition is led; succeed if it can hold no transaction."""
+        broker, replicas = self._broker, self._broker.replicas
+        topic = broker.topics.get(name)
+        if topic is None or index >= topic.partitions:
+            self._confirm_deleted(name, index, done)
+        elif replicas is None:
+            self.write(marker, broker.partition(name, index), done, now)
+        elif mode_of(broker.topics, topic) is not Mode.ACTIVE_STANDBY:
+            done(0)
+        elif (view := replicas.cluster.view(topic, index)) is None or view.original is None:
+            done(NOT_LEADER)
+        elif view.original == replicas.me:
+            self.write(marker, broker.partition(name, index), done, now)
+        else:
+            detail = msgspec.msgpack.encode(marker)
+            replicas.cluster.ask(
+                view.original, Question.WRITE_MARKER, topic, index, view.epoch, done, detail
+            )
+
+    def _confirm_deleted(self, name: str, index: int, done: Told) -> None:
+        """A partition that this broker does not know may also be very new."""
+        replicas = self._broker.replicas
+        if replicas is None:
+            done(0)
+            return
+
+        def learnt(now: Instant) -> None:
+            topic = self._broker.topics.get(name)
+            is_gone = topic is None or index >= topic.partitions
+            done(0 if is_gone and replicas.cluster.is_sure() else NOT_LEADER)
+
+        replicas.cluster.learn([name], learnt)
+
+    def write(self, marker: Marker, partition: Partition | None, done: Told, now: Instant) -> None:
+        """Write a marker to a partition that this broker leads, and report once it is committed."""
+        if partition is None:
+            done(NOT_LEADER)
+            return
+        for guard in self.guards.get(marker.producer_id, ()):
+            guard.overtaken |= (partition.topic, partition.index) in guard.partitions
+        if partition.topic == GROUPS_TOPIC:
+            self._end_offsets(marker, partition.index, done, now)
+            return
+        batch, replicas = build_marker(marker, now // NS_PER_MS), self._broker.replicas
+        if replicas is not None:
+            replicas.produce(partition, _Replicating(done), 0, MARKER_CONNECTION, batch, -1, now)
+            return
+        try:
+            result = partition.log.append(batch, LEADER_EPOCH, now // NS_PER_MS, internal=True)
+        except StorageError as error:
+            result = Refused(ErrorCode.KAFKA_STORAGE_ERROR, str(error))
+        if isinstance(result, Refused):
+            done(result)
+        else:
+            self._broker.appended(partition)
+            self._unsynced.append((partition, result.last_offset, done))
+
+    def _end_offsets(self, marker: Marker, index: int, done: Told, now: Instant) -> None:
+        shard = self._broker.shards.at(index)
+        if isinstance(shard, ErrorCode):
+            done(NOT_LEADER)
+            return
+        error = shard.end_transaction(
+            marker.producer_id, marker.producer_epoch, marker.commit, now, marker.coordinator_epoch
+        )
+        result = Refused(error, "a later marker has fenced this one") if error else 0
+        shard.when_durable(lambda _: done(result), lambda: done(NOT_LEADER), now)
+
+    @property
+    def has_synced(self) -> bool:
+        """Whether `report_synced` has work to do."""
+        if not self._unsynced:
+            return False
+        partition, offset, _ = self._unsynced[0]
+        return partition.high_watermark > offset or not self._broker.has(partition)
+
+    def report_synced(self) -> None:
+        """Report the markers that a standalone broker has synced."""
+        while self.has_synced:
+            partition, offset, done = self._unsynced.popleft()
+            done(0 if partition.high_watermark > offset else NOT_LEADER)

@@ -1,0 +1,89 @@
+"""The state of a transactional id, and its record in `__transaction_state`."""
+
+from enum import Enum
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from orderwire.broker.wire.records import Record
+from orderwire.kernel.errors import RemoteProtocolError
+from orderwire.kernel.parsing import UNREADABLE
+
+TRANSACTIONS_TOPIC = "__transaction_state"
+ID_CHARACTERS_MAX = 1_024
+EPOCH_MAX = 32_766
+"""The last epoch that a producer gets; the next one is reserved for fencing it."""
+
+TopicPartition: TypeAlias = tuple[str, int]
+Producer: TypeAlias = tuple[int, int]
+"""A producer id and epoch."""
+
+
+class TransactionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Limits of the transaction coordinator."""
+
+    timeout_max_ms: int = 900_000
+    """The largest `transaction.timeout.ms` that a producer may request."""
+    id_expiration_ms: int = 7 * 24 * 3_600_000
+    """An unused transactional id is forgotten after this time."""
+    ids_max: int = 100_000
+    """Ids per partition of the internal topic. Beyond this, the longest unused one is forgotten."""
+
+
+class State(Enum):
+    """The states of a transactional id, under Kafka's names."""
+
+    EMPTY = "Empty"
+    ONGOING = "Ongoing"
+    PREPARE_COMMIT = "PrepareCommit"
+    PREPARE_ABORT = "PrepareAbort"
+    COMPLETE_COMMIT = "CompleteCommit"
+    COMPLETE_ABORT = "CompleteAbort"
+
+
+PREPARED = (State.PREPARE_COMMIT, State.PREPARE_ABORT)
+"""The outcome is decided, and markers are being written."""
+
+
+class Transaction(msgspec.Struct, frozen=True, array_like=True):
+    """A transactional id's producer and its latest transaction."""
+
+    version: Literal[1]
+    producer: Producer
+    timeout_ms: int
+    updated_ms: int
+    state: State = State.EMPTY
+    started_ms: int = -1
+    partitions: tuple[TopicPartition, ...] = ()
+    previous: Producer | None = None
+    """The producer before it bumped its own epoch, to recognise a retry of that request."""
+
+
+class TransactionCounters(msgspec.Struct):
+    """Totals of one broker since its start."""
+
+    committed: int = 0
+    aborted: int = 0
+    """Includes `timed_out` and `fenced`."""
+    timed_out: int = 0
+    fenced: int = 0
+    marker_retries: int = 0
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Transaction).decode
+
+
+def encode_record(transactional_id: str, transaction: Transaction | None) -> Record:
+    """Return the record that replaces an id's state, or deletes it."""
+    return Record(None if transaction is None else _encode(transaction), transactional_id.encode())
+
+
+def decode_record(record: Record) -> tuple[str, Transaction | None]:
+    """Reverse `encode_record`. Raises RemoteProtocolError."""
+    try:
+        return (record.key or b"").decode(), None if record.value is None else _decode(record.value)
+    except UNREADABLE as error:
+        raise RemoteProtocolError(
+            f"cannot decode offset {record.offset} of {TRANSACTIONS_TOPIC}: {error}"
+        ) from error

@@ -1,0 +1,195 @@
+"""One broker's part in transactions: its coordinators, and its requests to other brokers."""
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.internal_topics import StateShards
+from orderwire.broker.log import Refused
+from orderwire.broker.log.transactions import UNVERIFIED
+from orderwire.broker.metadata.cluster import Question, Told
+from orderwire.broker.partitions import LEADER_EPOCH, Partition
+from orderwire.broker.transactions.calls import Calls
+from orderwire.broker.transactions.markers import NOT_LEADER, Guard, MarkerWriter, TransactionHost
+from orderwire.broker.transactions.model import (
+    TRANSACTIONS_TOPIC,
+    Producer,
+    TopicPartition,
+    TransactionCounters,
+)
+from orderwire.broker.transactions.shard import TransactionShard
+from orderwire.broker.wire.marker import Marker
+from orderwire.kernel import Instant
+from orderwire.kernel.parsing import UNREADABLE
+
+_RETRY = Refused(
+    ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "the transaction coordinator is unavailable; retry"
+)
+_REFUSALS = {
+    ErrorCode.PRODUCER_FENCED: Refused(
+        ErrorCode.INVALID_PRODUCER_EPOCH,
+        "the transaction timed out, or a newer producer uses this transactional id",
+    ),
+    ErrorCode.INVALID_PRODUCER_ID_MAPPING: Refused(
+        ErrorCode.INVALID_PRODUCER_ID_MAPPING,
+        "the transactional id has expired or belongs to another producer id",
+    ),
+    ErrorCode.INVALID_TXN_STATE: UNVERIFIED,
+}
+
+
+class _Verification(msgspec.Struct, frozen=True, array_like=True):
+    transactional_id: str
+    producer: Producer
+    partitions: Sequence[TopicPartition]
+
+
+class Transactions(StateShards[TransactionShard]):
+    """The transaction coordinators on one broker."""
+
+    def __init__(self, broker: TransactionHost) -> None:
+        self.calls = Calls()
+        self.markers = MarkerWriter(broker)
+        self.counters = TransactionCounters()
+        self._host = broker
+
+        def make(partition: Partition) -> TransactionShard:
+            return TransactionShard(broker, partition, self.calls, self.markers, self.counters)
+
+        super().__init__(broker, TRANSACTIONS_TOPIC, make)
+
+    @property
+    def open_count(self) -> int:
+        """The ongoing and prepared transactions that this broker coordinates."""
+        return sum(len(shard.coordinator.active) for shard in self)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether a shard that this broker leads is not replayed yet."""
+        return any(self.at(i) is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS for i in self._shards)
+
+    def verify(
+        self,
+        transactional_id: str,
+        producer: Producer,
+        partitions: Sequence[TopicPartition],
+        then: Callable[[Refused | None, Instant], None],
+        now: Instant,
+    ) -> None:
+        """Check with the coordinator that markers will follow a write to these local partitions.
+
+        The result holds only while `then` runs. A refusal that may be retried has the error
+        COORDINATOR_LOAD_IN_PROGRESS.
+        """
+        guard, guards = Guard(frozenset(partitions)), self.markers.guards
+        guards.setdefault(producer[0], []).append(guard)
+        leadership = self._leadership(partitions)
+
+        def answered(result: int | Refused, later: Instant) -> None:
+            guards[producer[0]].remove(guard)
+            if not guards[producer[0]]:
+                del guards[producer[0]]
+            if isinstance(result, Refused):
+                then(_REFUSALS.get(result.error, _RETRY), later)
+            elif guard.overtaken or leadership != self._leadership(partitions):
+                then(_RETRY, later)
+            else:
+                then(None, later)
+
+        done = self.calls.expect(answered, now)
+        asked = _Verification(transactional_id, producer, partitions)
+        replicas, topic = self._host.replicas, self._host.topics.get(self.topic)
+        index = self.index_of(transactional_id)
+        if replicas is None and topic is None:
+            done(Refused(ErrorCode.INVALID_PRODUCER_ID_MAPPING, ""))
+        elif replicas is None or topic is None or index is None:
+            self._verify_here(asked, done, now)
+        elif (view := replicas.cluster.view(topic, index)) is None or view.original is None:
+            done(_RETRY)
+        elif view.original == replicas.me:
+            self._verify_here(asked, done, now)
+        else:
+            detail = msgspec.msgpack.encode(asked)
+            replicas.cluster.ask(view.original, Question.VERIFY, topic, index, 0, done, detail)
+
+    def _leadership(self, partitions: Sequence[TopicPartition]) -> list[object]:
+        """Return a value that changes if another leader may have written to these partitions."""
+        found = (self._host.partition(*each) for each in partitions)
+        return [each and (each, each.leader_epoch) for each in found]
+
+    def _verify_here(self, asked: _Verification, done: Told, now: Instant) -> None:
+        shard = self.of(asked.transactional_id)
+        if isinstance(shard, ErrorCode):
+            done(_RETRY)
+            return
+        error = shard.coordinator.verify(asked.transactional_id, asked.producer, asked.partitions)
+        result = Refused(error, "") if error else 0
+        shard.when_durable(lambda _: done(result), lambda: done(_RETRY), now)
+
+    def answer(
+        self,
+        question: Question,
+        partition: Partition | None,
+        leader_epoch: int,
+        detail: bytes,
+        done: Told,
+        now: Instant,
+    ) -> None:
+        """Serve another broker's VERIFY or WRITE_MARKER."""
+        kind = _Verification if question is Question.VERIFY else Marker
+        try:
+            asked: _Verification | Marker = msgspec.msgpack.decode(detail, type=kind)
+        except UNREADABLE as error:
+            done(Refused(ErrorCode.INVALID_REQUEST, f"cannot decode {question.name}: {error}"))
+            return
+        if isinstance(asked, _Verification):
+            self._verify_here(asked, done, now)
+        elif partition is not None and partition.leader_epoch == leader_epoch:
+            self.markers.write(asked, partition, done, now)
+        else:  # a delayed marker must not end a later transaction
+            done(NOT_LEADER)
+
+    def open_transactions(self, partition: Partition) -> list[Producer]:
+        """Return the producers that have an open transaction in a local partition."""
+        index = partition.log.producers.transactions
+        return [(each, index.producers[each].epoch) for each in index.open]
+
+    def abort_orphans(self, now: Instant) -> None:
+        """At a standalone start, abort open transactions that the coordinator has no record of.
+
+        A power failure with `flush=none` can lose a marker, or the record of a transaction's start.
+        """
+        broker = self._host
+        shards = list(self)
+        if broker.replicas is not None or (not shards and broker.topics.get(self.topic)):
+            return
+        covered = {
+            (known.producer[0], target)
+            for shard in shards
+            for known in shard.coordinator.active.values()
+            for target in known.partitions
+        }
+        for partition in broker.all_partitions():
+            for producer_id, epoch in self.open_transactions(partition):
+                if (producer_id, (partition.topic, partition.index)) not in covered:
+                    marker = Marker(producer_id, epoch, False, LEADER_EPOCH)
+                    self.markers.write(marker, partition, lambda _: None, now)
+                    message = (
+                        f"aborted a transaction of producer {producer_id} in"
+                        f" {partition.topic}-{partition.index}, whose outcome was lost"
+                    )
+                    broker.warnings.add("orphaned transaction", message, now)
+
+    def next_deadline(self) -> Instant | None:
+        """When `wake` is next due."""
+        if self.markers.has_synced:
+            return Instant(1)
+        of_calls, of_shards = self.calls.next_deadline(), super().next_deadline()
+        return of_shards if of_calls is None else min(of_calls, of_shards or of_calls)
+
+    def wake(self, now: Instant) -> None:
+        """Act on every deadline at or before `now`."""
+        super().wake(now)
+        self.markers.report_synced()
+        self.calls.wake(now)

@@ -1,0 +1,141 @@
+"""One partition of `__transaction_state`: persists a coordinator and completes its decisions."""
+
+from collections.abc import Iterable
+from functools import partial
+
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.internal_topics import StateShard
+from orderwire.broker.log import Refused
+from orderwire.broker.metadata.cluster import Told
+from orderwire.broker.partitions import Partition
+from orderwire.broker.transactions.calls import Calls
+from orderwire.broker.transactions.coordinator import TransactionCoordinator
+from orderwire.broker.transactions.markers import MarkerWriter, TransactionHost
+from orderwire.broker.transactions.model import (
+    PREPARED,
+    State,
+    TopicPartition,
+    Transaction,
+    TransactionCounters,
+    decode_record,
+    encode_record,
+)
+from orderwire.broker.wire.marker import Marker
+from orderwire.broker.wire.records import Record
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
+
+_RETRY_MIN_NS = 20 * NS_PER_MS
+_RETRY_MAX_NS = NS_PER_S
+_SUPERSEDED = (ErrorCode.INVALID_PRODUCER_EPOCH, ErrorCode.TRANSACTION_COORDINATOR_FENCED)
+"""The partition has a later marker of this producer, so it needs none from this coordinator."""
+
+
+class TransactionShard(StateShard):
+    """Call `persist` after every change to `coordinator`."""
+
+    def __init__(
+        self,
+        broker: TransactionHost,
+        partition: Partition,
+        calls: Calls,
+        markers: MarkerWriter,
+        counters: TransactionCounters,
+    ) -> None:
+        super().__init__(broker, partition)
+        self.coordinator = TransactionCoordinator(broker.settings.transactions, counters)
+        self._epoch = partition.leader_epoch
+        self._calls = calls
+        self._markers = markers
+        self._counters = counters
+        self._unmarked: dict[str, set[TopicPartition]] = {}
+        self._completion: dict[str, Told] = {}
+
+    def persist(self, now: Instant) -> None:
+        """Write the coordinator's changes, and send markers once their decision is durable."""
+        changes = self.coordinator.take_changes()
+        if changes:
+            self.write([encode_record(*change) for change in changes], now)
+        for key, changed in changes:
+            if changed is not None and changed.state in PREPARED:
+                self.when_durable(partial(self._send_markers, key, changed), None, now)
+
+    def when_complete(self, key: str, done: Told) -> None:
+        """Report when an id's markers are written. A later call for the id replaces this one."""
+        known = self.coordinator.get(key)
+        if known is not None and known.state in PREPARED:
+            self._completion[key] = done
+        else:
+            done(0)
+
+    def _send_markers(self, key: str, prepared: Transaction, now: Instant) -> None:
+        marker = Marker(*prepared.producer, prepared.state is State.PREPARE_COMMIT, self._epoch)
+        self._unmarked[key] = set(prepared.partitions)
+
+        def send(_: int | Refused, then: Instant) -> None:
+            for target in prepared.partitions:
+                self._send(key, marker, target, _RETRY_MIN_NS, then)
+
+        self._calls.expect(send, now)(0)
+
+    def _send(
+        self, key: str, marker: Marker, target: TopicPartition, backoff_ns: int, now: Instant
+    ) -> None:
+        def retry(_: int | Refused, then: Instant) -> None:
+            self._send(key, marker, target, min(2 * backoff_ns, _RETRY_MAX_NS), then)
+
+        def answered(result: int | Refused, then: Instant) -> None:
+            if not isinstance(result, Refused) or result.error in _SUPERSEDED:
+                self._marked(key, target, then)
+                return
+            self._counters.marker_retries += 1
+            if backoff_ns == _RETRY_MAX_NS:
+                message = f"transaction {key!r} waits for {target[0]}-{target[1]}: {result.message}"
+                self._broker.warnings.add("transaction marker", message, then)
+            self._calls.expect(retry, then, backoff_ns)
+
+        if self.failed:
+            return
+        done = self._calls.expect(answered, now)
+        if self._broker.replicas is None or self._broker.replicas.cluster.is_sure():
+            self._markers.send(marker, *target, done, now)
+        else:
+            done(Refused(ErrorCode.NOT_COORDINATOR, "the ZooKeeper session is in doubt"))
+
+    def _marked(self, key: str, target: TopicPartition, now: Instant) -> None:
+        self._unmarked[key].discard(target)
+        if self._unmarked[key] or self.failed:
+            return
+        del self._unmarked[key]
+        self.coordinator.complete(key, now)
+        self.persist(now)
+        if (done := self._completion.pop(key, None)) is not None:
+            done(0)
+
+    def replay(self, record: Record, now: Instant) -> None:
+        """Apply one record of the log."""
+        self.coordinator.replay(*decode_record(record))
+
+    def start(self, now: Instant) -> None:
+        """Complete the transactions that a predecessor decided."""
+        self.coordinator.start(now)
+        for key, known in self.coordinator.active.items():
+            if known.state in PREPARED:
+                self.when_durable(partial(self._send_markers, key, known), None, now)
+
+    def ids(self) -> Iterable[str]:
+        """Return the transactional ids."""
+        return [key for key, _ in self.coordinator]
+
+    def records_of(self, key: str) -> Iterable[Record]:
+        """Return an id's current record."""
+        known = self.coordinator.get(key)
+        return () if known is None else (encode_record(key, known),)
+
+    def next_deadline(self) -> Instant | None:
+        """When `wake` is next due."""
+        return self.coordinator.next_deadline()
+
+    def wake(self, now: Instant) -> None:
+        """Abort and expire what is due."""
+        self.coordinator.wake(now)
+        self.persist(now)
