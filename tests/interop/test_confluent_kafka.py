@@ -286,10 +286,3 @@ def test_groups_are_listed_and_deleted(broker: BrokerProcess) -> None:
     admin.delete_consumer_groups(["confluent-gone-g"])["confluent-gone-g"].result(SECONDS_MAX)
     listed = admin.list_consumer_groups().result(SECONDS_MAX)
     assert "confluent-gone-g" not in {group.group_id for group in listed.valid}
-
-
-def test_transactions_are_refused_at_once(broker: BrokerProcess) -> None:
-    producer = Producer({"bootstrap.servers": broker.address, "transactional.id": "t"})
-    with pytest.raises(KafkaException) as refused:
-        producer.init_transactions(SECONDS_MAX)
-    assert refused.value.args[0].code() != KafkaError._TIMED_OUT

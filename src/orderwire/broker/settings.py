@@ -5,6 +5,7 @@ import msgspec
 from orderwire.broker.consumer_groups.group_model import GroupSettings
 from orderwire.broker.flush import Flush
 from orderwire.broker.metadata.topics import TopicSettings
+from orderwire.broker.transactions.model import TransactionSettings
 from orderwire.kernel import NS_PER_S
 
 
@@ -21,6 +22,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Defaults and limits of topics."""
     groups: GroupSettings = GroupSettings()
     """Limits and delays of consumer groups."""
+    transactions: TransactionSettings = TransactionSettings()
+    """Limits of transactions."""
     retention_check_ns: int = 30 * NS_PER_S
     """How often old segments are looked for."""
     checkpoint_ns: int = 60 * NS_PER_S

@@ -35,6 +35,7 @@ from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Repl
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.transactions.service import Transactions
 from orderwire.kernel import NS_PER_MS, Instant
 
 OpenLog = Callable[[Topic, int, LogConfig], PartitionLog]
@@ -75,7 +76,11 @@ class BrokerState:
         self.chance = chance
         self.shards = Shards(self, settings.groups, chance, group_response)
         """The group coordinators on this broker."""
-        self.internal: dict[str, StateShards[Any]] = {GROUPS_TOPIC: self.shards}
+        self.transactions = Transactions(self)
+        """The transaction coordinators on this broker."""
+        self.internal: dict[str, StateShards[Any]] = {
+            each.topic: each for each in (self.shards, self.transactions)
+        }
         """All coordinators, by the name of their internal topic."""
         self.replicas: Replicas | None = None
         """What keeps partitions the same elsewhere; None at a broker that is alone."""
@@ -109,6 +114,7 @@ class BrokerState:
             self.open_partitions(topic, now)
         for name, shards in self.internal.items():
             shards.open_standalone(now, create=name == GROUPS_TOPIC and Journal(files).exists)
+        self.transactions.abort_orphans(now)
 
     @property
     def cluster_id(self) -> str:

@@ -254,7 +254,7 @@ def test_produce_refusals() -> None:
     assert node.produce("t", large).error_code == ErrorCode.MESSAGE_TOO_LARGE
     for acks, transaction, error in (
         (7, None, ErrorCode.INVALID_REQUIRED_ACKS),
-        (-1, "tx", ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+        (2, "tx", ErrorCode.INVALID_REQUIRED_ACKS),
     ):
         data = [TopicProduceData("t", partition_data=[PartitionProduceData(0, batch(b"x"))])]
         answer = node.ask(ApiKey.PRODUCE, 9, ProduceRequest(transaction, acks, 0, data))
@@ -524,16 +524,8 @@ def test_changed_configuration_reaches_the_log() -> None:
     assert unknown.error_code == ErrorCode.INVALID_REQUEST
 
 
-def test_transactions_are_refused_where_clients_ask_first() -> None:
+def test_a_standalone_broker_coordinates_every_group() -> None:
     node = Node(FAST)
-    asked = InitProducerIdRequest("tx", 1000)
-    answer = node.ask(ApiKey.INIT_PRODUCER_ID, 4, asked)
-    assert answer.error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-    for version in range(1, 5):
-        ask = FindCoordinatorRequest("tx", 1, ["tx"])
-        found = node.ask(ApiKey.FIND_COORDINATOR, version, ask)
-        first = found.coordinators[0] if version == 4 else found
-        assert first.error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     groups = FindCoordinatorRequest("", 0, ["g", "h"])
     named = node.ask(ApiKey.FIND_COORDINATOR, 4, groups).coordinators
     assert [(one.key, one.node_id, one.port) for one in named] == [("g", 1, 9092), ("h", 1, 9092)]

@@ -69,7 +69,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     """Whom the speaker means to speak to; an administrator says ADMINISTRATOR: whoever it is."""
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True):
+class Ask(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """What one broker asks another."""
 
     number: int
@@ -78,6 +78,8 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
     topic_id: bytes
     index: int
     value: int
+    detail: bytes = b""
+    """Of questions about transactions."""
 
 
 class Told(msgspec.Struct, frozen=True, array_like=True):

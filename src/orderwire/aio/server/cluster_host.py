@@ -306,7 +306,14 @@ class ClusterHost:
         self.driver.producer_id(given)
 
     def ask(
-        self, to: BrokerId, question: Question, topic: Topic, index: int, value: int, done: Answered
+        self,
+        to: BrokerId,
+        question: Question,
+        topic: Topic,
+        index: int,
+        value: int,
+        done: Answered,
+        detail: bytes = b"",
     ) -> None:
         """Ask another broker."""
         if len(self._asked) >= QUESTIONS_MAX:
@@ -315,7 +322,8 @@ class ClusterHost:
             )
             return
         number = self._next_number()
-        if self.links.ask(to, FrameKind.ASK, Ask(number, question, topic.topic_id, index, value)):
+        asked = Ask(number, question, topic.topic_id, index, value, detail)
+        if self.links.ask(to, FrameKind.ASK, asked):
             self._asked[number] = (to, done)
         else:
             done(_OUT_OF_REACH)
@@ -340,11 +348,21 @@ class ClusterHost:
             )
             self.links.ask(source, FrameKind.TOLD, told)
 
-        self._work(
-            lambda replicas, now: replicas.questions.answer(
-                message.question, message.topic_id, message.index, message.value, answer, now
+        def serve(replicas: Any, now: Instant) -> None:
+            question, place, value = (
+                message.question,
+                (message.topic_id, message.index),
+                message.value,
             )
-        )
+            if message.detail:
+                partition = replicas.found(*place)
+                self._broker.transactions.answer(
+                    question, partition, value, message.detail, answer, now
+                )
+            else:
+                replicas.questions.answer(question, *place, value, answer, now)
+
+        self._work(serve)
 
     def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
         """Send, note, or have the driver do it."""

@@ -101,7 +101,7 @@ def admit(
         end = at + length + LENGTH_OVERHEAD
         if magic != MAGIC or end > size or length < HEADER_BYTES - LENGTH_OVERHEAD:
             return _not_a_batch(records, at)
-        if end - at > config.max_message_bytes:
+        if end - at > config.max_message_bytes and not (internal and attributes & CONTROL):
             return Refused(
                 ErrorCode.MESSAGE_TOO_LARGE,
                 f"a batch of {end - at} bytes exceeds max.message.bytes "

@@ -44,6 +44,10 @@ class Question(IntEnum):
     and so is not elected, −3 less that."""
     LOG_END = 5
     """Any replica: one behind its log's last offset, committed or not."""
+    WRITE_MARKER = 16
+    """The leader in this epoch: write the transaction marker in the detail, and commit it."""
+    VERIFY = 17
+    """A transaction coordinator: whether the partitions in the detail are in a transaction."""
 
 
 Told: TypeAlias = Callable[[int | Refused], None]
@@ -119,7 +123,14 @@ class Cluster(Protocol):
         ...
 
     def ask(
-        self, to: BrokerId, question: Question, topic: Topic, index: int, value: int, done: Told
+        self,
+        to: BrokerId,
+        question: Question,
+        topic: Topic,
+        index: int,
+        value: int,
+        done: Told,
+        detail: bytes = b"",
     ) -> None:
         """Ask another broker; what it was told by replicas here before, it has taken by then."""
         ...

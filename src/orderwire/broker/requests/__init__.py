@@ -13,6 +13,8 @@ from orderwire.broker.requests import (
     offsets,
     produce,
     topics,
+    transaction_admin,
+    transactions,
 )
 from orderwire.broker.requests.cluster import unsupported_version
 from orderwire.broker.state import BrokerState
@@ -45,6 +47,13 @@ HANDLERS: Mapping[int, Handler] = {
     ApiKey.DELETE_RECORDS: offsets.delete_records,
     ApiKey.INIT_PRODUCER_ID: cluster.init_producer_id,
     ApiKey.OFFSET_FOR_LEADER_EPOCH: offsets.offset_for_leader_epoch,
+    ApiKey.ADD_PARTITIONS_TO_TXN: transactions.add_partitions,
+    ApiKey.ADD_OFFSETS_TO_TXN: transactions.add_offsets,
+    ApiKey.END_TXN: transactions.end_transaction,
+    ApiKey.WRITE_TXN_MARKERS: transaction_admin.write_markers,
+    ApiKey.DESCRIBE_PRODUCERS: transaction_admin.describe_producers,
+    ApiKey.DESCRIBE_TRANSACTIONS: transaction_admin.describe_transactions,
+    ApiKey.LIST_TRANSACTIONS: transaction_admin.list_transactions,
     ApiKey.DESCRIBE_CONFIGS: configs.describe_configs,
     ApiKey.CREATE_PARTITIONS: topics.create_partitions,
     ApiKey.DELETE_GROUPS: groups.delete_groups,

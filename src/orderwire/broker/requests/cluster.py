@@ -27,7 +27,9 @@ from orderwire.broker.requests.permission import (
     may_produce_somewhere,
     may_topic,
 )
+from orderwire.broker.requests.transactions import init_transactions, transactions_refusal
 from orderwire.broker.state import BrokerState
+from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.broker.wire.api import Api
 from orderwire.broker.wire.apis import APIS, ApiKey
 from orderwire.broker.wire.codec import ZERO_UUID
@@ -58,7 +60,7 @@ from orderwire.kernel.errors import RemoteProtocolError
 _Described: TypeAlias = Callable[[Topic], MetadataResponseTopic]
 
 _KEY_TYPE_GROUP = 0
-_NO_TRANSACTIONS = "transactions are not supported: leave transactional.id unset"
+_KEY_TYPE_TRANSACTION = 1
 _ENDPOINT_BROKERS = 1
 _PRODUCER_ID_WAIT_NS = 10 * NS_PER_S
 _UNSUPPORTED_ENDPOINT_TYPE = 115
@@ -297,7 +299,7 @@ def describe_cluster(broker: BrokerState, request: Request, now: Instant) -> Rep
 
 
 def find_coordinator(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Name the coordinator of groups; transactions have none."""
+    """Name the coordinator of groups or transactional ids."""
     body = request.body
     keys = body.coordinator_keys if request.version >= 4 else (body.key,)
     found = [_coordinator(broker, request, key, body.key_type, now) for key in keys]
@@ -318,20 +320,23 @@ def find_coordinator(broker: BrokerState, request: Request, now: Instant) -> Rep
 def _coordinator(
     broker: BrokerState, request: Request, key: str, key_type: int, now: Instant
 ) -> Coordinator:
-    if key_type != _KEY_TYPE_GROUP:
-        error = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        return Coordinator(key, -1, "", -1, error, _NO_TRANSACTIONS)
-    if not may_group(broker, request, Operation.DESCRIBE, key):
+    name = GROUPS_TOPIC
+    if key_type == _KEY_TYPE_TRANSACTION:
+        name = TRANSACTIONS_TOPIC
+        if refusal := transactions_refusal(broker, request, key, now):
+            return Coordinator(key, -1, "", -1, refusal.error, refusal.message)
+    elif key_type != _KEY_TYPE_GROUP:
+        message = f"coordinator key type {key_type} is not supported"
+        return Coordinator(key, -1, "", -1, ErrorCode.INVALID_REQUEST, message)
+    elif not may_group(broker, request, Operation.DESCRIBE, key):
         error = ErrorCode.GROUP_AUTHORIZATION_FAILED
         return Coordinator(key, -1, "", -1, error, "not authorized to describe the group")
     node = broker.settings.node_id
     if broker.replicas is not None:
-        found = _original_for(broker, broker.replicas, key, now)
+        found = _original_for(broker, broker.replicas, name, key, now)
         if found is None:
             error = ErrorCode.COORDINATOR_NOT_AVAILABLE
-            return Coordinator(
-                key, -1, "", -1, error, "the group metadata partition has no leader yet"
-            )
+            return Coordinator(key, -1, "", -1, error, f"the partition of {name} has no leader yet")
         node = found
     for one in brokers_told(broker, request):
         if one.broker_id == node:
@@ -341,22 +346,21 @@ def _coordinator(
 
 
 def _original_for(
-    broker: BrokerState, replicas: Replicas, group_id: str, now: Instant
+    broker: BrokerState, replicas: Replicas, name: str, key: str, now: Instant
 ) -> int | None:
-    """Return who coordinates a group; the first question makes the internal topic."""
-    topic = broker.topics.get(GROUPS_TOPIC)
+    """Return who coordinates a key; the first question makes the internal topic."""
+    topic = broker.topics.get(name)
     if topic is None:
-        made_by_itself(broker, GROUPS_TOPIC, now)
+        made_by_itself(broker, name, now)
         return None
-    view = replicas.cluster.view(topic, group_partition(group_id, topic.partitions))
+    view = replicas.cluster.view(topic, group_partition(key, topic.partitions))
     return None if view is None else view.original
 
 
 def init_producer_id(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Hand out a producer id for an idempotent producer."""
     if request.body.transactional_id is not None:
-        error = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        return reply(request, InitProducerIdResponse(error_code=error, producer_epoch=-1))
+        return init_transactions(broker, request, now)
     if not may_produce_somewhere(broker, request):
         error = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
         return reply(request, InitProducerIdResponse(error_code=error, producer_epoch=-1))

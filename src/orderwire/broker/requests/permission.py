@@ -15,6 +15,7 @@ __all__ = [
     "may_group",
     "may_produce_somewhere",
     "may_topic",
+    "may_transaction",
     "unseen_topic",
 ]
 
@@ -39,6 +40,11 @@ def may_topic(broker: BrokerState, request: Request, operation: Operation, name:
 def may_group(broker: BrokerState, request: Request, operation: Operation, name: str) -> bool:
     """Whether the client may do this to a consumer group."""
     return may(broker, request.client, operation, ResourceType.GROUP, name)
+
+
+def may_transaction(broker: BrokerState, request: Request, operation: Operation, name: str) -> bool:
+    """Whether the client may do this to a transactional id."""
+    return may(broker, request.client, operation, ResourceType.TRANSACTIONAL_ID, name)
 
 
 def may_cluster(broker: BrokerState, request: Request, operation: Operation) -> bool:

@@ -1,5 +1,7 @@
 """Produce: append record batches as they came."""
 
+from functools import partial
+
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import Appended, Refused, StorageError
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
@@ -14,6 +16,7 @@ from orderwire.broker.requests.permission import (
     may,
     may_create,
     may_topic,
+    may_transaction,
     unseen_topic,
 )
 from orderwire.broker.requests.produce_waiting import (
@@ -23,6 +26,7 @@ from orderwire.broker.requests.produce_waiting import (
     produced,
     refused_single,
 )
+from orderwire.broker.requests.verification import verifies_produce
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.produce import (
     PartitionProduceData,
@@ -50,7 +54,9 @@ _CLIENT_ID_AT = 10
 """Where the client id stands in a request, behind key, version, correlation id and its length."""
 
 
-def produce(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+def produce(
+    broker: BrokerState, request: Request, now: Instant, *, verified: bool = False
+) -> Reply | Outcome:
     """Append every batch and tell its offset.
 
     With acks=0 there is no reply; then an error closes the connection, which is the only way to
@@ -61,8 +67,13 @@ def produce(broker: BrokerState, request: Request, now: Instant) -> Reply | Outc
     whole = ErrorCode.NONE
     if acks not in _ACKS:
         whole = ErrorCode.INVALID_REQUIRED_ACKS
-    elif body.transactional_id is not None:
-        whole = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    elif body.transactional_id is not None and not verified:
+        if not may_transaction(broker, request, Operation.WRITE, body.transactional_id):
+            whole = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        elif acks == 0:
+            whole = ErrorCode.INVALID_REQUIRED_ACKS
+        elif verifies_produce(broker, request, partial(produce, broker, verified=True), now):
+            return Outcome.PARKED
     by_id = request.version >= BY_ID_FROM
     responses: list[TopicProduceResponse] = []
     waiting = ProduceWaiting(broker, request, responses)

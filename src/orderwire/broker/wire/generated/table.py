@@ -8,6 +8,8 @@ import enum
 
 from orderwire.broker.wire.api import Api
 from orderwire.broker.wire.generated import (
+    add_offsets_to_txn,
+    add_partitions_to_txn,
     alter_user_scram_credentials,
     api_versions,
     create_acls,
@@ -21,8 +23,11 @@ from orderwire.broker.wire.generated import (
     describe_cluster,
     describe_configs,
     describe_groups,
+    describe_producers,
+    describe_transactions,
     describe_user_scram_credentials,
     elect_leaders,
+    end_txn,
     fetch,
     find_coordinator,
     heartbeat,
@@ -32,6 +37,7 @@ from orderwire.broker.wire.generated import (
     leave_group,
     list_groups,
     list_offsets,
+    list_transactions,
     metadata,
     offset_commit,
     offset_fetch,
@@ -40,12 +46,15 @@ from orderwire.broker.wire.generated import (
     sasl_authenticate,
     sasl_handshake,
     sync_group,
+    write_txn_markers,
 )
 
 
 class ApiKey(enum.IntEnum):
     """Kafka's API keys."""
 
+    ADD_OFFSETS_TO_TXN = 25
+    ADD_PARTITIONS_TO_TXN = 24
     ALTER_USER_SCRAM_CREDENTIALS = 51
     API_VERSIONS = 18
     CREATE_ACLS = 30
@@ -59,8 +68,11 @@ class ApiKey(enum.IntEnum):
     DESCRIBE_CLUSTER = 60
     DESCRIBE_CONFIGS = 32
     DESCRIBE_GROUPS = 15
+    DESCRIBE_PRODUCERS = 61
+    DESCRIBE_TRANSACTIONS = 65
     DESCRIBE_USER_SCRAM_CREDENTIALS = 50
     ELECT_LEADERS = 43
+    END_TXN = 26
     FETCH = 1
     FIND_COORDINATOR = 10
     HEARTBEAT = 12
@@ -70,6 +82,7 @@ class ApiKey(enum.IntEnum):
     LEAVE_GROUP = 13
     LIST_GROUPS = 16
     LIST_OFFSETS = 2
+    LIST_TRANSACTIONS = 66
     METADATA = 3
     OFFSET_COMMIT = 8
     OFFSET_FETCH = 9
@@ -78,6 +91,7 @@ class ApiKey(enum.IntEnum):
     SASL_AUTHENTICATE = 36
     SASL_HANDSHAKE = 17
     SYNC_GROUP = 14
+    WRITE_TXN_MARKERS = 27
 
 
 APIS: tuple[Api, ...] = (
@@ -322,6 +336,54 @@ APIS: tuple[Api, ...] = (
         encode_response=offset_for_leader_epoch.encode_offset_for_leader_epoch_response,
     ),
     Api(
+        key=24,
+        name="AddPartitionsToTxn",
+        oldest=0,
+        newest=3,
+        advertised_oldest=0,
+        flexible_from=3,
+        decode_request=add_partitions_to_txn.decode_add_partitions_to_txn_request,
+        encode_request=add_partitions_to_txn.encode_add_partitions_to_txn_request,
+        decode_response=add_partitions_to_txn.decode_add_partitions_to_txn_response,
+        encode_response=add_partitions_to_txn.encode_add_partitions_to_txn_response,
+    ),
+    Api(
+        key=25,
+        name="AddOffsetsToTxn",
+        oldest=0,
+        newest=3,
+        advertised_oldest=0,
+        flexible_from=3,
+        decode_request=add_offsets_to_txn.decode_add_offsets_to_txn_request,
+        encode_request=add_offsets_to_txn.encode_add_offsets_to_txn_request,
+        decode_response=add_offsets_to_txn.decode_add_offsets_to_txn_response,
+        encode_response=add_offsets_to_txn.encode_add_offsets_to_txn_response,
+    ),
+    Api(
+        key=26,
+        name="EndTxn",
+        oldest=0,
+        newest=3,
+        advertised_oldest=0,
+        flexible_from=3,
+        decode_request=end_txn.decode_end_txn_request,
+        encode_request=end_txn.encode_end_txn_request,
+        decode_response=end_txn.decode_end_txn_response,
+        encode_response=end_txn.encode_end_txn_response,
+    ),
+    Api(
+        key=27,
+        name="WriteTxnMarkers",
+        oldest=1,
+        newest=1,
+        advertised_oldest=1,
+        flexible_from=1,
+        decode_request=write_txn_markers.decode_write_txn_markers_request,
+        encode_request=write_txn_markers.encode_write_txn_markers_request,
+        decode_response=write_txn_markers.decode_write_txn_markers_response,
+        encode_response=write_txn_markers.encode_write_txn_markers_response,
+    ),
+    Api(
         key=29,
         name="DescribeAcls",
         oldest=1,
@@ -464,5 +526,41 @@ APIS: tuple[Api, ...] = (
         encode_request=describe_cluster.encode_describe_cluster_request,
         decode_response=describe_cluster.decode_describe_cluster_response,
         encode_response=describe_cluster.encode_describe_cluster_response,
+    ),
+    Api(
+        key=61,
+        name="DescribeProducers",
+        oldest=0,
+        newest=0,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=describe_producers.decode_describe_producers_request,
+        encode_request=describe_producers.encode_describe_producers_request,
+        decode_response=describe_producers.decode_describe_producers_response,
+        encode_response=describe_producers.encode_describe_producers_response,
+    ),
+    Api(
+        key=65,
+        name="DescribeTransactions",
+        oldest=0,
+        newest=0,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=describe_transactions.decode_describe_transactions_request,
+        encode_request=describe_transactions.encode_describe_transactions_request,
+        decode_response=describe_transactions.decode_describe_transactions_response,
+        encode_response=describe_transactions.encode_describe_transactions_response,
+    ),
+    Api(
+        key=66,
+        name="ListTransactions",
+        oldest=0,
+        newest=1,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=list_transactions.decode_list_transactions_request,
+        encode_request=list_transactions.encode_list_transactions_request,
+        decode_response=list_transactions.decode_list_transactions_response,
+        encode_response=list_transactions.encode_list_transactions_response,
     ),
 )
