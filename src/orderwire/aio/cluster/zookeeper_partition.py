@@ -30,6 +30,7 @@ from orderwire.broker.coordination.partition import (
     resign,
     seen,
     set_sync,
+    switch,
 )
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import (
@@ -40,6 +41,7 @@ from orderwire.broker.replication.effects import (
     Replace,
     Resign,
     SetSync,
+    Switch,
     Unlock,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
@@ -61,7 +63,7 @@ class Depose(msgspec.Struct, frozen=True):
 
 
 Coordinated: TypeAlias = (
-    Elect | Resign | ChangeIsr | SetSync | Lose | Replace | Lock | Unlock | Depose
+    Elect | Resign | ChangeIsr | Switch | SetSync | Lose | Replace | Lock | Unlock | Depose
 )
 
 
@@ -131,6 +133,16 @@ class FollowedPartition(Worker):
             return
         self._effects.append(effect)
         self.kick()
+
+    def topic_changed(self, topic: Topic) -> None:
+        """Take the topic's new state, and read the view again if it depends on the change."""
+        before, index, self.topic = self.topic, self.index, topic
+        if (
+            before.replicas[index] != topic.replicas[index]
+            or before.moves.get(index) != topic.moves.get(index)
+            or (self._seen is not None and self._seen.switched > before.revision)
+        ):
+            self.again()
 
     def again(self) -> None:
         """Read everything again: nothing is watched any more."""
@@ -237,7 +249,9 @@ class FollowedPartition(Worker):
 
     async def _take(self, now: Seen) -> None:
         self._seen = now
-        view = now.view(self.topic.replicas[self.index])
+        if now.switched > self.topic.revision:
+            return  # Our replica list is stale, and `topic_changed` will follow.
+        view = now.view(self.topic.replicas[self.index], self.topic.moves.get(self.index))
         if self._metadata is not None:
             await self._metadata.viewed(self.scope.client, self.topic, self.index, view)
         if self._owed or view != self.view:
@@ -301,6 +315,9 @@ class FollowedPartition(Worker):
                     await self._take(msgspec.structs.replace(now, isr=members, isr_version=version))
                 else:
                     self._view_due = True
+            case Switch():
+                self._owed = self._view_due = True
+                await self._change(switch(paths, now, self._me, effect))
             case Resign(epoch):
                 await self._change(resign(paths, now, self._me, epoch))
                 self._view_due = True

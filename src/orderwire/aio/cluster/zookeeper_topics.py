@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from typing import Any
 
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.zookeeper_deletion import (
@@ -29,11 +30,14 @@ from orderwire.broker.coordination.layout import (
     topic_path,
 )
 from orderwire.broker.coordination.partition import change_topic, create_topic
+from orderwire.broker.coordination.reassignment import merge_changes
 from orderwire.broker.metadata.topics import Topic
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
 
 TRANSACTION_BYTES_MAX = 900_000
 """ZooKeeper's own limit is 1 MiB unless it is set higher."""
+_CONFLICTS_MAX = 16
+"""Attempts of a compare-and-set on a topic's znode."""
 _LOG = logging.getLogger(__name__)
 
 
@@ -161,6 +165,10 @@ class FollowedTopics:
                 f"{topic_path(topic.name)}: {topic.partitions} partitions after "
                 f"{known.partitions}; the partition count cannot decrease"
             )
+        if topic.revision < known.revision:
+            raise Malformed(
+                f"{topic_path(topic.name)}: revision {topic.revision} after {known.revision}"
+            )
 
     async def learn(self, names: Sequence[str] = ()) -> None:
         """Hear of every topic that was made before this call, and how these are now.
@@ -196,34 +204,50 @@ class FollowedTopics:
         await self._patiently(attempt)
         await self._read_back(topic)
 
-    async def change(self, topic: Topic) -> None:
-        """Put this in place of the topic of the same id, as it was told last.
+    def change(self, topic: Topic) -> Coroutine[Any, Any, None]:
+        """Replace a topic with a changed copy of the one that was told last before this call.
 
-        Raises as `create`; TopicRefused with BAD_VERSION when another changed it meanwhile.
+        Raises as `create`; TopicRefused with BAD_VERSION after a conflicting concurrent change.
         """
-        known, znode = self._topics.get(topic.name), self.folder.znodes.get(topic.name)
-        if known is None or znode is None or known.topic_id != topic.topic_id:
-            raise TopicRefused(
-                Failure.NO_ZNODE, f"topic {topic.name!r} does not exist with this id"
-            )
-        kept = all(
-            set(before) <= set(now)
-            for before, now in zip(known.replicas, topic.replicas, strict=False)
+        return self._change(self._topics.get(topic.name), topic)
+
+    async def _change(self, base: Topic | None, topic: Topic) -> None:
+        missing = TopicRefused(
+            Failure.NO_ZNODE, f"topic {topic.name!r} does not exist with this id"
         )
-        if not (kept and len(topic.replicas) == topic.partitions >= known.partitions):
+        if base is None or base.topic_id != topic.topic_id:
+            raise missing
+        kept = all(
+            set(before) <= {*now, *topic.removed.get(index, ())}
+            for index, (before, now) in enumerate(zip(base.replicas, topic.replicas, strict=False))
+        )
+        if not (kept and len(topic.replicas) == topic.partitions >= base.partitions):
             raise LocalProtocolError(
-                f"topic {topic.name!r}: partitions and replicas can only be added"
+                f"topic {topic.name!r}: partitions and replicas can only be added or reassigned"
             )
-        operations = change_topic(topic, known.partitions, znode.version)
-        _check_size(topic.name, operations)
+        client, written = self._scope.client, topic
 
         async def attempt() -> None:
-            try:
-                await self._scope.client.multi(*operations)
-            except MultiRefused as refused:
-                if not await self._is(topic):
-                    message = f"topic {topic.name!r} was modified concurrently: {refused}"
-                    raise TopicRefused(refused.failure, message) from None
+            nonlocal written
+            for _ in range(_CONFLICTS_MAX):
+                try:
+                    znode = await client.get(topic_path(topic.name))
+                except NoZnode:
+                    raise missing from None
+                found = decode_topic(topic.name, znode.data)
+                if found == written:  # The response to an earlier attempt was lost.
+                    return
+                merged = topic if found == base else merge_changes(base, topic, found)
+                if merged is None:
+                    break
+                written = merged
+                operations = change_topic(merged, found.partitions, znode.version)
+                _check_size(topic.name, operations)
+                with contextlib.suppress(MultiRefused):
+                    await client.multi(*operations)
+                    return
+            message = f"topic {topic.name!r} was modified concurrently; try again"
+            raise TopicRefused(Failure.BAD_VERSION, message)
 
         await self._patiently(attempt)
         await self._read_back(topic)

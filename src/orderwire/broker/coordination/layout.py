@@ -13,7 +13,7 @@ from typing import TypeVar
 import msgspec
 
 from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replication.view import BrokerId, Loss
+from orderwire.broker.replication.view import BrokerId, Loss, Move
 from orderwire.kernel import RemoteProtocolError, parsed
 
 ROOT = "/orderwire"
@@ -21,6 +21,8 @@ BROKERS = f"{ROOT}/brokers"
 TOPICS = f"{ROOT}/topics"
 CONFIG = f"{ROOT}/config"
 USERS = f"{CONFIG}/users"
+DECOMMISSIONED = "decommissioned-"
+"""With a broker id, names an empty znode in `CONFIG`: that broker gets no new replicas."""
 CLUSTER_ID = f"{ROOT}/cluster_id"
 PRODUCER_IDS = f"{ROOT}/producer_ids"
 DELETED = f"{ROOT}/deleted"
@@ -77,9 +79,11 @@ class IsrData(msgspec.Struct, frozen=True, omit_defaults=True):
     isr: tuple[BrokerId, ...]
     unclean: bool = False
     """Whether it was put in the place of one that is gone, and the loss is not told yet."""
+    switched: int = 0
+    """Id of the last reassignment that the ISR has switched to."""
 
 
-class TopicData(msgspec.Struct, frozen=True):
+class TopicData(msgspec.Struct, frozen=True, omit_defaults=True):
     """What `topics/<name>` holds."""
 
     topic_id: str
@@ -90,6 +94,10 @@ class TopicData(msgspec.Struct, frozen=True):
     """Of each partition, who is preferred as original first."""
     replication: int = 0
     """Copies that it shall have; 0: as many as it has."""
+    revision: int = 0
+    """This field and the next two are absent until the first reassignment; see `Topic`."""
+    moves: dict[int, Move] = {}
+    removed: dict[int, tuple[int, ...]] = {}
 
 
 class LostData(msgspec.Struct, frozen=True):
@@ -190,7 +198,14 @@ def encode_topic(topic: Topic) -> bytes:
     replicas = tuple(tuple(map(BrokerId, brokers)) for brokers in topic.replicas)
     return encode(
         TopicData(
-            topic.topic_id.hex(), topic.partitions, topic.configs, replicas, topic.replication
+            topic.topic_id.hex(),
+            topic.partitions,
+            topic.configs,
+            replicas,
+            topic.replication,
+            topic.revision,
+            topic.moves,
+            topic.removed,
         )
     )
 
@@ -210,7 +225,15 @@ def decode_topic(name: str, data: bytes) -> Topic:
         )
     for brokers in found.replicas:
         _check_brokers(path, tuple(sorted(brokers)))
-    return Topic(name, topic_id, found.partitions, found.configs, found.replicas, found.replication)
+    rows = dict(enumerate(map(set, found.replicas)))
+    for index, move in found.moves.items():
+        listed = {*move.origin, *move.target} <= rows.get(index, set())
+        if not (listed and move.origin and move.target and 0 < move.id <= found.revision):
+            raise Malformed(f"{path}: partition {index} has an invalid reassignment {move}")
+    for index, former in found.removed.items():
+        if index not in rows or rows[index].intersection(former):
+            raise Malformed(f"{path}: partition {index} has invalid former replicas {former}")
+    return Topic(name, topic_id, *msgspec.structs.astuple(found)[1:])
 
 
 def _check_brokers(path: str, brokers: tuple[BrokerId, ...]) -> None:

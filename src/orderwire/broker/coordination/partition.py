@@ -24,8 +24,8 @@ from orderwire.broker.coordination.layout import (
     topic_path,
 )
 from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replication.effects import ChangeIsr, Lose, Replace, SetSync
-from orderwire.broker.replication.view import BrokerId, Loss, PartitionView, with_loss
+from orderwire.broker.replication.effects import ChangeIsr, Lose, Replace, SetSync, Switch
+from orderwire.broker.replication.view import BrokerId, Loss, Move, PartitionView, with_loss
 
 
 class Seen(msgspec.Struct, frozen=True):
@@ -45,9 +45,13 @@ class Seen(msgspec.Struct, frozen=True):
     """Of the znode that holds them; −1: there is none."""
     unclean: bool = False
     """Whether the in-sync set was put in the place of one that is gone."""
+    switched: int = 0
+    """Id of the last reassignment that the ISR has switched to."""
 
-    def view(self, replicas: tuple[int, ...]) -> PartitionView:
-        """Return it as the replicas are told."""
+    def view(self, replicas: tuple[int, ...], move: Move | None = None) -> PartitionView:
+        """Return it as the replicas are told. The topic's revision must be at least `switched`."""
+        if move is not None and move.id == self.switched:
+            replicas, move = move.target, None
         original = None if self.original is None else self.original.id
         ascending = tuple(BrokerId(replica) for replica in sorted(replicas))
         preferred = BrokerId(replicas[0])
@@ -61,6 +65,8 @@ class Seen(msgspec.Struct, frozen=True):
             self.sync_start,
             self.losses,
             self.unclean,
+            move,
+            self.switched,
         )
 
 
@@ -101,6 +107,7 @@ def seen(
         losses,
         version,
         members.unclean,
+        members.switched,
     )
 
 
@@ -158,11 +165,24 @@ def change_isr(
     if now.epoch != wish.epoch or now.original is None or now.original.id != me:
         return None
     assert me in wish.isr, f"broker {me} is original and leaves itself out of {wish.isr}"
-    data = IsrData(wish.epoch, tuple(sorted(wish.isr)), now.unclean)
+    data = IsrData(wish.epoch, tuple(sorted(wish.isr)), now.unclean, now.switched)
     return (
         Check(paths.epoch, now.epoch_version),
         Check(paths.original),
         Set(paths.isr, encode(data), wish.version),
+    )
+
+
+def switch(
+    paths: PartitionPaths, now: Seen, me: BrokerId, wish: Switch
+) -> tuple[Operation, ...] | None:
+    """Switch the ISR to a move's target as leader; None if the epoch is over.  [S004:4.9]"""
+    if now.epoch != wish.epoch or now.original is None or now.original.id != me:
+        return None
+    return (
+        Check(paths.epoch, now.epoch_version),
+        Delete(paths.original) if wish.resigns else Check(paths.original),
+        Set(paths.isr, encode(IsrData(wish.epoch, wish.isr, now.unclean, wish.move)), wish.version),
     )
 
 
@@ -171,7 +191,7 @@ def replace(paths: PartitionPaths, now: Seen, wish: Replace) -> tuple[Operation,
     cannot be.  Whoever is elected meanwhile changes the epoch.  [S004:4.8]"""
     if (now.epoch, now.isr_version) != (wish.epoch, wish.version) or now.original is not None:
         return None
-    data = IsrData(wish.epoch, (wish.member,), True)
+    data = IsrData(wish.epoch, (wish.member,), True, now.switched)
     return (
         Check(paths.epoch, now.epoch_version),
         Set(paths.isr, encode(data), wish.version),
@@ -216,7 +236,7 @@ def lose(
         Set(paths.sync_start, mark),
         Set(paths.sync_end, mark),
         # The same again, so that everybody looks; what an unclean election lost is told now.
-        Set(paths.isr, encode(IsrData(wish.epoch, now.isr)), now.isr_version),
+        Set(paths.isr, encode(IsrData(wish.epoch, now.isr, False, now.switched)), now.isr_version),
     )
 
 

@@ -15,7 +15,7 @@ from orderwire.broker.coordination.recovery import (
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.metadata.topics import Topic, name_error
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.replication.view import BrokerId
+from orderwire.broker.replication.view import BrokerId, Move
 
 PRODUCER_ID_GAP = 1_000_000_000
 """Producer ids skipped by a recovery. A reused id would make new records look like duplicates."""
@@ -145,7 +145,8 @@ def _merge_topic(
     rows: dict[int, list[int]] = {}
     for version in versions:
         for index, brokers in enumerate(version.replicas):
-            rows.setdefault(index, []).extend(brokers)
+            removed = versions[0].removed.get(index, ())
+            rows.setdefault(index, []).extend(each for each in brokers if each not in removed)
     mode = Mode.ACTIVE_STANDBY
     for each in directories:
         for index, log in each.replicas.get(key, {}).items():
@@ -160,7 +161,26 @@ def _merge_topic(
     if not topic.replicas:
         topic = replace(topic, configs=topic.configs | {"orderwire.mode": mode.value})
     replicas = tuple(tuple(dict.fromkeys(rows[index])) for index in range(len(rows)))
-    return replace(topic, partitions=len(replicas), replicas=replicas)
+    merged = replace(topic, partitions=len(replicas), replicas=replicas)
+    revision = max((version.revision for version in versions), default=0)
+    return _resume_moves(merged, topic, revision + 1) if revision else merged
+
+
+def _resume_moves(merged: Topic, newest: Topic, revision: int) -> Topic:
+    """Start the unfinished moves again, and move off the former replicas that still have a log.
+
+    Such a log is deleted only after a leader has confirmed that the other replicas are in sync.
+    """
+    moves, removed = {}, {}
+    for index, members in enumerate(merged.replicas):
+        former = set(newest.removed.get(index, ()))
+        if index in newest.moves:
+            moves[index] = replace(newest.moves[index], id=revision)
+        elif former.intersection(members):
+            moves[index] = Move(revision, members, newest.replicas[index])
+        if gone := former.difference(members):
+            removed[index] = tuple(sorted(gone))
+    return replace(merged, revision=revision, moves=moves, removed=removed)
 
 
 def _plan_partition(
@@ -178,6 +198,8 @@ def _plan_partition(
     if states:
         state = replace(states[-1], epoch=max(each.epoch for each in states))
     saved = any(index in each.record.partitions.get(key, {}) for each in directories)
+    if not set(state.isr) <= set(topic.replicas[index]):  # The state predates a reassignment.
+        state, saved = replace(state, isr=tuple(sorted(map(BrokerId, topic.target(index))))), False
     trusted = saved and all(each.record.directory_id for each in holders)
     try:
         state = rebuild_partition(state, logs, trust_isr=trusted)

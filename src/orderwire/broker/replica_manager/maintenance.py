@@ -1,13 +1,17 @@
-"""What a cluster's brokers do by themselves: make copies that are missing, give partitions back to
-their preferred originals, and, where a topic allows it, go on without those that are gone.
+"""What a cluster's brokers do by themselves: add missing replicas, finish reassignments, return
+partitions to their preferred leaders, and hold unclean elections where a topic allows them.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Protocol
 
 import msgspec
 
+from orderwire.broker.coordination.reassignment import finish_moves, may_finish
+from orderwire.broker.metadata.cluster import eligible_brokers
+from orderwire.broker.metadata.racks import Racks, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.partitions import Partition
@@ -18,10 +22,12 @@ from orderwire.broker.ports import (
 from orderwire.broker.replica_manager.peer_queries import Questions
 from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_S, Instant
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 SETTLE_NS = NS_PER_S
 """Brokers and topics that have just come are left in peace for so long."""
+FINISH_NS = 100 * NS_PER_MS
+"""Moves that switch within this time are finished by one change of their topic."""
 PERIOD_NS = 5 * NS_PER_S
 """How often is looked, whatever is told."""
 HAND_OVERS_MAX = 20
@@ -43,6 +49,9 @@ class Upkeep:
         self._broker = broker
         self._replicas = replicas
         self._look_at: Instant | None = None
+        self._finish_at: Instant | None = None
+        self._finishing: set[bytes] = set()
+        """Topics whose moves are being finished."""
         self._changing = False
         """Whether a change of a topic is under way."""
         self._elsewhere: dict[Partition, Instant] = {}
@@ -56,14 +65,25 @@ class Upkeep:
         if self._look_at is None or due < self._look_at:
             self._look_at = due
 
+    def finish_soon(self, now: Instant) -> None:
+        """A partition may have switched to the target of its move."""
+        if self._finish_at is None:
+            self._finish_at = Instant(now + FINISH_NS)
+
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        return self._look_at
+        if self._finish_at is None or self._look_at is None:
+            return self._finish_at or self._look_at
+        return min(self._finish_at, self._look_at)
 
     def wake(self, now: Instant) -> None:
         """Look, when it is time."""
+        if self._finish_at is not None and now >= self._finish_at:
+            self._finish_at = None
+            self._finish_moves(now)
         if self._look_at is None or now < self._look_at:
             return
+        self._finish_moves(now)
         after_ns = self._broker.settings.preferred_after_ns
         self._look_at = Instant(now + min(PERIOD_NS, after_ns or PERIOD_NS))
         self._fill_up(now)
@@ -121,6 +141,24 @@ class Upkeep:
                     self._bereft[key] = now
                     put_in_place(self._broker, topic, index, _later, waits=False)
 
+    def _finish_moves(self, now: Instant) -> None:
+        """Remove the old replicas of the partitions that have switched.  [S004:4.9]"""
+        cluster = self._replicas.cluster
+        for topic in self._broker.topics if self._is_first() else ():
+            ready = [
+                i for i, move in topic.moves.items() if may_finish(cluster.view(topic, i), move)
+            ]
+            if ready and topic.topic_id not in self._finishing:
+                self._finishing.add(topic.topic_id)
+                finished = partial(self._finished, topic.topic_id, now)
+                cluster.change(finish_moves(topic, ready), finished)
+
+    def _finished(self, topic_id: bytes, now: Instant, refusal: Refusal | None) -> None:
+        """After a failure, the periodic check tries again."""
+        self._finishing.discard(topic_id)
+        if refusal is None:
+            self.finish_soon(now)
+
     def _fill_up(self, now: Instant) -> None:
         """Give one topic the copies that it lacks.
 
@@ -131,9 +169,10 @@ class Upkeep:
         replicas, topics = self._replicas, self._broker.topics
         if self._changing or not self._is_first():
             return
-        alive = [one.broker_id for one in replicas.cluster.brokers()]
+        alive = [one.broker_id for one in eligible_brokers(replicas.cluster)]
+        racks = {one.broker_id: one.rack for one in replicas.cluster.brokers()}
         for topic in topics:
-            filled = filled_up(topic, alive, topics)
+            filled = filled_up(topic, alive, topics, racks)
             if filled is None:
                 continue
             self._changing = True
@@ -151,10 +190,12 @@ def _later(refusal: Refusal | None) -> None:
     """What cannot be done now may be at the next look."""
 
 
-def filled_up(topic: Topic, alive: Sequence[BrokerId], topics: Iterable[Topic]) -> Topic | None:
+def filled_up(
+    topic: Topic, alive: Sequence[BrokerId], topics: Iterable[Topic], racks: Racks | None = None
+) -> Topic | None:
     """Return the topic with more replicas, at those that live and have fewest; None: it lacks
-    none, or nobody could take one."""
-    if all(
+    none, or nobody could take one. A topic that is being reassigned is left as it is."""
+    if topic.moves or all(
         len(members) >= topic.replication or set(alive) <= set(members)
         for members in topic.replicas
     ):
@@ -162,13 +203,12 @@ def filled_up(topic: Topic, alive: Sequence[BrokerId], topics: Iterable[Topic]) 
     load = Counter(member for one in topics for members in one.replicas for member in members)
     replicas = []
     for members in topic.replicas:
-        more = list(members)
-        while len(more) < topic.replication:
-            free = [(load[one], one) for one in alive if one not in more]
-            if not free:
-                break
-            chosen = min(free)[1]
+        more = list(map(BrokerId, members))
+        while len(more) < topic.replication and not set(alive) <= set(more):
+            chosen = next_replica(sorted(alive, key=load.__getitem__), more, racks or {})
             load[chosen] += 1
             more.append(chosen)
         replicas.append(tuple(more))
-    return msgspec.structs.replace(topic, replicas=tuple(replicas))
+    if topic.revision:
+        return topic.with_replicas(replicas)
+    return msgspec.structs.replace(topic, replicas=tuple(replicas))  # readable by 0.1.0

@@ -18,12 +18,15 @@ from orderwire.broker.replication.effects import (
     LostRange,
     Note,
     Resign,
+    Switch,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_MS, Instant
 
 PRECEDENCE_NS = 250 * NS_PER_MS
 """So long the others leave an election to the preferred original, where they reach it."""
+_SWITCH_CHECKS = 8
+"""How often per `retry_ns` a leader checks a move whose new replicas are in the ISR."""
 
 
 class Leaving(msgspec.Struct, frozen=True):
@@ -38,9 +41,21 @@ class Office:
     """One replica's view of a partition's offices."""
 
     def __init__(
-        self, me: BrokerId, retry_ns: int, kept: Kept, reaches: Callable[[BrokerId], bool]
+        self,
+        me: BrokerId,
+        retry_ns: int,
+        kept: Kept,
+        reaches: Callable[[BrokerId], bool],
+        confirms: Callable[[BrokerId], bool] = lambda _: False,
     ) -> None:
+        """`confirms` returns whether a recovered leader knows that an ISR member, possibly itself,
+        is running and has the committed records."""
         self.me = me
+        self._confirms = confirms
+        self._switch_at: Instant | None = None
+        """When to check whether the ISR can switch to the target of a move."""
+        self._drained_for = 0
+        """Id of the last move for which we paused writes."""
         self._reaches = reaches
         self._kept = kept
         self.view: PartitionView | None = None
@@ -50,7 +65,7 @@ class Office:
         self.retry_ns = retry_ns
         """After so long a change is asked for again."""
         self._electing: int | None = None
-        self._changing: ChangeIsr | None = None
+        self._changing: ChangeIsr | Switch | None = None
         self._asked_at: Instant = Instant(0)
         self._wait_until: Instant | None = None
         """Until then the preferred original goes first."""
@@ -116,7 +131,19 @@ class Office:
                 effects.append(Resign(view.epoch))
         if view.epoch < 0 or self.me not in view.isr or view.unclean:
             self._kept.settle()
-        if old is not None and old.original is not None and old.original == view.preferred:
+        self._switch_at = None
+        move = view.move
+        if (
+            move is not None
+            and self.epoch is not None
+            and {*move.target} <= {*move.origin, *view.isr}
+        ):
+            self._switch_at = now
+        if (
+            old is not None
+            and old.original not in (None, view.original)
+            and (old.original, old.switched) == (view.preferred, view.switched)
+        ):  # The preferred leader has failed, rather than resigned for a move.
             self._waited = max(self._waited, old.epoch)
         self._electing = None
         if not self._may_contend(view):
@@ -192,7 +219,7 @@ class Office:
     def lose(self) -> None:
         """The session has ended, or may have: we are nothing any more."""
         self.epoch = self._electing = self._changing = self._wait_until = self.leaving = None
-        self._losing = None
+        self._losing = self._switch_at = None
 
     def leave(self, to: BrokerId, now: Instant) -> bool:
         """As original, begin to give the epoch up to a member that is reached; False: it cannot be
@@ -207,7 +234,8 @@ class Office:
         leaving = self.leaving
         if leaving is None:
             return False
-        if now >= leaving.until or leaving.to not in self.isr or not self._reaches(leaving.to):
+        reached = leaving.to == self.me or self._reaches(leaving.to)
+        if now >= leaving.until or leaving.to not in self.isr or not reached:
             self.leaving = None
         return self.leaving is not None
 
@@ -218,6 +246,51 @@ class Office:
             return []
         self.lose()
         return [Resign(epoch)]
+
+    def hand_over(self) -> Effects:
+        """Resign with everything committed, and switch to a move's target if that is possible."""
+        switch = self._switch(resigns=True)
+        resigned = self.resign()
+        return resigned if switch is None else [switch, *resigned]
+
+    # Reassignment.  [S004:4.9]
+
+    def _switch(self, *, resigns: bool) -> Switch | None:
+        """Return the switch to the move's target, if it is safe now.
+
+        The target may include a failed old replica, but only if that costs no redundancy.
+        """
+        view = self.view
+        if view is None or view.move is None or self.epoch is None or self.changing:
+            return None
+        origin, target = set(view.move.origin), set(view.move.target)
+        confirmed = {each for each in view.isr if self._confirms(each)}
+        kept, missing = confirmed & target, target - confirmed
+        if missing and (
+            not kept
+            or len(kept) < len(confirmed & origin)
+            or any(each not in origin or self._reaches(BrokerId(each)) for each in missing)
+        ):
+            return None
+        isr = tuple(each for each in view.isr if each in target)
+        return Switch(isr, view.version, self.epoch, view.move.id, resigns)
+
+    def _advance_move(self, now: Instant) -> Effects:
+        """Switch at once, or first pause writes so that no leaving replica holds one alone."""
+        self._switch_at = Instant(now + self.retry_ns // _SWITCH_CHECKS)
+        view, switch = self.view, self._switch(resigns=False)
+        if view is None or switch is None or self.leaving is not None:
+            return []
+        to = view.preferred if view.preferred in switch.isr else self.me
+        assert to is not None
+        # A transfer to the preferred leader is optional, so it gets one attempt.
+        if switch.isr == view.isr and (to == self.me or self._drained_for == switch.move):
+            self._changing, self._asked_at = switch, now
+            return [switch]
+        self._drained_for = switch.move
+        self.leaving = Leaving(self.me, Instant(now + self.retry_ns // 2))
+        self._switch_at = Instant(now + self.retry_ns)
+        return []
 
     def change(self, isr: tuple[BrokerId, ...], now: Instant) -> Effects:
         """Ask for another in-sync set; nothing while another request is under way."""
@@ -239,6 +312,9 @@ class Office:
             if self._may_contend(view):
                 return self._contend(view)
         changing = self._changing
+        due = self._switch_at is not None and now >= self._switch_at
+        if due and (switched := self._advance_move(now)):
+            return switched
         if changing is None or now < self._asked_at + self.retry_ns:
             return []
         self._asked_at = now
@@ -246,7 +322,11 @@ class Office:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        due = [self._wait_until, None if self.leaving is None else self.leaving.until]
+        due = [
+            self._wait_until,
+            self._switch_at,
+            None if self.leaving is None else self.leaving.until,
+        ]
         if self._changing is not None:
             due.append(Instant(self._asked_at + self.retry_ns))
         return min((each for each in due if each is not None), default=None)

@@ -9,7 +9,7 @@ import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import INTERNAL_CONFIGS
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Done, placed
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Done, eligible_brokers, placed
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.view import BrokerId
@@ -136,7 +136,7 @@ def with_replicas(
         if name.startswith("orderwire.") or name == "min.insync.replicas"
     }
     topic = msgspec.structs.replace(topic, configs=agreed | topic.configs)
-    alive = [one.broker_id for one in broker.replicas.cluster.brokers()]
+    alive = [one.broker_id for one in eligible_brokers(broker.replicas.cluster)]
     if assigned:
         for members in assigned:
             if not members or len(set(members)) != len(members) or not set(members) <= set(alive):

@@ -1,0 +1,123 @@
+"""Partition reassignment between broker processes, with a real ZooKeeper and Kafka clients."""
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+from broker_harness.cluster_client import Acked, make, read_all, until
+from broker_harness.reassigning import Reassigning
+from confluent_kafka.admin import NewTopic
+
+from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.replication.settings import Mode
+
+pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(240)]
+every_mode = pytest.mark.parametrize("mode", [mode.value for mode in Mode])
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory) -> Iterator[Reassigning]:
+    folder = tmp_path_factory.mktemp("cluster")
+    with ClusterProcess.start(folder, replicas=4) as processes:
+        yield Reassigning(processes, folder)
+
+
+@pytest.fixture
+def cluster(running) -> Reassigning:
+    running.start_all()
+    return running
+
+
+def create(cluster, name, replicas, mode="active-standby", **config):
+    config["orderwire.mode"] = mode
+    make(cluster.bootstrap, NewTopic(name, 1, replica_assignment=[replicas], config=config))
+    return name
+
+
+@contextmanager
+def traffic(cluster, topic, **settings) -> Iterator[Acked]:
+    """Produce throughout the block, then read every acknowledged record back at its offset."""
+    writer = Acked(cluster.bootstrap, topic, **(settings or {"enable.idempotence": True}))
+    writer.send(50)
+    writer.flush()
+    stop = threading.Event()
+
+    def write():
+        while not stop.wait(0.005):
+            writer.send(1)
+
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        yield writer
+    finally:
+        stop.set()
+        thread.join()
+    writer.send(1)
+    writer.flush()
+    assert writer.errors == []
+    # Without idempotence, a retry may store a record twice.
+    found = read_all(cluster.bootstrap, topic, max(writer.at) + 1 if settings else writer.sent)
+    assert writer.at.items() <= found.items()
+    assert len(writer.at) == writer.sent
+
+
+@every_mode
+def test_replicas_move_and_change_in_number_under_traffic(cluster, mode):
+    topic = create(cluster, f"move-{mode}", [0, 1], mode)
+    with traffic(cluster, topic):
+        for target in ([2, 3], [3, 0, 1, 2], [1], [0], [0, 2, 1], [1, 0, 2]):
+            cluster.move(topic, target)
+            if mode != Mode.ACTIVE_ACTIVE_LANES.value:  # There, each client has its own leader.
+                until(lambda t=target: cluster.partition(topic).leader_id == t[0], "no new leader")
+
+
+@every_mode
+def test_a_move_keeps_what_only_the_old_replicas_had_acknowledged(cluster, mode):
+    topic = create(cluster, f"acks-{mode}", [0, 1], mode)
+    with traffic(cluster, topic, acks=1):
+        for target in ([2, 3], [0], [1, 2]):
+            cluster.move(topic, target)
+
+
+@every_mode
+def test_a_dead_broker_is_replaced_and_deletes_its_log_when_it_returns(cluster, mode):
+    topic = create(cluster, f"dead-{mode}", [0, 1, 2], mode)
+    with traffic(cluster, topic):
+        cluster.processes.brokers[0].kill()
+        assert cluster.alter(topic, [3, 1, 2]) == ErrorCode.NONE
+        cluster.processes.brokers[1].kill()  # Now the first live broker, which finishes moves.
+        cluster.processes.restart(1)
+        cluster.wait_for(topic, [3, 1, 2])
+        assert 0 in cluster.holders(topic)
+        cluster.processes.restart(0)
+        until(lambda: cluster.holders(topic) == {1, 2, 3}, "the old log is still there")
+
+
+@every_mode
+def test_a_move_in_progress_is_replaced_and_cancelled(cluster, mode):
+    topic = create(cluster, f"cancel-{mode}", [0, 1], mode)
+    with traffic(cluster, topic):
+        with cluster.frozen(3):
+            assert cluster.alter(topic, [3, 1]) == ErrorCode.NONE
+            assert cluster.listed(topic) == [([3, 1, 0], [3], [0])]
+            assert cluster.alter(topic, [2, 3]) == ErrorCode.NONE
+            assert cluster.listed(topic) == [([2, 3, 1, 0], [2, 3], [0, 1])]
+            until(lambda: 2 in cluster.partition(topic).isr_nodes, "broker 2 is not in sync")
+            assert cluster.alter(topic, None) == ErrorCode.NONE
+        cluster.wait_for(topic, [0, 1])
+        assert cluster.alter(topic, None) == ErrorCode.NO_REASSIGNMENT_IN_PROGRESS
+        until(lambda: cluster.holders(topic) == {0, 1}, "the new logs are still there")
+
+
+def test_invalid_targets_are_refused_and_change_nothing(cluster):
+    topic = create(cluster, "invalid", [0, 1])
+    for target in ([], [0, 0], [0, 9], [-1], list(range(200))):
+        assert cluster.alter(topic, target) == ErrorCode.INVALID_REPLICA_ASSIGNMENT
+    assert cluster.alter(topic, [0], index=1) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    assert cluster.alter("absent", [0]) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    assert cluster.alter(topic, [0], resize=False) == ErrorCode.INVALID_REPLICATION_FACTOR
+    assert cluster.listed(topic) == []
+    assert list(cluster.partition(topic).replica_nodes) == [0, 1]

@@ -1,0 +1,93 @@
+"""Reassign partitions of a running cluster over the Kafka protocol, and observe the result."""
+
+from contextlib import contextmanager
+from pathlib import Path
+
+from broker_harness.cluster_client import until
+from broker_harness.kafka_raw import RawClient
+
+from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.generated.alter_partition_reassignments import (
+    AlterPartitionReassignmentsRequest,
+    ReassignablePartition,
+    ReassignableTopic,
+)
+from orderwire.broker.wire.generated.list_partition_reassignments import (
+    ListPartitionReassignmentsRequest,
+)
+from orderwire.broker.wire.generated.metadata import MetadataRequest
+
+
+class Reassigning:
+    def __init__(self, processes: ClusterProcess, folder: Path):
+        self.processes = processes
+        self.folder = folder
+        self.bootstrap = processes.bootstrap
+
+    def ask(self, key, version, body):
+        address = next(one.address for one in self.processes.brokers if one.is_running)
+        with RawClient(address, 60) as client:
+            return client.ask(key, version, body)
+
+    def metadata(self):
+        return self.ask(ApiKey.METADATA, 12, MetadataRequest(topics=None))
+
+    def topic(self, name):
+        return next(one for one in self.metadata().topics if one.name == name)
+
+    def partition(self, name, index=0):
+        return self.topic(name).partitions[index]
+
+    def alter(self, name, target, index=0, resize=True):
+        request = AlterPartitionReassignmentsRequest(
+            allow_replication_factor_change=resize,
+            topics=[ReassignableTopic(name, [ReassignablePartition(index, target)])],
+        )
+        response = self.ask(ApiKey.ALTER_PARTITION_REASSIGNMENTS, 1, request)
+        return response.responses[0].partitions[0].error_code
+
+    def listed(self, name):
+        """Return the replicas, added replicas and removed replicas of each move."""
+        request = ListPartitionReassignmentsRequest(topics=None)
+        return [
+            (list(one.replicas), list(one.adding_replicas), list(one.removing_replicas))
+            for topic in self.ask(ApiKey.LIST_PARTITION_REASSIGNMENTS, 0, request).topics
+            for one in topic.partitions
+            if topic.name == name
+        ]
+
+    def holders(self, name, index=0):
+        """Return the brokers that have a directory for the partition."""
+        paths = self.folder.glob(
+            f"broker-*/topics/{bytes(self.topic(name).topic_id).hex()}/{index}"
+        )
+        return {int(path.parents[2].name.removeprefix("broker-")) for path in paths}
+
+    def wait_for(self, name, target, index=0):
+        def is_done():
+            found = self.partition(name, index)
+            return list(found.replica_nodes) == target and set(found.isr_nodes) == set(target)
+
+        until(lambda: is_done() and not self.listed(name), f"{name} has not moved to {target}")
+
+    def move(self, name, target, index=0):
+        assert self.alter(name, target, index) == ErrorCode.NONE
+        self.wait_for(name, target, index)
+        until(lambda: self.holders(name, index) == set(target), "an old log is still there")
+
+    def start_all(self):
+        for index, broker in enumerate(self.processes.brokers):
+            if not broker.is_running:
+                self.processes.restart(index)
+        count = len(self.processes.brokers)
+        until(lambda: len(self.metadata().brokers) == count, "brokers are missing")
+
+    @contextmanager
+    def frozen(self, index):
+        self.processes.freeze(index)
+        try:
+            yield
+        finally:
+            self.processes.thaw(index)
