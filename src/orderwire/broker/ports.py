@@ -104,6 +104,7 @@ class ReplicaHost(PartitionOwner, Protocol):
     aside: DoAside
     parked: ParkedRequests
     refused: RefusedProducers
+    remove_replica: Callable[[Topic, int], None]
     space: DiskSpace | None
     warnings: OperatorWarnings
 

@@ -61,6 +61,7 @@ class BrokerState:
         guard: Guard | None = None,
         aside: DoAside | None = None,
         space: DiskSpace | None = None,
+        remove_replica: Callable[[Topic, int], None] = lambda topic, index: None,
     ) -> None:
         """With a `cluster`, topics are the cluster's, and every partition has replicas; `aside`
         opens them in another thread."""
@@ -94,6 +95,8 @@ class BrokerState:
         self.aside: DoAside = aside or (lambda job, then, now: then(job(), now))
         self._open_log = open_log
         self._remove_logs = remove_logs
+        self.remove_replica = remove_replica
+        """Deletes the files of a partition that has moved to other brokers; blocks."""
         self._partitions: dict[str, list[Partition | None]] = {}
         """None stands for a partition that has no replica here."""
         self._dirty: dict[Partition, None] = {}

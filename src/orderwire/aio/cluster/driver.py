@@ -33,6 +33,7 @@ from orderwire.broker.replication.effects import (
     Replace,
     Resign,
     SetSync,
+    Switch,
     Unlock,
 )
 from orderwire.broker.replication.settings import Coordination
@@ -158,7 +159,14 @@ class ZookeeperDriver:
         if known is not self._addressed:  # it is replaced, never changed
             self._addressed = known
             self._addresses = tuple(
-                BrokerAddress(broker, data.host, data.port, data.rack, _listeners(data))
+                BrokerAddress(
+                    broker,
+                    data.host,
+                    data.port,
+                    data.rack,
+                    _listeners(data),
+                    self._zookeeper is not None and self._zookeeper.is_decommissioned(broker),
+                )
                 for broker, data in known.items()
             )
         return self._addresses
@@ -297,7 +305,7 @@ class ZookeeperDriver:
                     () if view is None else view.isr,
                 )
                 self._zookeeper.carry_out(topic, index, effect)
-            case Elect() | Resign() | ChangeIsr() | Lose() | Lock() | Unlock():
+            case Elect() | Resign() | ChangeIsr() | Switch() | Lose() | Lock() | Unlock():
                 self._zookeeper.carry_out(topic, index, effect)
             case _:
                 raise LocalProtocolError(f"not a ZooKeeper operation: {effect!r}")

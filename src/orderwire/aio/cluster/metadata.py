@@ -147,7 +147,8 @@ class LocalMetadata:
                     return reason
         if not self._restore_checked:
             if await read_number(client, self._confirmed_path) > self._on_disk:
-                shared = [(t, index) for t, index, _ in logs if len(t.replicas[index]) > 1]
+                me = self.record.node_id
+                shared = [(t, index) for t, index, _ in logs if t.replicas[index] != (me,)]
                 await asyncio.to_thread(self._mark_incomplete, shared)
             self._restore_checked = True
         return None
@@ -175,7 +176,12 @@ class LocalMetadata:
         self, client: ZookeeperClient, topic: Topic, index: int, epoch: int
     ) -> str | None:
         name, me = f"{topic.name}-{index}", self.record.node_id
-        if index >= topic.partitions or me not in topic.replicas[index]:
+        recorded = self.record.topics.get(topic.topic_id.hex())
+        if recorded is not None and topic.revision < recorded.revision:
+            return f"its replica assignment of {topic.name} is older than the directory's"
+        # Only a saved record proves that the directory is this broker's and ZooKeeper is current.
+        removed = self._on_disk > 0 and me in topic.removed.get(index, ())
+        if index >= topic.partitions or not (me in topic.replicas[index] or removed):
             return f"it does not assign the stored partition {name} to --node-id {me}"
         path = layout.PartitionPaths(topic.name, index).epoch
         with contextlib.suppress(NoZnode, layout.Malformed):  # Such a partition is never opened.

@@ -45,6 +45,7 @@ from orderwire.broker.coordination.layout import (
     BROKERS,
     CLUSTER_ID,
     CONFIG,
+    DECOMMISSIONED,
     FOLDERS,
     PRODUCER_IDS,
     USERS,
@@ -181,7 +182,7 @@ class ClusterZookeeper:
             metadata=metadata,
         )
         """Make, change and delete topics here."""
-        self.config = ZnodeFolder(self.scope, CONFIG)
+        self.config = ZnodeFolder(self.scope, CONFIG, self._config_told)
         """`acls`, among others: put, remove, and listen to changes."""
         self.users = ZnodeFolder(self.scope, USERS)
         """Credentials by user's name, opaque."""
@@ -544,6 +545,15 @@ class ClusterZookeeper:
             }
         )
 
+    def is_decommissioned(self, broker: BrokerId) -> bool:
+        """Whether a broker must not get new replicas."""
+        return f"{DECOMMISSIONED}{broker}" in self.config.znodes
+
+    def _config_told(self, names: set[str]) -> None:
+        if any(name.startswith(DECOMMISSIONED) for name in names):
+            self.brokers = dict(self.brokers)  # The driver caches addresses by its identity.
+            self._member.brokers_changed()
+
     def _brokers_told(self, names: set[str]) -> None:
         brokers: dict[BrokerId, BrokerData] = {}
         for name, znode in self._members.znodes.items():
@@ -560,9 +570,7 @@ class ClusterZookeeper:
     def _topic_told(self, topic: Topic) -> None:
         partitions = self.partitions.setdefault(topic.topic_id, [])
         for partition in partitions:
-            if partition.topic.replicas[partition.index] != topic.replicas[partition.index]:
-                partition.again()
-            partition.topic = topic
+            partition.topic_changed(topic)
         for index in range(len(partitions), topic.partitions):
             partitions.append(
                 FollowedPartition(

@@ -520,6 +520,8 @@ class ClusterHost:
                     "partition": partition.index,
                     "mode": partition.mode.value,
                     "replicas": partition.of.replicas[partition.index],
+                    "adding": partition.of.adding(partition.index),
+                    "removing": partition.of.removing(partition.index),
                     "epoch": partition.leader_epoch,
                     "original": None if view is None else view.original,
                     "isr": () if view is None else view.isr,
@@ -550,6 +552,7 @@ class ClusterHost:
             "events": dict(self.events),
             "links_ended": dict(self.links.ends),
             "malformed": dict(self.links.malformed),
+            "reassignments": sum(len(topic.moves) for topic in broker.topics),
             "scrub": broker.scrub.status(),
             "partitions": partitions,
         }

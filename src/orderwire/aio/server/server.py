@@ -138,6 +138,7 @@ class BrokerServer:
             guard=guard,
             aside=self._open_aside,
             space=files.space,
+            remove_replica=files.remove_replica,
         )
         self._timer = DeadlineTimer(self.broker.next_deadline, self.clock.now, self._wake)
         self.broker.check_space(self.clock.now())

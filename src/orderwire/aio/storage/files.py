@@ -150,8 +150,16 @@ class BrokerFiles:
         """Rename a deleted topic's directory; returns what `discard` may delete."""
         return self._set_aside(self._topics / topic.topic_id.hex())
 
-    def _set_aside(self, path: Path) -> Path | None:
-        aside = path.with_name(path.name + _DELETED)
+    def remove_replica(self, topic: Topic, index: int) -> None:
+        """Delete a partition's directory, if it exists. Blocks. Raises StorageError."""
+        path = self._topics / topic.topic_id.hex() / str(index)
+        aside = self._set_aside(path, f"{path.parent.name}-{index}")
+        if aside is not None:
+            _LOG.info("deleting %s-%d: it was reassigned to other brokers", topic.name, index)
+            self.discard(aside)
+
+    def _set_aside(self, path: Path, name: str = "") -> Path | None:
+        aside = self._topics / ((name or path.name) + _DELETED)
         try:
             path.replace(aside)
         except FileNotFoundError:

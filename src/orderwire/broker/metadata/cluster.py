@@ -63,6 +63,8 @@ class BrokerAddress(msgspec.Struct, frozen=True):
     rack: str | None = None
     listeners: Mapping[str, tuple[str, int]] = {}
     """The advertised addresses of its named listeners."""
+    decommissioned: bool = False
+    """Whether it must not get new replicas."""
 
 
 class Cluster(Protocol):
@@ -200,6 +202,11 @@ class ClusterMember(Protocol):
     ) -> None:
         """A message of the partition's replica at another broker.  Raises RemoteProtocolError."""
         ...
+
+
+def eligible_brokers(cluster: Cluster) -> list[BrokerAddress]:
+    """Return the live brokers that may get new replicas."""
+    return [one for one in cluster.brokers() if not one.decommissioned]
 
 
 def placed(

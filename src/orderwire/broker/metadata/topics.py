@@ -4,8 +4,9 @@ All of it is one small file, replaced as a whole at every change and before the 
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from random import Random
+from typing import Any
 
 import msgspec
 
@@ -13,6 +14,7 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.log.storage import Storage
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigSource, Refusal, check_configs
+from orderwire.broker.replication.view import Move
 from orderwire.kernel.errors import OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -42,7 +44,7 @@ class TopicSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Topic settings that apply where a topic has none of its own."""
 
 
-class Topic(msgspec.Struct, frozen=True):
+class Topic(msgspec.Struct, frozen=True, omit_defaults=True):
     """One topic."""
 
     name: str
@@ -57,6 +59,39 @@ class Topic(msgspec.Struct, frozen=True):
     replication: int = 0
     """In a cluster: copies that each partition shall have once there are so many brokers; 0: as
     many as it has."""
+    revision: int = 0
+    """Counts the changes of `replicas` since the first reassignment."""
+    moves: dict[int, Move] = {}
+    """Reassignments in progress, by partition. `replicas` lists both old and new brokers."""
+    removed: dict[int, tuple[int, ...]] = {}
+    """Former replicas, by partition: the only brokers that may delete its log."""
+
+    def target(self, index: int) -> tuple[int, ...]:
+        """Return a partition's replicas as they will be when its move, if any, has finished."""
+        return self.moves[index].target if index in self.moves else self.replicas[index]
+
+    def assigned(self, index: int) -> tuple[int, ...]:
+        """Return a partition's replicas as they were before its move, if any."""
+        return self.moves[index].origin if index in self.moves else self.replicas[index]
+
+    def adding(self, index: int) -> list[int]:
+        """Return the brokers that a partition is moving to."""
+        return sorted(set(self.target(index)) - set(self.assigned(index)))
+
+    def removing(self, index: int) -> list[int]:
+        """Return the brokers that a partition is leaving."""
+        return sorted(set(self.replicas[index]) - set(self.target(index)))
+
+    def with_replicas(self, replicas: Sequence[tuple[int, ...]], **changes: Any) -> "Topic":
+        """Return the next revision, with other replicas for the existing partitions."""
+        removed = {
+            index: tuple(sorted(gone))
+            for index, (old, new) in enumerate(zip(self.replicas, replicas, strict=True))
+            if (gone := {*self.removed.get(index, ()), *old} - set(new))
+        }
+        return msgspec.structs.replace(
+            self, replicas=tuple(replicas), revision=self.revision + 1, removed=removed, **changes
+        )
 
 
 class _Kept(msgspec.Struct, frozen=True):

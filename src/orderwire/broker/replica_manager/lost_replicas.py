@@ -71,6 +71,10 @@ class LostReplicas:
         """Another thread is at work with its files."""
         self._syncing[_key(partition)] += 1
 
+    def is_syncing(self, topic_id: bytes, index: int) -> bool:
+        """Whether a sync of the replica's files is in flight."""
+        return (topic_id, index) in self._syncing
+
     def synced(self, partition: Partition, now: Instant) -> None:
         """It is done."""
         key = _key(partition)

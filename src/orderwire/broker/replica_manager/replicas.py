@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from operator import methodcaller
 from typing import Protocol, TypeAlias
 
 import msgspec
@@ -28,6 +29,7 @@ from orderwire.broker.replica_manager.maintenance import Upkeep
 from orderwire.broker.replica_manager.metadata_wait import Settling
 from orderwire.broker.replica_manager.peer_queries import Questions
 from orderwire.broker.replica_manager.refused_producers import Batch, RefusedProducers
+from orderwire.broker.replica_manager.removed_replicas import RemovedReplicas
 from orderwire.broker.replica_manager.suspended_replicas import SuspendedReplicas
 from orderwire.broker.replication.active.messages import CommittedLog
 from orderwire.broker.replication.effects import (
@@ -136,6 +138,7 @@ class Replicas:
         self.lost = LostReplicas(broker, self)
         """Replicas whose files are damaged, until they are open again."""
         self._suspended = SuspendedReplicas(cluster, self.lost.reopen)
+        self._removed = RemovedReplicas(broker, self)
         self._making = 0
         """Partitions of topics that are being made."""
         self._unready: dict[bytes, list[Callable[[], None]]] = {}
@@ -245,6 +248,7 @@ class Replicas:
         if full:
             for partition in self._all():
                 _trim_lane(partition)
+        self._removed.delete(now)
         self._suspended.check(now, full=full)
         for topic_id, index in list(self._opening):
             self._begin_opening(topic_id, index, now)
@@ -345,7 +349,7 @@ class Replicas:
         a view.  That says which epochs are over: only then are others heard.  [R2]"""
         if self.me not in topic.replicas[index] or self.lost.waits(topic.topic_id, index):
             return
-        if (topic.topic_id, index) in self._suspended:
+        if (topic.topic_id, index) in self._suspended or (topic.topic_id, index) in self._removed:
             return
         opening = self._opening.setdefault((topic.topic_id, index), _Opening(topic, index))
         if not opening.begun:
@@ -410,6 +414,8 @@ class Replicas:
             replica.close()
             self._broker.remove_logs(topic)
             return
+        if (topic.topic_id, index) in self._removed:
+            return
         partition = Partition(topic, index, replica.log, replica, of.mode)
         self._broker.add(partition)
         if isinstance(effects, LogDamaged):
@@ -428,13 +434,24 @@ class Replicas:
         for source, message in opening.held:
             self._take(partition, source, message, now)
 
+    def release(self, topic_id: bytes, index: int) -> bool:
+        """Stop trying to open a replica. Returns whether no thread still uses its files."""
+        opening = self._opening.get((topic_id, index))
+        if (opening is not None and opening.begun) or self.lost.is_syncing(topic_id, index):
+            return False
+        self._opening.pop((topic_id, index), None)
+        self._suspended.forget(topic_id, index)
+        self.lost.take_reason(topic_id, index)
+        return True
+
     def is_opening(self, topic_id: bytes) -> bool:
         """Whether a partition's files are being opened: what is there must stay until then."""
         return any(key[0] == topic_id for key in self._opening)
 
     def _settings(self, topic: Topic, index: int) -> ReplicationSettings:
+        replicas = min(len(topic.assigned(index)), len(topic.target(index)))
         return msgspec.structs.replace(
-            replication_settings(self._broker.topics, topic, len(topic.replicas[index])),
+            replication_settings(self._broker.topics, topic, replicas),
             flush=self._broker.settings.flush,
         )
 
@@ -447,6 +464,7 @@ class Replicas:
     def topic_changed(self, before: Topic | None, topic: Topic, now: Instant) -> None:
         """A topic is there, or its partitions have other replicas than before."""
         self.upkeep.look_soon(now)
+        self._removed.topic_changed(before, topic, now)
         if before is None:
             return
         for index, members in enumerate(before.replicas):
@@ -455,6 +473,8 @@ class Replicas:
                 continue
             for other in sorted(self._connected & set(topic.replicas[index]) - set(members)):
                 self._connect(partition, other, now)
+            for other in sorted(self._connected & set(members) - set(topic.replicas[index])):
+                self.have(partition, methodcaller("disconnected", other, now), now)
 
     def _connect(self, partition: Partition, other: BrokerId, now: Instant) -> None:
         self.have(partition, lambda it: it.connected(other, now), now)
@@ -467,6 +487,8 @@ class Replicas:
             self._go_back(partition)
         self._begin_opening(topic_id, index, now)
         self._look_ready(topic_id)
+        if view.switched:
+            self.upkeep.finish_soon(now)
         self.settling.look(topic_id, index, now)
         waiting = self._elections.pop((topic_id, index), [])
         if left := [each for each in waiting if not each[0](view)]:

@@ -32,6 +32,10 @@ class SuspendedReplicas:
         """Take over the log of a replica that receives no more calls."""
         self._suspended[topic.topic_id, index] = topic, log, high_watermark
 
+    def forget(self, topic_id: bytes, index: int) -> None:
+        """Drop a replica that has moved to other brokers."""
+        self._suspended.pop((topic_id, index), None)
+
     def topic_gone(self, topic_id: bytes) -> None:
         """Close the logs of a deleted topic."""
         for key in [key for key in self._suspended if key[0] == topic_id]:

@@ -37,7 +37,7 @@ def put_in_place(
         done(Refusal(ErrorCode.ELECTION_NOT_NEEDED, "the partition already has a leader"))
         return
     living = {one.broker_id for one in replicas.cluster.brokers()}
-    candidates = [BrokerId(each) for each in topic.replicas[index] if each in living]
+    candidates = [] if view is None else [each for each in view.replicas if each in living]
     if view is None or not candidates:
         done(_nobody(topic, index, "all replicas are offline"))
         return

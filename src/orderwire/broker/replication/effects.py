@@ -63,6 +63,17 @@ class ChangeIsr(msgspec.Struct, frozen=True, gc=False):
     epoch: int
 
 
+class Switch(msgspec.Struct, frozen=True, gc=False):
+    """Like `ChangeIsr`, and record that the ISR now follows a move's target.  [S004:4.9]"""
+
+    isr: tuple[BrokerId, ...]
+    version: int
+    epoch: int
+    move: int
+    resigns: bool
+    """Give up leadership in the same transaction. The new ISR may then exclude the leader."""
+
+
 class SetSync(msgspec.Struct, frozen=True, gc=False):
     """Write `syncStart` or `syncEnd`: offset, epoch and round; None is left as it is.
 
@@ -231,6 +242,7 @@ Effect: TypeAlias = (
     | Elect
     | Resign
     | ChangeIsr
+    | Switch
     | SetSync
     | Lose
     | Replace

@@ -41,6 +41,17 @@ def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
     return tuple(found)
 
 
+class Move(msgspec.Struct, frozen=True):
+    """A partition's reassignment in progress.  [S004:4.9]"""
+
+    id: int
+    """The topic's revision when the move started or was last replaced."""
+    origin: tuple[int, ...]
+    """The replicas before the move, which a cancellation restores."""
+    target: tuple[int, ...]
+    """The replicas after the move, preferred leader first."""
+
+
 class PartitionView(msgspec.Struct, frozen=True, gc=False):
     """Epoch, original and in-sync set as they were at one moment.  [S004:4.6]"""
 
@@ -63,3 +74,7 @@ class PartitionView(msgspec.Struct, frozen=True, gc=False):
     unclean: bool = False
     """Whether the in-sync set was put in the place of one that is gone: who is in it becomes
     original with what it has, and tells that the rest is lost; then no more.  [S004:4.8]"""
+    move: Move | None = None
+    """The reassignment whose target the ISR has yet to switch to."""
+    switched: int = 0
+    """Id of the last move that the ISR has switched to."""

@@ -266,5 +266,5 @@ def _grown(broker: BrokerState, ask: CreatePartitionsTopic) -> Topic | Refusal:
     grown = broker.topics.grow(topic, ask.count, dry_run=True)
     if alone or isinstance(grown, Refusal):
         return grown
-    copies = -1 if topic.replication else len(topic.replicas[0])
+    copies = -1 if topic.replication else len(topic.target(0))
     return with_replicas(broker, grown, copies, assigned)

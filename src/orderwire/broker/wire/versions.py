@@ -50,6 +50,8 @@ SERVED = (
     ServedApi("DeleteGroups", 0, 2),
     ServedApi("ElectLeaders", 0, 2),
     ServedApi("IncrementalAlterConfigs", 0, 1),
+    ServedApi("AlterPartitionReassignments", 0, 1),
+    ServedApi("ListPartitionReassignments", 0, 0),
     ServedApi("DescribeCluster", 0, 1),
     ServedApi("DescribeAcls", 1, 3),
     ServedApi("CreateAcls", 1, 3),

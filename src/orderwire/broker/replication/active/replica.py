@@ -77,7 +77,7 @@ class ActiveActiveReplica:
         self.files = self.open_files(storage)
         self.links = Links()
         self.office = Office(
-            me, settings.round_timeout_ns, self.files.kept, self.links.is_connected
+            me, settings.round_timeout_ns, self.files.kept, self.links.is_connected, self._confirms
         )
         self.out = Outbox(me)
         self.member = self.make_member()
@@ -282,9 +282,8 @@ class ActiveActiveReplica:
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
         """Give the epoch up, once a round has committed all and everybody is answered."""
-        if self.takes_produce and self.office.leave(to, now):
-            assert self.original is not None
-            self.original.round_wanted = True
+        if self.takes_produce:
+            self.office.leave(to, now)
         return self._finish(now)
 
     def _leave(self, now: Instant) -> None:
@@ -298,8 +297,12 @@ class ActiveActiveReplica:
             and not original.assigned.waiting
             and original.next_offset == self.files.committed
         ):
-            self.out.extend(self.office.resign())
-            self._depose("another is preferred")
+            self.out.extend(self.office.hand_over())
+            self._depose("leadership was transferred")
+
+    def _confirms(self, member: BrokerId) -> bool:
+        """Whether, as recovered leader, we are in contact with a member."""
+        return self.takes_produce and (member == self.me or self.links.up(member))
 
     def locked(self, now: Instant) -> Effects:
         """Somebody made a child of `lock`: a request, and a sign of life.  [G2, G11]"""
@@ -467,6 +470,8 @@ class ActiveActiveReplica:
             self._locked_at = now
             self.out.add(Lock())
         self.out.extend(self.office.wake(now))
+        if self.office.leaving is not None and self.original is not None:
+            self.original.round_wanted = True
         while True:
             while self.out.mine:
                 self._receive(self.me, self.out.mine.popleft(), now)  # type: ignore[arg-type]

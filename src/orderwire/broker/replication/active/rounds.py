@@ -477,7 +477,10 @@ class Rounds:
 
     def viewed(self, before: tuple[BrokerId, ...], now: Instant) -> None:
         """The in-sync set is what we wanted, or not."""
-        isr = self.office.isr
+        isr, view = self.office.isr, self.office.view
+        assert view is not None
+        for removed in {*self._joining, *self._asked, *self._offers} - {*view.replicas}:
+            self.disconnected(removed)
         for gone in sorted(set(before) - set(isr)):
             self.original.lost(gone)
         for new in sorted(set(isr) - set(before)):
@@ -578,7 +581,10 @@ class Rounds:
 
     def caught_up(self, source: BrokerId, message: CaughtUp, now: Instant) -> None:
         """An outsider has all that was committed when it asked."""
-        if source in self.office.isr or not self.original.active or not self.links.up(source):
+        view = self.office.view
+        if view is None or source in view.isr or source not in view.replicas:
+            return
+        if not self.original.active or not self.links.up(source):
             return
         # It gets what was committed meanwhile, and no round opens before it has told.
         self._joining[source] = Joining(message.end, Instant(now + self.settings.round_timeout_ns))

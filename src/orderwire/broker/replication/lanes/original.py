@@ -165,7 +165,8 @@ class LaneOriginal:
 
     def fetched(self, source: BrokerId) -> None:
         """A replica has our log to its end."""
-        if source not in self._replica.isr:
+        view = self._replica.view
+        if view is not None and source in view.replicas and source not in view.isr:
             self._learners.add(source)
 
     def viewed(self, now: Instant) -> Effects:
@@ -183,7 +184,9 @@ class LaneOriginal:
                     # It may have had our log before the last commit, and was not told of that.
                     effects.append(Tell(member, self._commit()))
                     effects.append(Tell(member, LaneResend(self._store.copy(member).end)))
-        for member in sorted(before - set(view.isr)):
+        removed = (self._learners | self._joining) - set(view.replicas)
+        self._joining -= removed
+        for member in sorted((before | removed) - set(view.isr)):
             self._states.pop(member, None)
             self._learners.discard(member)
             self.done.pop(member, None)

@@ -94,7 +94,7 @@ class ActiveActiveLanes:
         self.high_watermark = behind_batch(log, max(hint, log.start_offset))
         self.links: set[BrokerId] = set()
         self.office = Office(
-            me, settings.round_timeout_ns, self.store.kept, self.links.__contains__
+            me, settings.round_timeout_ns, self.store.kept, self.links.__contains__, self._confirms
         )
         self.lost_at: dict[int, Instant] = {}
         """When a connection that was there broke."""
@@ -505,8 +505,15 @@ class ActiveActiveLanes:
 
     def leave(self) -> Effects:
         """Nothing of ours is open."""
-        resigned = self.office.resign()
-        return resigned + self._depose("another is preferred")
+        return self.office.hand_over() + self._depose("leadership was transferred")
+
+    def _confirms(self, member: BrokerId) -> bool:
+        """Whether, as recovered leader, we know that a member has the committed records."""
+        original = self.original
+        if original is None or not original.recovered:
+            return False
+        running = member == self.me or member in self.links
+        return running and original.done.get(member, 0) >= max(original.committed_round, 1)
 
     def locked(self, now: Instant) -> Effects:
         """Rounds need no request by ZooKeeper here."""

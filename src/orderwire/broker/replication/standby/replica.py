@@ -49,7 +49,7 @@ from orderwire.broker.replication.standby.messages import (
     ToFollower,
 )
 from orderwire.broker.replication.standby.recovery import Recovery
-from orderwire.broker.replication.standby.term import Follower, Term
+from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.standby.waiting import Waiting
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.parts import Buffer
@@ -77,7 +77,7 @@ class ActiveStandby:
         self._ended: set[BrokerId] = set()
         """Whose process is known to have ended."""
         self._office = Office(
-            me, settings.round_timeout_ns, self._kept, self._connected.__contains__
+            me, settings.round_timeout_ns, self._kept, self._connected.__contains__, self._confirms
         )
         self._own = Own(self.log, self._kept, settings.flush, now)
         self._waiting = Waiting()
@@ -156,7 +156,7 @@ class ActiveStandby:
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Take what ZooKeeper says.  [R5, R7]"""
-        before = self._office.isr
+        before, old = self._office.isr, self._office.view
         answer = self._office.viewed(view, now)
         if answer is None:
             return []
@@ -172,6 +172,8 @@ class ActiveStandby:
         if self._office.epoch is not None and self._term is None:
             return effects + self._begin_term(self._office.epoch, view, now)
         if self._term is not None:
+            if old is not None and old.switched != view.switched:
+                self._term.narrow(view.isr)
             others = [each for each in view.replicas if each != self.me]
             for follower in self._term.widen(others, now):
                 if follower.broker in self._connected:
@@ -385,8 +387,16 @@ class ActiveStandby:
             or self._own.high_watermark < self.log.end_offset
         ):
             return []
-        resigned = self._office.resign()
-        return resigned + self._end_term("leadership moved to the preferred replica")
+        return self._office.hand_over() + self._end_term("leadership was transferred")
+
+    def _confirms(self, member: BrokerId) -> bool:
+        """Whether, as recovered leader, we know that a member has the committed records."""
+        if self._term is None or self._recovery is not None:
+            return False
+        follower = self._term.followers.get(member)
+        if follower is None:
+            return member == self.me
+        return follower.follows and not follower.lacks and follower.acked >= self.high_watermark
 
     def locked(self, now: Instant) -> Effects:
         """There are no rounds."""
@@ -430,19 +440,13 @@ class ActiveStandby:
 
     # As original.
 
-    def _follower(self, term: Term, source: BrokerId) -> Follower:
-        follower = term.followers.get(source)
-        if follower is None:
-            raise RemoteProtocolError(f"broker {source} has no replica of this partition")
-        return follower
-
     def _answered(self, source: BrokerId, message: Position | Stored, now: Instant) -> Effects:
         term = self._term
         if term is None or message.epoch != term.epoch:
             return []
-        follower = self._follower(term, source)
-        if message.attempt != follower.attempt:
-            return []  # of an earlier question
+        follower = term.followers.get(source)
+        if follower is None or message.attempt != follower.attempt:
+            return []  # of a removed replica, or of an earlier question
         if isinstance(message, Position) and self._recovery is not None:
             self._recovery.positions[source] = message
             return self._recover(now) + self._move(now) + self._tend(now)

@@ -121,6 +121,10 @@ class Term:
         self.followers.update((each.broker, each) for each in new)
         return new
 
+    def narrow(self, isr: Collection[BrokerId]) -> None:
+        """Forget the followers outside the ISR, which may be about to delete their logs."""
+        self.followers = {broker: each for broker, each in self.followers.items() if broker in isr}
+
     def ask(self, follower: Follower, now: Instant) -> Effects:
         """Begin anew with a replica that is connected."""
         if not follower.connected:

@@ -10,6 +10,7 @@ from orderwire.broker.wire.api import Api
 from orderwire.broker.wire.generated import (
     add_offsets_to_txn,
     add_partitions_to_txn,
+    alter_partition_reassignments,
     alter_user_scram_credentials,
     api_versions,
     create_acls,
@@ -37,6 +38,7 @@ from orderwire.broker.wire.generated import (
     leave_group,
     list_groups,
     list_offsets,
+    list_partition_reassignments,
     list_transactions,
     metadata,
     offset_commit,
@@ -55,6 +57,7 @@ class ApiKey(enum.IntEnum):
 
     ADD_OFFSETS_TO_TXN = 25
     ADD_PARTITIONS_TO_TXN = 24
+    ALTER_PARTITION_REASSIGNMENTS = 45
     ALTER_USER_SCRAM_CREDENTIALS = 51
     API_VERSIONS = 18
     CREATE_ACLS = 30
@@ -82,6 +85,7 @@ class ApiKey(enum.IntEnum):
     LEAVE_GROUP = 13
     LIST_GROUPS = 16
     LIST_OFFSETS = 2
+    LIST_PARTITION_REASSIGNMENTS = 46
     LIST_TRANSACTIONS = 66
     METADATA = 3
     OFFSET_COMMIT = 8
@@ -490,6 +494,30 @@ APIS: tuple[Api, ...] = (
         encode_request=incremental_alter_configs.encode_incremental_alter_configs_request,
         decode_response=incremental_alter_configs.decode_incremental_alter_configs_response,
         encode_response=incremental_alter_configs.encode_incremental_alter_configs_response,
+    ),
+    Api(
+        key=45,
+        name="AlterPartitionReassignments",
+        oldest=0,
+        newest=1,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=alter_partition_reassignments.decode_alter_partition_reassignments_request,
+        encode_request=alter_partition_reassignments.encode_alter_partition_reassignments_request,
+        decode_response=alter_partition_reassignments.decode_alter_partition_reassignments_response,
+        encode_response=alter_partition_reassignments.encode_alter_partition_reassignments_response,
+    ),
+    Api(
+        key=46,
+        name="ListPartitionReassignments",
+        oldest=0,
+        newest=0,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=list_partition_reassignments.decode_list_partition_reassignments_request,
+        encode_request=list_partition_reassignments.encode_list_partition_reassignments_request,
+        decode_response=list_partition_reassignments.decode_list_partition_reassignments_response,
+        encode_response=list_partition_reassignments.encode_list_partition_reassignments_response,
     ),
     Api(
         key=50,

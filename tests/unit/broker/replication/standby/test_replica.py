@@ -450,8 +450,10 @@ def test_what_does_not_fit_is_the_peers_fault() -> None:
             replica.receive(BrokerId(0), message, group.now)
     with pytest.raises(RemoteProtocolError, match="this leader's epoch"):
         group.replicas[BrokerId(0)].receive(BrokerId(1), Lead(0, 1), group.now)
-    with pytest.raises(RemoteProtocolError, match="no replica"):
+    assert (
         group.replicas[BrokerId(0)].receive(BrokerId(9), Position(0, 1, 0, 0, 0, []), group.now)
+        == []
+    ), "a removed replica may still answer"
     assert replica.receive(BrokerId(0), Follow(0, attempt + 1, 0, False), group.now) == []
 
 
