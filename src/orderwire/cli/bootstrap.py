@@ -9,11 +9,12 @@ import click
 
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
+from orderwire.aio.monitoring.families import Family, Source, counter, gauge
 from orderwire.aio.net.addresses import split_address
 from orderwire.cli.bootstrap_state import Keeper, must_recover, runtime_path
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
-from orderwire.cli.options.server import server_command
+from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
 from orderwire.discovery.bootstrap import BootstrapServer
@@ -120,21 +121,36 @@ def command(
         recovering = must_recover(
             kept.before, address=transport.address, listen=listen, first=first
         )
-        epoch, counter = divmod(time.time_ns(), NS_PER_S)
+        epoch, nanoseconds = divmod(time.time_ns(), NS_PER_S)
         if kept.before is not None and kept.before.epoch >= epoch:
             epoch = kept.before.epoch + 1
         kept.begin(epoch)
         settings = BootstrapSettings(id_space=id_space, lease_ns=round(lease_s * NS_PER_S))
         server = BootstrapServer(
-            settings, monotonic_now(), epoch=epoch, counter=counter, recovering=recovering
+            settings, monotonic_now(), epoch=epoch, counter=nanoseconds, recovering=recovering
         )
         if recovering:
             why = "no state file" if kept.before is None else "restarting after a previous server"
             progress(f"{why} ({path}): recovering leases for {lease_s:g} s before issuing ids")
         host: DiscoveryHost[Any, Any] = DiscoveryHost(server, transport, lambda _: None)
+
+        def metrics() -> list[Family]:
+            refused = host.malformed.total() + transport.refusals.total()
+            return [
+                gauge("bootstrap_ids", "Ids held by participants.", len(server.holders())),
+                gauge("bootstrap_ids_max", "Size of the id space.", id_space),
+                counter("bootstrap_requests", "Requests for an id.", server.requests),
+                counter("bootstrap_renewals", "Lease renewals.", server.renewals),
+                counter("bootstrap_refused", "Invalid messages and connections.", refused),
+            ]
+
+        def unready() -> list[str]:
+            return ["recovering leases"] if server.is_recovering(monotonic_now()) else []
+
+        http = monitor(Source(metrics, unready), stop)
         if as_json:
             told = {"listen": host.address, "domain": domain, "epoch": epoch}
-            emit_json(told | {"recovering": recovering})
+            emit_json(told | {"recovering": recovering} | http)
         else:
             emit(f"listening on {host.address}")
         await stop.wait()

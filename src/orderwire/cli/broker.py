@@ -10,8 +10,10 @@ from typing import Any
 import click
 import msgspec
 
+from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.server.cluster_member import ClusterJoining
+from orderwire.aio.server.metrics import BrokerMetrics
 from orderwire.aio.server.server import BrokerLimits, BrokerServer
 from orderwire.broker.consumer_groups.group_model import GroupSettings
 from orderwire.broker.coordination.layout import REPLICAS_MAX
@@ -23,7 +25,7 @@ from orderwire.cli.options.broker_security import security_of, security_options
 from orderwire.cli.options.cluster import member_options, taken
 from orderwire.cli.options.listeners import LISTENER_OPTION, Settings, listeners_of, parse_address
 from orderwire.cli.options.pairs import pairs
-from orderwire.cli.options.server import server_command
+from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.cli.running import end_with_input
 from orderwire.kernel import NS_PER_MS, NS_PER_S
@@ -243,13 +245,16 @@ def command(
         stop = asyncio.Event()
         if tied:
             end_with_input(server.loop, stop)
-        for name in (signal.SIGINT, signal.SIGTERM):
-            server.loop.add_signal_handler(name, stop.set)
+        for number in (signal.SIGINT, signal.SIGTERM):
+            server.loop.add_signal_handler(number, stop.set)
         server.failed.add_done_callback(lambda _: stop.set())
         address = join_address(*server.address)
         named = {name: join_address(*bound) for name, bound in server.addresses.items()}
+        listening: dict[str, Any] = {"listen": address, "listeners": named}
+        if is_monitored():
+            metrics = BrokerMetrics(server, data)
+            listening |= monitor(Source(metrics.metrics, metrics.unready), stop)
         if as_json:
-            listening: dict[str, Any] = {"listen": address, "listeners": named}
             if server.host is not None:
                 listening["internal"] = join_address(*server.host.links.address)
             emit_json(listening)

@@ -9,14 +9,15 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
 from orderwire.aio.net.addresses import join_address, looked_up_ipv4, split_address
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.aio.total.views import SESSION_NS, RelayPlace
 from orderwire.aio.zookeeper.access import SESSION_MS_MIN
-from orderwire.aio.zookeeper.client import ClientSettings
+from orderwire.aio.zookeeper.client import ClientSettings, Session
 from orderwire.cli.options.protection import check_listen, credentials, protected
-from orderwire.cli.options.server import server_command
+from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import end_with_input, run_until_stopped
@@ -155,6 +156,7 @@ def command(
             relay = await ChannelRelay.open(address, settings, credentials=tls)
             stack.push_async_callback(relay.close)
             where = join_address(*relay.address)
+            place = None
             if zookeeper is not None:
                 relay.reuses_ids = True
                 client = ClientSettings(session_ns=session_ms * NS_PER_MS)
@@ -163,9 +165,15 @@ def command(
                 )
                 stack.push_async_callback(place.close)
                 await place.enter()
+
+            def unready() -> list[str]:
+                connected = place is None or place.client.session is Session.CONNECTED
+                return [] if connected else ["no ZooKeeper session"]
+
+            http = monitor(Source(lambda: _metrics(relay), unready), stop)
             told = {"listen": where, "multicast": multicast, "incarnation": relay.incarnation}
             if as_json:
-                emit_json(told)
+                emit_json(told | http)
             else:
                 emit(f"listening on {where}")
             await stop.wait()
@@ -177,6 +185,15 @@ def command(
         return EXIT_GOOD
 
     run_until_stopped(work)
+
+
+def _metrics(relay: ChannelRelay) -> list[Family]:
+    return [
+        gauge("relay_members", "Connected members.", relay.present.bit_count()),
+        counter("relay_pdus", "PDUs sequenced.", relay.next_csn - 1),
+        counter("relay_send_errors", "Datagrams that could not be sent.", relay.send_errors),
+        counter("relay_events", "The counters printed at exit.", by("event", relay.counters)),
+    ]
 
 
 def _group(text: str | None) -> Address | None:

@@ -12,9 +12,12 @@ from typing import Any
 
 import click
 
-from orderwire.aio.cluster.status import ask_status, find_brokers
+from orderwire.aio.cluster.health import summary, unhealthy
+from orderwire.aio.cluster.status import STATUS_WAIT_S, ask_status, find_brokers
 from orderwire.aio.launch.broker import BrokerDidNotStart
 from orderwire.aio.launch.cluster import REPLICAS_MAX, ClusterProcess
+from orderwire.aio.monitoring.children import CHILD_OPTION, Children
+from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.addresses import is_bindable, split_address
 from orderwire.aio.net.deployment import resolve
 from orderwire.aio.server.history_options import HISTORY_TOPIC
@@ -25,7 +28,7 @@ from orderwire.cli.cluster_recover import command as recover
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.cluster import internal_tls_options, session_option
 from orderwire.cli.options.protection import credentials
-from orderwire.cli.options.server import server_command
+from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, EXIT_USAGE, emit, emit_json, progress
 from orderwire.cli.running import run_until_stopped
@@ -152,6 +155,7 @@ def up(
                 folder,
                 f"--replication={replication}",
                 *([f"--history-topic={HISTORY_TOPIC}"] if history else []),
+                *([CHILD_OPTION] if is_monitored() else []),
                 *broker_option,
                 replicas=replicas,
                 mode=Mode(mode),
@@ -164,7 +168,10 @@ def up(
             if cluster is None:
                 return EXIT_GOOD
             try:
-                _tell(cluster, as_json=as_json)
+                endpoints = {f"broker-{n}": one.http for n, one in enumerate(cluster.brokers)}
+                children = Children(lambda: endpoints)
+                http = monitor(Source(children.metrics, children.unready), stop)
+                _tell(cluster, http, as_json=as_json)
                 running = set(range(replicas))
                 while running:
                     for index in sorted(running):
@@ -219,7 +226,7 @@ async def _ended(*work: "asyncio.Future[Any]") -> bool:
     return bool(done)
 
 
-def _tell(cluster: ClusterProcess, *, as_json: bool) -> None:
+def _tell(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> None:
     if as_json:
         brokers = [
             {"id": index, "listen": one.address, "internal": one.internal, "pid": one.pid}
@@ -227,6 +234,7 @@ def _tell(cluster: ClusterProcess, *, as_json: bool) -> None:
         ]
         emit_json(
             {"bootstrap": cluster.bootstrap, "zookeeper": cluster.zookeeper, "brokers": brokers}
+            | http
         )
     else:
         emit(f"bootstrap servers: {cluster.bootstrap}")
@@ -249,6 +257,12 @@ def _tell(cluster: ClusterProcess, *, as_json: bool) -> None:
 )
 @internal_tls_options
 @click.option("--topic", multiple=True, help="Show only this topic. Repeatable.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Print only the summary, and exit with status 1 if a partition is under-replicated or "
+    "offline.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print each broker's status as JSON.")
 def status(
     zookeeper: str | None,
@@ -259,6 +273,7 @@ def status(
     topic: tuple[str, ...],
     as_json: bool,
     address: str | None = None,
+    check: bool = False,
     **access: Path | None,
 ) -> None:
     """Show each partition's leader, epoch, ISR and replica lag.
@@ -276,8 +291,11 @@ def status(
             ensemble = (await resolve(address)).metadata
             if ensemble is None:
                 progress(f"{address} has one broker and no replicas; see `orderwire topic list`")
+                if check:  # `up` itself responds even while its broker is down
+                    connecting = asyncio.open_connection(*split_address(address))
+                    (await asyncio.wait_for(connecting, STATUS_WAIT_S))[1].close()
                 if as_json:
-                    emit_json({"brokers": []})
+                    emit_json({"brokers": []} | unhealthy([], topic))
                 return EXIT_GOOD
             if not is_bindable(split_address(address)[0]):
                 raise click.UsageError(f"run this command on the host of {address}")
@@ -298,12 +316,14 @@ def status(
             else:
                 told.append(answer)
         _keep(told, topic)
+        found = unhealthy(told, topic)
         if as_json:
-            emit_json({"brokers": told})
-        else:
-            for line in lines(told) if told else ():
+            emit_json({"brokers": told} | found)
+        elif told:
+            for line in (*(() if check else lines(told)), summary(found)):
                 emit(line)
-        return EXIT_GOOD if told and len(told) == len(addresses) else EXIT_FAILED
+        failed = len(told) < len(addresses) or (check and any(found.values()))
+        return EXIT_FAILED if failed else EXIT_GOOD
 
     run_until_stopped(work)
 
@@ -311,6 +331,7 @@ def status(
 def _keep(told: list[dict[str, Any]], topics: tuple[str, ...]) -> None:
     """Leave these topics only, if any are named.  Raises click.ClickException without one."""
     known = {one["topic"] for answer in told for one in answer["partitions"]}
+    known |= {name for answer in told for name, _ in answer.get("offline", ())}
     missing = [each for each in topics if each not in known]
     if told and missing:
         raise click.ClickException(f"unknown topic {missing[0]!r}")

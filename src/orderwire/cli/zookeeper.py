@@ -7,15 +7,17 @@ from typing import Any
 
 import click
 
+from orderwire.aio.monitoring.families import Family, Source, counter, gauge
 from orderwire.aio.net.addresses import PORT_MAX, is_loopback
 from orderwire.aio.zookeeper.server import (
     HEAP_MIB,
+    ManagedZookeeper,
     ZookeeperServerSettings,
     ZookeeperTls,
     managed_zookeeper,
 )
 from orderwire.cli.options.protection import credentials, protected
-from orderwire.cli.options.server import server_command
+from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
 
@@ -90,8 +92,10 @@ def command(
             host=host, port=port, insecure=insecure, tls=tls, heap_mib=heap_mib
         )
         async with managed_zookeeper(data, settings) as server:
+            http = monitor(_source(server), stop)
             if as_json:
-                emit_json({"listen": server.address, "pid": server.pid, "data": str(server.data)})
+                listening = {"listen": server.address, "pid": server.pid, "data": str(server.data)}
+                emit_json(listening | http)
             else:
                 emit(f"serving on {server.address}, data in {server.data}")
             while server.is_running:
@@ -107,3 +111,23 @@ def command(
         return EXIT_FAILED
 
     run_until_stopped(work)
+
+
+def _source(server: ManagedZookeeper) -> Source:
+    def metrics() -> list[Family]:
+        import psutil
+
+        try:
+            java = psutil.Process(server.pid)
+            cpu, memory = java.cpu_times(), java.memory_info()
+        except psutil.Error:
+            return []
+        return [
+            counter("zookeeper_cpu_seconds", "CPU time of the JVM.", cpu.user + cpu.system),
+            gauge("zookeeper_resident_bytes", "Resident memory of the JVM.", memory.rss),
+        ]
+
+    async def unhealthy() -> list[str]:
+        return [] if await asyncio.to_thread(server.responds) else ["ZooKeeper does not respond"]
+
+    return Source(metrics, unhealthy=unhealthy)

@@ -1,23 +1,18 @@
 """Clients are referred to the listener that they came through, and meet its security."""
 
 import contextlib
-import socket
 
 import pytest
 import released
 from certificates import Authority
 from confluent_kafka import Consumer, KafkaException, Producer, admin
+from monitoring import free_address
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 
 TIMEOUT_S = 60
 pytestmark = pytest.mark.interop
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def brokers_of(client):
@@ -30,7 +25,7 @@ def test_each_listener_has_its_own_address_and_security(tmp_path):
     cert, key = authority.issue("broker")
     (tmp_path / "users").write_text("root=root-password\n")
     (tmp_path / "users").chmod(0o600)
-    secure, translated = free_port(), free_port()
+    secure, translated = (int(free_address().partition(":")[2]) for _ in range(2))
     (tmp_path / "broker.toml").write_text(f"""
         users = "users"
         authorize = true
@@ -68,10 +63,10 @@ def test_each_listener_has_its_own_address_and_security(tmp_path):
 
 @pytest.mark.extended
 def test_a_cluster_refers_clients_to_their_listener_and_spreads_replicas_over_racks(tmp_path):
-    outside = {number: f"127.0.0.1:{free_port()}" for number in range(3)}
+    outside = {number: free_address() for number in range(3)}
     racks = ["a", "a", "b"]
     each = [[f"--listener=name=outside,listen={outside[n]}", f"--rack={racks[n]}"] for n in outside]
-    partial = f"127.0.0.1:{free_port()}"
+    partial = free_address()
     each[0].append(f"--listener=name=partial,listen={partial}")
     with ClusterProcess.start(tmp_path, each=each) as cluster:
         client = {"bootstrap.servers": outside[0]}

@@ -69,6 +69,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
     mdns: bool = False
     brokers: str | None = None
     client_config: dict[str, str] = {}
+    http: str | None = None
 
     @property
     def finds_others(self) -> bool:
@@ -151,6 +152,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
                 on_drop=tell_drop,
                 brokers=self.brokers,
                 broker_config=self.client_config or None,
+                http=self.http,
             )
         if self.interest_only or self.gateways.backbones(insecure=True):
             raise click.UsageError(
@@ -177,6 +179,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
             on_drop=tell_drop,
             brokers=self.brokers,
             broker_config=self.client_config or None,
+            http=self.http,
         )
 
 
@@ -273,6 +276,11 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
             metavar="NAME=HOST:PORT",
             help="Static membership instead of discovery. Repeat for every member, including this "
             "one.",
+        ),
+        click.option(
+            "--http",
+            metavar="HOST:PORT",
+            help="Serve /metrics, /healthz and /readyz here, without TLS or a login.",
         ),
         click.option(
             "--trace",

@@ -1,18 +1,24 @@
-"""What every server command shares: --config, environment variables and --log-level."""
+"""What every server command shares: --config, environment variables, --log-level and --http."""
 
+import asyncio
 import logging
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 from click.core import ParameterSource
 
+from orderwire.aio.monitoring.families import Source
 from orderwire.cli.options.config_file import key_of, read_config
 from orderwire.cli.output import log_to_stderr, progress
+from orderwire.kernel import LocalProtocolError
+
+_LOG = logging.getLogger(__name__)
 
 LOG_LEVEL_VARIABLE = "ORDERWIRE_LOG_LEVEL"
 _LEVELS = ("debug", "info", "warning", "error")
@@ -28,6 +34,25 @@ def server_command(name: str, **settings: Any) -> Callable[[Callable[..., Any]],
     """
     prefix = f"ORDERWIRE_{name.upper().replace(' ', '_')}_"
     return click.command(name.split()[-1], cls=_ServerCommand, prefix=prefix, **settings)
+
+
+def is_monitored() -> bool:
+    """Whether the running command was given --http."""
+    return "monitor" in click.get_current_context().meta.get(_SETTINGS, ())
+
+
+def monitor(source: Source, stop: asyncio.Event) -> dict[str, str]:
+    """End the state "starting" of --http. Returns its address, for the command's JSON output."""
+    if not is_monitored():
+        return {}
+    served = click.get_current_context().meta[_SETTINGS]["monitor"]
+    unready = source.unready
+    served.attach(
+        msgspec.structs.replace(
+            source, unready=lambda: ["stopping"] if stop.is_set() else unready()
+        )
+    )
+    return {"http": served.address}
 
 
 def _remember(context: click.Context, option: click.Parameter, value: Any) -> None:
@@ -47,6 +72,14 @@ class _ServerCommand(click.Command):
                 type=click.Choice(_LEVELS, case_sensitive=False),
                 envvar=LOG_LEVEL_VARIABLE,
                 help="Least severe level that is logged to standard error.",
+                **shared,
+            )
+        )
+        self.params.append(
+            click.Option(
+                ["--http"],
+                metavar="HOST:PORT",
+                help="Serve /metrics, /healthz and /readyz here, without TLS or a login.",
                 **shared,
             )
         )
@@ -86,7 +119,18 @@ class _ServerCommand(click.Command):
         for name in sorted(os.environ.keys() - known):
             if name.startswith(self._prefix):
                 progress(f"warning: {name} is ignored, because it names no option; see --help")
-        with self._naming_sources(ctx), _logging_at(ctx.meta[_SETTINGS]["log_level"]):
+        settings = ctx.meta[_SETTINGS]
+        with self._naming_sources(ctx), _logging_at(settings["log_level"]):
+            if settings["http"] is not None:
+                from orderwire.aio.monitoring.monitor import Monitor  # needs prometheus-client
+
+                try:
+                    settings["monitor"] = ctx.with_resource(closing(Monitor(settings["http"])))
+                except LocalProtocolError as error:
+                    raise click.UsageError(f"--http: {error}") from None
+                except OSError as error:
+                    raise click.ClickException(f"{error}; choose another --http") from None
+                _LOG.info("serving metrics on http://%s/metrics", settings["monitor"].address)
             return super().invoke(ctx)
 
     @contextmanager

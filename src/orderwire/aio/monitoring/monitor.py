@@ -1,0 +1,219 @@
+"""The HTTP server of /metrics, /healthz and /readyz.
+
+It runs in its own threads, so it can report a process whose event loop is starting or blocked.
+"""
+
+import asyncio
+import contextlib
+import logging
+import re
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from importlib.metadata import version
+from inspect import isawaitable
+from socketserver import ThreadingTCPServer
+from typing import Any, TypeVar
+
+import msgspec
+from prometheus_client import CollectorRegistry, Metric, ProcessCollector, generate_latest
+from prometheus_client.registry import Collector
+from prometheus_client.samples import Sample
+
+from orderwire.aio.monitoring.children import FAMILIES_PATH
+from orderwire.aio.monitoring.families import Family, Probe, Source, gauge
+from orderwire.aio.net.addresses import is_loopback, join_address, split_address
+
+_LOG = logging.getLogger(__name__)
+
+LOOP_TIMEOUT_S = 5.0
+"""An event loop that takes longer to respond is unhealthy."""
+_CLIENT_TIMEOUT_S = 5.0
+_CLIENTS_MAX = 16
+_SAMPLES_PER_SLICE = 32
+_TEXT = "text/plain; charset=utf-8"
+_PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+
+_T = TypeVar("_T")
+
+
+class Monitor:
+    """Listens until `close`. It reports "starting" until a source is attached."""
+
+    def __init__(self, address: str) -> None:
+        """Raises LocalProtocolError for a malformed address and OSError for an unusable one."""
+        host, port = split_address(address)
+        self._attached: tuple[asyncio.AbstractEventLoop, Source] | None = None
+        self._scraping = threading.Lock()
+        self._process = ProcessCollector(registry=None)
+        self._build = gauge("build_info", "Release.", [({"version": version("orderwire")}, 1)])
+        try:
+            self._server = _Server(host, port, self._respond)
+        except OSError as error:
+            raise OSError(f"cannot serve HTTP on {address}: {error.strerror}") from None
+        self.address = join_address(host, self._server.server_address[1])
+        if not is_loopback(host):
+            _LOG.warning("%s serves metrics without TLS or a login; firewall it", self.address)
+        threading.Thread(target=self._server.serve, name="orderwire-http", daemon=True).start()
+
+    def attach(self, source: Source) -> None:
+        """Report on a component of the running event loop."""
+        self._attached = asyncio.get_running_loop(), source
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._server.stop()
+
+    def _respond(self, path: str) -> tuple[HTTPStatus, str, bytes]:
+        try:
+            if path in ("/healthz", "/readyz"):
+                problems = list(self._ask(lambda source: source.unhealthy))
+                if path == "/readyz" and not problems:
+                    problems = self._unready()
+            elif path in ("/metrics", FAMILIES_PATH):
+                with self._scraping:
+                    if path == FAMILIES_PATH:
+                        body = msgspec.msgpack.encode(self._families())
+                        return HTTPStatus.OK, "application/msgpack", body
+                    return HTTPStatus.OK, _PROMETHEUS_TEXT, _formatted(self._families())
+            else:
+                return HTTPStatus.NOT_FOUND, _TEXT, b"use /metrics, /healthz or /readyz\n"
+        except TimeoutError:
+            problems = [f"the event loop did not respond within {LOOP_TIMEOUT_S:g} s"]
+        status = HTTPStatus.SERVICE_UNAVAILABLE if problems else HTTPStatus.OK
+        return status, _TEXT, "".join(f"{line}\n" for line in problems or ["ok"]).encode()
+
+    def _unready(self) -> list[str]:
+        if self._attached is None:
+            return ["starting"]
+        if not self._attached[0].is_running():
+            return ["stopping"]
+        return list(self._ask(lambda source: source.unready))
+
+    def _families(self) -> list[Family]:
+        ready = not (self._ask(lambda source: source.unhealthy) or self._unready())
+        return [
+            self._build,
+            gauge("ready", "Whether /readyz succeeds.", ready),
+            *self._ask(lambda source: source.metrics),
+            *(
+                Family(
+                    metric.name,
+                    metric.type,
+                    metric.documentation,
+                    [(s.name.removeprefix(metric.name), s.labels, s.value) for s in metric.samples],
+                )
+                for metric in self._process.collect()
+            ),
+        ]
+
+    def _ask(self, choose: Callable[[Source], Probe[_T]]) -> Sequence[_T]:
+        """Run a probe on the event loop, if there is one. Raises TimeoutError."""
+        if self._attached is None or not self._attached[0].is_running():
+            return ()
+        loop, source = self._attached
+
+        async def run() -> Sequence[_T]:
+            result = choose(source)()
+            return await result if isawaitable(result) else result
+
+        future = asyncio.run_coroutine_threadsafe(run(), loop)
+        try:
+            return future.result(LOOP_TIMEOUT_S)
+        finally:
+            future.cancel()
+
+
+class _Snapshot(Collector):
+    def __init__(self, families: list[Family]) -> None:
+        self._families = families
+
+    def collect(self) -> Iterator[Metric]:
+        merged: dict[str, Family] = {}  # a supervisor and its children have metrics in common
+        for family in self._families:
+            first = merged.setdefault(family.name, msgspec.structs.replace(family, samples=[]))
+            first.samples += family.samples
+        for family in merged.values():
+            metric: Any = Metric(family.name, family.help, family.kind)
+            metric.samples = _paced(family)
+            yield metric
+
+
+def _paced(family: Family) -> Iterator[Sample]:
+    """Release the GIL often, or the event loop would wait 5 ms for it after each system call."""
+    for number, (suffix, labels, value) in enumerate(family.samples, 1):
+        if number % _SAMPLES_PER_SLICE == 0:
+            time.sleep(0)
+        yield Sample(family.name + suffix, labels, value)
+
+
+def _formatted(families: list[Family]) -> bytes:
+    registry = CollectorRegistry()
+    registry.register(_Snapshot(families))
+    return generate_latest(registry)
+
+
+class _Server(ThreadingTCPServer):
+    allow_reuse_address = True
+    daemon_threads = True
+    request_queue_size = 64
+
+    def __init__(
+        self, host: str, port: int, respond: Callable[[str], tuple[HTTPStatus, str, bytes]]
+    ) -> None:
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.respond = respond
+        self.is_private = is_loopback(host)
+        self._free = threading.Semaphore(_CLIENTS_MAX)
+        super().__init__((host, port), _Handler)
+
+    def serve(self) -> None:
+        self.serve_forever(poll_interval=1.0)
+
+    def stop(self) -> None:
+        with contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)  # on Linux, wakes the thread at once
+        self.shutdown()
+        self.server_close()
+
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        return self._free.acquire(blocking=False)
+
+    def process_request_thread(self, request: Any, client_address: Any) -> None:
+        try:
+            super().process_request_thread(request, client_address)
+        finally:
+            self._free.release()
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        if not isinstance(sys.exception(), OSError | CancelledError):
+            _LOG.exception("an HTTP request failed")
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = _CLIENT_TIMEOUT_S
+
+    def do_GET(self) -> None:
+        host = re.sub(r":\d*$", "", self.headers.get("Host", "localhost")).strip("[]")
+        if self.server.is_private and not is_loopback(host):  # DNS rebinding
+            status, kind, body = HTTPStatus.FORBIDDEN, _TEXT, b"the Host must be localhost\n"
+        else:
+            status, kind, body = self.server.respond(self.path.partition("?")[0])
+        self.send_response(status)
+        self.send_header("Content-Type", kind)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("X-Content-Type-Options", "nosniff")
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(body)
+
+    do_HEAD = do_GET
+
+    def log_message(self, format: str, *args: Any) -> None:
+        _LOG.debug(format, *args)

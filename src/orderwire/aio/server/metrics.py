@@ -1,0 +1,211 @@
+"""A broker's metrics and readiness."""
+
+import asyncio
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from orderwire.aio.monitoring.families import Family, Labels, by, counter, gauge
+from orderwire.aio.server.server import BrokerServer
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.health import lagging_replicas, live_brokers, offline_partitions
+from orderwire.broker.log import Refused
+from orderwire.broker.metadata.cluster import Question
+from orderwire.broker.partitions import Partition
+from orderwire.broker.response_errors import RESPONSE_ERRORS
+from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
+
+LAG_SERIES_MAX = 50_000
+_LAG_TIMEOUT_S = 2.0
+_SLICE = 250
+"""Items between two turns of the event loop, and questions to other brokers in flight."""
+_ERROR_NAMES = {code.value: code.name for code in ErrorCode}
+
+_PER_PARTITION: tuple[tuple[Callable[..., Family], str, str, Callable[[Partition], int]], ...] = (
+    (gauge, "size_bytes", "Size of this replica's log.", lambda p: p.log.size_bytes),
+    (gauge, "start_offset", "First readable offset.", lambda p: p.log.start_offset),
+    (gauge, "high_watermark", "End of the committed records.", lambda p: p.high_watermark),
+    (counter, "appended_bytes", "Bytes written to this replica.", lambda p: p.log.appended_bytes),
+    (counter, "fetched_bytes", "Bytes sent to consumers.", lambda p: p.sent_bytes),
+)
+
+
+class BrokerMetrics:
+    """Reads the broker's state when it is scraped, a slice per turn of the event loop."""
+
+    def __init__(self, server: BrokerServer, data: Path) -> None:
+        self._server = server
+        self._broker = server.broker
+        self._data = data
+        self._caught_up = False
+        self._produces = 0
+        RESPONSE_ERRORS.enabled = True
+
+    def unready(self) -> list[str]:
+        """Return the reasons why this broker should get no traffic."""
+        broker, reasons = self._broker, []
+        if broker.space is not None and broker.space.full is not None:
+            reasons.append(broker.space.full.message)
+        if (replicas := broker.replicas) is not None:
+            if not replicas.cluster.is_sure():
+                reasons.append("no ZooKeeper session")
+            elif not self._caught_up:  # only after a start: a slow follower still leads others
+                if lagging := lagging_replicas(broker, replicas):
+                    reasons.append(f"{lagging} replicas are catching up")
+                self._caught_up = not lagging
+        return reasons
+
+    async def metrics(self) -> list[Family]:
+        """Return all metrics."""
+        families = [*self._requests(), *self._disk(), *self._cluster()]
+        partitions = [(_labels(one), one) for one in self._broker.all_partitions()]
+        for make, name, help, value_of in _PER_PARTITION:
+            await asyncio.sleep(0)
+            values = [
+                (labels, value_of(one)) for labels, one in partitions if self._broker.has(one)
+            ]
+            families.append(make(f"partition_{name}", help, values))
+        await asyncio.sleep(0)
+        return [*families, *self._replication(partitions), *await self._groups()]
+
+    def _requests(self) -> Iterator[Family]:
+        server = self._server
+        counts = {key: n for key, n in self._broker.requests.items() if key != ApiKey.PRODUCE}
+        # The fast paths do not count. A request that closes its connection is not in `served`.
+        self._produces = max(self._produces, server.served - sum(counts.values()))
+        counts[ApiKey.PRODUCE] = self._produces
+        names = {API_BY_KEY[key].name: count for key, count in counts.items()}
+        yield counter("requests", "Requests received.", by("api", names))
+        errors = [
+            ({"api": API_BY_KEY[key].name, "error": _ERROR_NAMES.get(code, str(int(code)))}, count)
+            for (key, code), count in RESPONSE_ERRORS.counts.items()
+        ]
+        yield counter("request_errors", "Error codes in responses.", errors)
+        yield server.latency.family()
+        yield gauge("connections", "Open client connections.", server.connection_count)
+        refused = server.refusals.total()
+        yield counter("connections_refused", "Closed for a limit or protocol error.", refused)
+
+    def _disk(self) -> Iterator[Family]:
+        with suppress(OSError):
+            usage = shutil.disk_usage(self._data)
+            yield gauge("disk_size_bytes", "Size of the data file system.", usage.total)
+            yield gauge("disk_free_bytes", "Space available on it.", usage.free)
+        space, scrub = self._broker.space, self._broker.scrub
+        full = space is not None and space.full is not None
+        yield gauge("disk_full", "Whether new records are refused.", full)
+        yield counter("scrub_bytes", "Bytes checked for corruption.", scrub.bytes_read)
+        yield counter("scrub_corruptions", "Corrupt logs found.", scrub.damaged)
+
+    def _cluster(self) -> Iterator[Family]:
+        broker = self._broker
+        identity = {
+            "broker": str(broker.settings.node_id),
+            "cluster": broker.cluster_id,
+            "rack": broker.settings.rack or "",
+        }
+        yield gauge("broker_info", "Identity of this broker.", [(identity, 1)])
+        offline = sum(1 for _ in offline_partitions(broker))
+        yield gauge("offline_partitions", "Partitions of the cluster without a leader.", offline)
+        if (replicas := broker.replicas) is not None:
+            yield gauge("live_brokers", "Live brokers.", len(live_brokers(replicas)))
+            sure = replicas.cluster.is_sure()
+            yield gauge("zookeeper_connected", "Whether the ZooKeeper session is valid.", sure)
+            yield gauge("cluster_upgraded", "Whether no broker is outdated.", broker.upgraded)
+        if self._server.host is not None:
+            events = by("event", self._server.host.events)
+            yield counter("replication_events", "Elections, ISR changes and losses.", events)
+
+    def _replication(self, partitions: list[tuple[Labels, Partition]]) -> Iterator[Family]:
+        """Each partition is reported by its leader only, so that sums over brokers are right."""
+        broker, replicas = self._broker, self._broker.replicas
+        live = set() if replicas is None else live_brokers(replicas)
+        assigned, in_sync = [], []
+        under_replicated = under_minimum = 0
+        for labels, partition in partitions:
+            wanted = have = 1
+            if replicas is not None:
+                view = None if partition.replica is None else partition.replica.view
+                if view is None or view.original != replicas.me or not broker.has(partition):
+                    continue
+                wanted = len(partition.of.replicas[partition.index])
+                have = len(live.intersection(view.isr))
+                minimum = int(broker.topics.config(partition.of, "min.insync.replicas"))
+                under_replicated += have < wanted
+                under_minimum += have < min(minimum, wanted)
+            assigned.append((labels, wanted))
+            in_sync.append((labels, have))
+        yield gauge("partition_replicas", "Assigned replicas, reported by the leader.", assigned)
+        yield gauge("partition_isr", "Live in-sync replicas, reported by the leader.", in_sync)
+        yield gauge("leader_partitions", "Partitions that this broker leads.", len(assigned))
+        yield gauge("under_replicated_partitions", "Those short of a replica.", under_replicated)
+        yield gauge("under_min_isr_partitions", "Those below min.insync.replicas.", under_minimum)
+
+    async def _groups(self) -> list[Family]:
+        states: Counter[str] = Counter()
+        committed: list[tuple[str, tuple[str, int], int]] = []
+        total = 0
+        for groups in [coordinator.groups for coordinator in self._broker.coordinators()]:
+            for number, (group, _, state, *_) in enumerate(list(groups.overview())):
+                if number % _SLICE == 0:
+                    await asyncio.sleep(0)
+                states[state] += 1
+                offsets = groups.offsets_of(group)
+                total += len(offsets)
+                if total <= LAG_SERIES_MAX:
+                    committed += [(group, key, kept.offset) for key, kept in offsets.items()]
+        ends = await self._end_offsets(list({key for _, key, _ in committed}))
+        lag: list[tuple[Labels, float]] = []
+        for number, (group, key, offset) in enumerate(committed):
+            if number % (4 * _SLICE) == 0:
+                await asyncio.sleep(0)
+            if key in ends and offset >= 0:
+                labels = {"group": group, "topic": key[0], "partition": str(key[1])}
+                lag.append((labels, max(ends[key] - offset, 0)))
+        return [
+            gauge("consumer_groups", "Groups that this broker coordinates.", by("state", states)),
+            gauge("consumer_lag", "End offset minus committed offset.", lag),
+            gauge("consumer_lag_missing", "Committed offsets without a lag.", total - len(lag)),
+        ]
+
+    async def _end_offsets(self, keys: list[tuple[str, int]]) -> dict[tuple[str, int], int]:
+        ends: dict[tuple[str, int], int] = {}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LAG_TIMEOUT_S):
+                for first in range(0, len(keys), _SLICE):
+                    asked = [self._find_end(key, ends) for key in keys[first : first + _SLICE]]
+                    self._server.after_turn()
+                    await asyncio.sleep(0)
+                    await asyncio.gather(*filter(None, asked))
+        return ends
+
+    def _find_end(
+        self, key: tuple[str, int], ends: dict[tuple[str, int], int]
+    ) -> "asyncio.Future[None] | None":
+        """Take the end from an in-sync replica here, or else ask the leader and return a future."""
+        partition, replicas = self._broker.partition(*key), self._broker.replicas
+        if partition is not None and (partition.replica is None or partition.replica.serves_fetch):
+            ends[key] = partition.high_watermark
+            return None
+        topic = self._broker.topics.get(key[0])
+        if replicas is None or topic is None:
+            return None
+        view = replicas.cluster.view(topic, key[1])
+        if view is None or view.original is None or view.original == replicas.me:
+            return None
+        answered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def done(end: int | Refused) -> None:
+            if not answered.done():
+                if isinstance(end, int):
+                    ends[key] = end
+                answered.set_result(None)
+
+        replicas.cluster.ask(view.original, Question.END, topic, key[1], 0, done)
+        return answered
+
+
+def _labels(partition: Partition) -> Labels:
+    return {"topic": partition.topic, "partition": str(partition.index)}

@@ -1,0 +1,45 @@
+"""Which partitions are offline or short of replicas, as far as one broker knows."""
+
+from collections.abc import Iterator
+
+from orderwire.broker.replica_manager.replicas import Replicas
+from orderwire.broker.replication.view import BrokerId
+from orderwire.broker.state import BrokerState
+
+
+def live_brokers(replicas: Replicas) -> set[BrokerId]:
+    """Return the registered brokers, without those whose process is known to have exited."""
+    cluster = replicas.cluster
+    registered = (one.broker_id for one in cluster.brokers())
+    return {broker for broker in registered if not cluster.may_have_ended(broker)}
+
+
+def offline_partitions(broker: BrokerState) -> Iterator[tuple[str, int]]:
+    """Yield the cluster's partitions without a live leader; standalone, the unreadable ones."""
+    replicas = broker.replicas
+    live = set() if replicas is None else live_brokers(replicas)
+    for topic in broker.topics:
+        for index in range(topic.partitions):
+            if replicas is None:
+                partition = broker.partition(topic.name, index)
+                online = partition is not None and partition.log.damage is None
+            else:
+                view = replicas.cluster.view(topic, index)
+                online = view is not None and view.original in live
+            if not online:
+                yield topic.name, index
+
+
+def lagging_replicas(broker: BrokerState, replicas: Replicas) -> int:
+    """Count this broker's replicas that are not open yet, or are catching up with a leader."""
+    count = 0
+    for topic in broker.topics:
+        for index in range(topic.partitions):
+            if replicas.me not in topic.replicas[index]:
+                continue
+            partition = broker.partition(topic.name, index)
+            if partition is None or (replica := partition.replica) is None or replica.view is None:
+                count += 1
+            elif replica.view.original is not None:
+                count += replica.is_blank or replicas.me not in replica.view.isr
+    return count

@@ -1,0 +1,73 @@
+"""A participant's counters as Prometheus metrics, for `Participant(http=…)`."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
+
+from msgspec.structs import asdict
+
+from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
+from orderwire.kernel import NS_PER_S, OrderwireError
+from orderwire.ordering.clock_sync import PeerClock
+from orderwire.participant.reader import Reader
+from orderwire.participant.samples import Counters
+
+
+class Measured(Protocol):
+    """What metrics read of a participant."""
+
+    name: str
+
+    @property
+    def counters(self) -> Counters:
+        """Counters summed over all ordering domains."""
+
+    @property
+    def clocks(self) -> Mapping[str, PeerClock]:
+        """Raises OrderwireError once the participant is closed or has lost its membership."""
+
+
+def serve_metrics(
+    address: str, participant: Measured, readers: Iterable[Reader]
+) -> tuple[str, Callable[[], None]]:
+    """Start the endpoint. Returns its address and a blocking function that stops it."""
+    from orderwire.aio.monitoring.monitor import Monitor  # needs prometheus-client
+
+    def failure() -> list[str]:
+        try:
+            _ = participant.clocks
+        except OrderwireError as error:
+            return [str(error)]
+        return []
+
+    def metrics() -> list[Family]:
+        clocks = {} if failure() else participant.clocks
+        return _families(participant.name, participant.counters, readers, clocks)
+
+    monitor = Monitor(address)
+    monitor.attach(Source(metrics, unhealthy=failure))
+    return monitor.address, monitor.close
+
+
+def _families(
+    name: str, counters: Counters, readers: Iterable[Reader], clocks: Mapping[str, PeerClock]
+) -> list[Family]:
+    """Readers with the same pattern are summed."""
+    events = asdict(counters)
+    sizes = {kind: events.pop(f"{kind}_bytes") for kind in ("control", "payload")}
+    samples: Counter[tuple[str, str]] = Counter()
+    pending: Counter[str] = Counter()
+    for reader in readers:
+        pending[reader.pattern.text] += reader.pending
+        for event, count in asdict(reader.counters).items():
+            samples[reader.pattern.text, event] += count
+    outcomes = [({"pattern": key[0], "event": key[1]}, count) for key, count in samples.items()]
+    offsets = {peer: clock.offset_ns / NS_PER_S for peer, clock in clocks.items()}
+    return [
+        gauge("participant_info", "Name of this participant.", [({"name": name}, 1)]),
+        counter("participant_messages", "The fields of Counters.", by("event", events)),
+        counter("participant_sent_bytes", "Payload and ordering metadata.", by("kind", sizes)),
+        counter("reader_samples", "The fields of ReaderCounters.", outcomes),
+        gauge("reader_pending_samples", "Samples in the readers' queues.", by("pattern", pending)),
+        gauge("peer_clock_offset_seconds", "Clock of each connected peer.", by("peer", offsets)),
+    ]

@@ -1,0 +1,58 @@
+"""Probe and scrape a server's --http endpoint."""
+
+import socket
+import time
+import urllib.error
+import urllib.request
+
+from prometheus_client.parser import text_string_to_metric_families
+
+TIMEOUT_S = 90
+_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def free_address():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+def get(address, path, **headers):
+    """Return the status and body; status 0 if nothing listens."""
+    request = urllib.request.Request(f"http://{address}{path}", headers=headers)
+    try:
+        response = _OPENER.open(request, timeout=TIMEOUT_S)
+    except urllib.error.HTTPError as error:
+        response = error
+    except OSError:
+        return 0, ""
+    with response:
+        return response.status, response.read().decode()
+
+
+class Scrape:
+    def __init__(self, address):
+        status, text = get(address, "/metrics")
+        assert status == 200, text
+        self.families = list(text_string_to_metric_families(text))
+        assert len({family.name for family in self.families}) == len(self.families)
+
+    def values(self, metric, /, **labels):
+        return [
+            sample.value
+            for family in self.families
+            for sample in family.samples
+            if sample.name == f"orderwire_{metric}" and labels.items() <= sample.labels.items()
+        ]
+
+    def __call__(self, metric, /, **labels):
+        """Sum the series of a metric that have these labels; None if there are none."""
+        values = self.values(metric, **labels)
+        return sum(values) if values else None
+
+
+def until(condition):
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (result := condition()):
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.05)
+    return result
