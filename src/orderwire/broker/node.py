@@ -66,6 +66,7 @@ class Broker(BrokerState):
         api = API_BY_KEY.get(key)
         if api is None:
             raise RemoteProtocolError(f"API key {key} is not supported")
+        self.requests[key] += 1
         if not api.oldest <= version <= api.newest:
             return unsupported_version(api, version, correlation_id)
         at = _HEAD.size

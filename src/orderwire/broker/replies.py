@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.security.login import ANONYMOUS, Login
 from orderwire.broker.wire.api import Api
 from orderwire.broker.wire.parts import Part
@@ -117,6 +118,8 @@ def framed(
     is_last: bool = False,
 ) -> Reply:
     """Encode and frame a response to a request that was never decoded as a whole."""
+    if RESPONSE_ERRORS.enabled:
+        RESPONSE_ERRORS.count(api.key, (response,))
     body = api.encode_response(response, version)
     if api.response_header_version(version):
         head = _FLEXIBLE.pack(len(body) + 5, correlation_id, 0)

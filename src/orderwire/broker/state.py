@@ -1,5 +1,6 @@
 """The topics, partitions and consumer groups of one broker, as request handlers use them."""
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any
@@ -67,6 +68,8 @@ class BrokerState:
         opens them in another thread."""
         self.settings = settings
         self.warnings = OperatorWarnings()
+        self.requests: Counter[int] = Counter()
+        """By API key, without the produce requests of the fast paths."""
         self.space = space
         self._clock_offset_ms = 0
         self.refused = RefusedProducers()

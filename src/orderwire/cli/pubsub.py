@@ -26,6 +26,8 @@ async def joined(participant: Participant, stop: asyncio.Event) -> AsyncIterator
         await first_of(stack.enter_async_context(participant), stop.wait())
         if stop.is_set():
             raise InterruptedError("interrupted while joining")
+        if participant.http is not None:
+            progress(f"serving metrics on http://{participant.http}/metrics")
         yield participant
 
 

@@ -14,7 +14,7 @@ from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
-from orderwire.cli.options.server import server_command
+from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import first_of, run_until_stopped
 
@@ -93,13 +93,17 @@ def command(
             tls=ZookeeperAccess(cert=tls_cert, key=tls_key, ca=tls_ca) if secured else None,
             insecure=insecure,
             broker_options=broker_options,
+            monitored=is_monitored(),
         )
 
         async def serve(supervisor: Supervisor) -> None:
             ports = await supervisor.start()
             address = join_address(host, ports.brokers[0])
+            http = monitor(supervisor.source(), stop)
             if as_json:
-                emit_json({"address": address} | msgspec.structs.asdict(Deployment.at(host, ports)))
+                emit_json(
+                    {"address": address} | http | msgspec.structs.asdict(Deployment.at(host, ports))
+                )
             else:
                 progress(f"ready, with data in {data}; in other terminals, run:")
                 emit(f"export {ADDRESS_VARIABLE}={address}")

@@ -43,6 +43,7 @@ from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members, listed
+from orderwire.participant.metrics import serve_metrics
 from orderwire.participant.permissions import (
     Permissions,
     require_name,
@@ -137,6 +138,8 @@ class Participant(Finding, Requesting):
         impairment: Simulated delay, loss, duplication and reordering of outgoing datagrams.
         clock: Replacement for the local clock, for tests. It is not modified.
         settings: Transport settings.
+        http: Serve `/metrics`, `/healthz` and `/readyz` at this HOST:PORT while open; requires
+            prometheus-client. The attribute `http` then holds the bound address.
 
     Raises:
         LocalProtocolError: The arguments are invalid or conflict.
@@ -175,6 +178,7 @@ class Participant(Finding, Requesting):
         impairment: Impairment | Fates | None = None,
         clock: GroupClock | None = None,
         settings: EndpointSettings | None = None,
+        http: str | None = None,
     ) -> None:
         self._members: Members | Discovering
         self._discovery: DomainSettings | None = None
@@ -251,6 +255,8 @@ class Participant(Finding, Requesting):
         """What those are called that can be reached."""
         self._sink: Sink | None = None
         self._flush_timer: asyncio.TimerHandle | None = None
+        self.http = http
+        self._stop_http: Callable[[], None] | None = None
         self.malformed = 0
         """Number of invalid control messages received."""
 
@@ -377,12 +383,15 @@ class Participant(Finding, Requesting):
             self._arm_flush()
         if self._on_drop is not None:
             self._drops = DropWatch(self._on_drop, domains.__iter__, self._readers)
-        if discovering is not None and discovering.awaited():
-            try:  # so that the first write reaches the readers that are already running
+        try:
+            if discovering is not None and discovering.awaited():
+                # So that the first write reaches the readers that are already running.
                 await matching.wait_known(discovering.awaited, CONNECT_S)
-            except BaseException:
-                await self.close(linger_s=0)
-                raise
+            if self.http is not None:
+                self.http, self._stop_http = serve_metrics(self.http, self, self._readers)
+        except BaseException:
+            await self.close(linger_s=0)
+            raise
         return self
 
     async def __aexit__(
@@ -418,6 +427,8 @@ class Participant(Finding, Requesting):
         self._closed = True
         async with contextlib.AsyncExitStack() as last:
             # Each step happens even if one before it fails; these run from the last to the first.
+            if self._stop_http is not None:
+                last.push_async_callback(asyncio.to_thread, self._stop_http)
             if self._sink is not None and self._trace is not None and self._trace.sink is None:
                 last.push_async_callback(asyncio.to_thread, self._sink.close)
             if self._inputs is not None:

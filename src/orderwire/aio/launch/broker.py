@@ -44,13 +44,19 @@ class _Ended(TimeoutError):
 class _Listening(msgspec.Struct):
     listen: str
     internal: str = ""
+    http: str | None = None
 
 
 class BrokerProcess:
     """One `orderwire broker`, in a session of its own; it ends with `stop` or `kill`."""
 
     def __init__(
-        self, process: "subprocess.Popen[bytes]", address: str, log: Path, internal: str = ""
+        self,
+        process: "subprocess.Popen[bytes]",
+        address: str,
+        log: Path,
+        internal: str = "",
+        http: str | None = None,
     ) -> None:
         self._process = process
         self._asked = False
@@ -58,6 +64,8 @@ class BrokerProcess:
         """HOST:PORT it listens on."""
         self.internal = internal
         """Where the other brokers of its cluster find it; empty when it is alone."""
+        self.http = http
+        """Where it serves metrics, if it was given `--http`."""
         self.log = log
         """What it wrote to standard error."""
 
@@ -99,7 +107,7 @@ class BrokerProcess:
         except BaseException:
             reap(process)
             raise
-        return cls(process, told.listen, log, told.internal)
+        return cls(process, told.listen, log, told.internal, told.http)
 
     @property
     def pid(self) -> int:

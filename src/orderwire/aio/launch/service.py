@@ -47,11 +47,17 @@ class Service:
         self.name = name
         self.listening: dict[str, Any] = {}
         """The JSON line that it printed at its latest start."""
+        self.starts = 0
         self._command = [*ORDERWIRE, *arguments, "--json", "--end-with-input"]
         self._log = directory / f"{name}.log"
         self._lock = lock
         self._process: asyncio.subprocess.Process | None = None
         self._supervising: asyncio.Task[None] | None = None
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether it should be running."""
+        return self._supervising is not None and not self._supervising.done()
 
     async def start(self) -> None:
         """Wait until it listens, then supervise it. Raises OSError; call `stop` in any case."""
@@ -73,6 +79,7 @@ class Service:
         rotate(self._log)
         before = self._log.stat().st_size if self._log.exists() else 0
         self.listening = {}
+        self.starts += 1
         self._process = process = await spawn_async(
             self._command, self._log, stdin=PIPE, stdout=PIPE, pass_fds=(self._lock,)
         )

@@ -17,6 +17,8 @@ from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.discovery.local import registered_deployment
 from orderwire.aio.launch.relays import run_relays
 from orderwire.aio.launch.service import ORDERWIRE, START_S, Service
+from orderwire.aio.monitoring.children import CHILD_OPTION, Children
+from orderwire.aio.monitoring.families import Family, Source, by, counter
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, LOOPBACK, PortResponder, Ports
 from orderwire.aio.storage.files import (
@@ -52,6 +54,8 @@ class SupervisorSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     """The certificate, key and CA of all services."""
     insecure: bool = False
     broker_options: tuple[str, ...] = ()
+    monitored: bool = False
+    """Whether each service gets an HTTP endpoint on loopback, for `Supervisor.source`."""
 
 
 class Supervisor:
@@ -61,6 +65,7 @@ class Supervisor:
         """Lock the data directory. Raises LocalProtocolError, OSError."""
         self._settings = settings
         self._stack = stack
+        self._services: dict[str, Service] = {}
         self._data = data = settings.data
         if (data / "broker.json").exists():
             raise LocalProtocolError(
@@ -115,6 +120,21 @@ class Supervisor:
             await self._start_relays(join_address(host, ports.zookeeper))
         responder.ports = ports
         return ports
+
+    def source(self) -> Source:
+        """Return the metrics and readiness of all services."""
+
+        def running() -> dict[str, Service]:
+            return {name: one for name, one in self._services.items() if one.is_supervised}
+
+        children = Children(lambda: {n: one.listening.get("http") for n, one in running().items()})
+
+        async def metrics() -> list[Family]:
+            starts = by("service", {name: one.starts for name, one in running().items()})
+            started = counter("service_starts", "Starts of a supervised service.", starts)
+            return [started, *await children.metrics()]
+
+        return Source(metrics, children.unready)
 
     @property
     def _is_private(self) -> bool:
@@ -191,8 +211,10 @@ class Supervisor:
             held.close()
         return port
 
-    def _service(self, name: str, *arguments: str) -> Service:
-        return Service(name, arguments, self._data, self._lock)
+    def _service(self, name: str, command: str, *options: str) -> Service:
+        arguments = [command, *[CHILD_OPTION] * self._settings.monitored, *options]
+        self._services[name] = Service(name, arguments, self._data, self._lock)
+        return self._services[name]
 
     def _zookeeper(self, name: str, port: int, *options: str) -> Service:
         data = f"--data={self._data / name}"

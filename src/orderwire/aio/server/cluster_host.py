@@ -22,6 +22,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.server.limits import BrokerFailed
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.health import offline_partitions
 from orderwire.broker.log import Refused, StorageError
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done, Question
 from orderwire.broker.metadata.cluster import Told as Answered
@@ -555,6 +556,7 @@ class ClusterHost:
             "reassignments": sum(len(topic.moves) for topic in broker.topics),
             "scrub": broker.scrub.status(),
             "partitions": partitions,
+            "offline": list(offline_partitions(broker)),
         }
 
     def status_bytes(self) -> bytes:

@@ -9,6 +9,11 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.server.limits import BrokerLimits
 from orderwire.aio.server.listener import Listener
 from orderwire.aio.server.outbox import Outbox
+from orderwire.aio.server.request_latency import (
+    SAMPLE_INTERVAL_NS,
+    UNSPACED_REQUESTS,
+    RequestLatency,
+)
 from orderwire.aio.server.tls_outbox import TlsOutbox
 from orderwire.broker.log import StorageError
 from orderwire.broker.node import Broker
@@ -57,6 +62,7 @@ class ConnectionOwner(Protocol):
 
     broker: Broker
     clock: GroupClock
+    latency: RequestLatency
     limits: BrokerLimits
     loop: AbstractEventLoop
     holds_durable: bool
@@ -139,6 +145,9 @@ class Connection(BufferedProtocol):
         """When bytes last went in or out."""
         self.served = 0
         """Requests answered or parked so far."""
+        self._sample_at = 0
+        self._sample: tuple[int, int, Instant] | None = None
+        """The request that is being timed: its number, API key and arrival."""
 
     # -- asyncio's calls --------------------------------------------------------------------
 
@@ -254,6 +263,9 @@ class Connection(BufferedProtocol):
                 self._starved = True
                 return
             self.last = self.frame_since = now = server.clock.now()
+            if now >= self._sample_at and self._sample is None:
+                key = int.from_bytes(buffer[start : start + 2], "big")
+                self._sample = self.served + 1, key, now
             if self._skip_runs > 0:
                 self._skip_runs -= 1
             elif have >= 2 * self._need:
@@ -391,6 +403,13 @@ class Connection(BufferedProtocol):
     # -- sending ----------------------------------------------------------------------------
 
     def _flush(self) -> None:
+        sample = self._sample
+        if sample is not None and self.served - self._waiting >= sample[0]:
+            now = self._server.clock.now()
+            self._server.latency.observe(sample[1], now - sample[2])
+            self._sample = None
+            if self.served > UNSPACED_REQUESTS:
+                self._sample_at = now + SAMPLE_INTERVAL_NS
         out = self._out
         if not out or self._outbox is None:
             return

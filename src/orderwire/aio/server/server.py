@@ -26,6 +26,7 @@ from orderwire.aio.server.connection import Connection, Slot
 from orderwire.aio.server.limits import BrokerFailed as BrokerFailed
 from orderwire.aio.server.limits import BrokerLimits as BrokerLimits
 from orderwire.aio.server.listener import Listener
+from orderwire.aio.server.request_latency import RequestLatency
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.aio.storage.private import PrivateStorage
 from orderwire.broker.coordination.directory import MetadataMismatch
@@ -95,6 +96,8 @@ class BrokerServer:
         self.holds_durable = settings.flush is not Flush.NONE
         self.refusals: Counter[str] = Counter()
         """Closed or refused connections by peer address."""
+        self.latency = RequestLatency()
+        self._served_by_closed = 0
         self.address: tuple[str, int] = ("", 0)
         self.addresses: dict[str, tuple[str, int]] = {}
         """Where the named listeners are bound."""
@@ -297,6 +300,16 @@ class BrokerServer:
 
     # -- connections ------------------------------------------------------------------------
 
+    @property
+    def connection_count(self) -> int:
+        """Open client connections."""
+        return len(self._connections)
+
+    @property
+    def served(self) -> int:
+        """Requests served since the start."""
+        return self._served_by_closed + sum(each.served for each in self._connections)
+
     async def set_users(self, passwords: Mapping[str, str]) -> None:
         """Let these users have these passwords; who has it already keeps what is stored.
 
@@ -365,6 +378,7 @@ class BrokerServer:
         """Count a connection out."""
         host = connection.client.host
         self._connections.discard(connection)
+        self._served_by_closed += connection.served
         self._by_address[host] -= 1
         if not self._by_address[host]:
             del self._by_address[host]

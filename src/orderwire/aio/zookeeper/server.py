@@ -202,6 +202,10 @@ class ManagedZookeeper:
         """Whether it has started and not ended."""
         return self._java is not None and self._java.poll() is None
 
+    def responds(self) -> bool:
+        """Whether it answers a request within a second. Blocks."""
+        return b"dataDir=" in _asked(self.settings.host, self._port, self._probe)
+
     def start(self) -> None:
         """Start and wait until it serves; again after `kill`, over the same data and port.
 

@@ -69,6 +69,8 @@ class PartitionLog:
         """The offset of the next record."""
         self.synced_offset = self.end_offset
         """Everything before is durable."""
+        self.appended_bytes = 0
+        """Written since the log was opened."""
         self.epochs: EpochHistory = opened.epochs
         self._epoch = self.epochs.latest
         self.producers: ProducerTable = opened.producers
@@ -231,6 +233,7 @@ class PartitionLog:
         except StorageError:
             self._cut_back(file, start)
             raise
+        self.appended_bytes += file.size - start
         interval = self.config.index_interval_bytes
         for base, position, _, newest_ms in admitted.batches:
             active.note(base, start + position, newest_ms, interval)

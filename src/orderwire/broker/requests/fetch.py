@@ -9,6 +9,7 @@ from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply_of_parts
 from orderwire.broker.requests.permission import Operation, may_topic, unseen_topic
+from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.fetch import (
     AbortedTransaction,
@@ -191,6 +192,8 @@ class FetchPlan:
             at_deadline or failed or self._elsewhere or total >= body.min_bytes or not responses
         ):
             return None
+        if failed and RESPONSE_ERRORS.enabled:
+            RESPONSE_ERRORS.count(self.request.api.key, responses)
         for partition, size in sizes:
             partition.sent_bytes += size
         parts = encode_fetch_response_parts(
