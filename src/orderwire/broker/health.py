@@ -35,7 +35,7 @@ def lagging_replicas(broker: BrokerState, replicas: Replicas) -> int:
     count = 0
     for topic in broker.topics:
         for index in range(topic.partitions):
-            if replicas.me not in topic.replicas[index]:
+            if replicas.me not in topic.assigned(index):
                 continue
             partition = broker.partition(topic.name, index)
             if partition is None or (replica := partition.replica) is None or replica.view is None:

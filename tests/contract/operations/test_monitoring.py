@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 import released
+from broker_harness.monitoring import TIMEOUT_S, Scrape, free_address, get, until
 from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition, admin
-from monitoring import TIMEOUT_S, Scrape, free_address, get, until
 
 from orderwire import Fifo, Participant, Topic, sync
 from orderwire.aio.launch.broker import BrokerProcess

@@ -4,9 +4,9 @@ import contextlib
 
 import pytest
 import released
+from broker_harness.monitoring import free_address
 from certificates import Authority
 from confluent_kafka import Consumer, KafkaException, Producer, admin
-from monitoring import free_address
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess

@@ -130,7 +130,7 @@ class BrokerMetrics:
                 view = None if partition.replica is None else partition.replica.view
                 if view is None or view.original != replicas.me or not broker.has(partition):
                     continue
-                wanted = len(partition.of.replicas[partition.index])
+                wanted = len(partition.of.assigned(partition.index))
                 have = len(live.intersection(view.isr))
                 minimum = int(broker.topics.config(partition.of, "min.insync.replicas"))
                 under_replicated += have < wanted
