@@ -1,6 +1,7 @@
 """The group coordinators of one broker: one for each partition of `__consumer_offsets` it leads."""
 
 from collections.abc import Callable, Iterable
+from functools import cached_property
 from random import Random
 from typing import Protocol, TypeAlias
 
@@ -13,11 +14,14 @@ from orderwire.broker.consumer_groups.group_model import (
     GroupSettings,
     JoinResult,
     Persist,
+    ProducerRecord,
     SyncResult,
 )
 from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
+from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.consumer_groups.responses import group_response
+from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import INTERNAL_CONFIGS as GROUPS_CONFIGS
 from orderwire.broker.internal_topics import (
     RELOAD_NS,
@@ -70,7 +74,7 @@ class Shard(StateShard):
         respond: Respond,
     ) -> None:
         super().__init__(broker, partition)
-        self._groups = GroupCoordinator(settings, chance)
+        self._groups = GroupCoordinator(settings, chance, broker.topics)
         self._respond = respond
         self._expected: dict[int, Request] = {}
 
@@ -97,6 +101,20 @@ class Shard(StateShard):
                     done = self.kept(request, *self._respond(request, effect.result), now)
                     if not isinstance(done, Outcome):
                         parked.answer(effect.token, done)
+
+    def end_transaction(
+        self, producer_id: int, epoch: int, commit: bool, now: Instant, coordinator_epoch: int = -1
+    ) -> ErrorCode:
+        """Apply a transaction marker, or return why it is outdated. Follow with `when_durable`."""
+        error, effects = self._groups.end_transaction(
+            producer_id, epoch, coordinator_epoch, now, commit=commit
+        )
+        self.apply(effects, now)
+        return error
+
+    def open_transactions(self) -> list[ProducerRecord]:
+        """Return the producers with pending offsets."""
+        return self._groups.open_transactions()
 
     def fail(self) -> None:
         """Also fail the joins and syncs that wait for other members."""
@@ -185,6 +203,11 @@ class Shards(StateShards[Shard]):
             return Shard(broker, partition, settings, chance, respond)
 
         super().__init__(broker, GROUPS_TOPIC, make)
+
+    @cached_property
+    def patterns(self) -> PatternMatcher:
+        """Matches the subscription patterns of all groups."""
+        return PatternMatcher(self._broker.topics)
 
     def topic_gone(self, topic: Topic, now: Instant) -> None:
         """Delete the offsets of a deleted topic."""

@@ -1,9 +1,7 @@
-"""The coordinator of all classic consumer groups and their committed offsets.
+"""The coordinator of consumer groups of both protocols, and of their committed offsets.
 
 A core: time is an argument, what must be on disk before a request is answered is an effect
-(`Persist`), and what an earlier request waited for is an effect too (`Answer`).  Kafka's rules for
-who may commit, who is fenced and what expires are kept; its compacted topic is replaced by records
-for a snapshot and a journal.
+(`Persist`), and what an earlier request waited for is an effect too (`Answer`).
 """
 
 import heapq
@@ -12,29 +10,43 @@ from random import Random
 
 import msgspec
 
+from orderwire.broker.consumer_groups.consumer_group import JOIN_EPOCH, Match
 from orderwire.broker.consumer_groups.group import ClassicGroup
 from orderwire.broker.consumer_groups.group_model import (
     Answer,
     CommittedOffset,
+    ConsumerGroupRecord,
+    ConsumerHeartbeat,
+    ConsumerMember,
     DurableRecord,
     GroupDeleted,
     GroupEffects,
     GroupRecord,
     GroupSettings,
     GroupState,
+    HeartbeatResult,
     JoinGroup,
     JoinResult,
     LeaveResult,
+    MemberRemoved,
     OffsetDeleted,
     OffsetRecord,
+    PendingOffset,
+    PendingRecord,
     Persist,
+    ProducerRecord,
     SyncGroup,
     SyncResult,
 )
+from orderwire.broker.consumer_groups.migration import MigratingGroup, classic_subscription
+from orderwire.broker.consumer_groups.pending_offsets import PendingOffsets
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.log import MemoryStorage
+from orderwire.broker.metadata.topics import TopicSettings, TopicStore
 from orderwire.kernel import Instant
 
 TopicPartition = tuple[str, int]
+Group = ClassicGroup | MigratingGroup
 EXPIRY_EVERY_NS = 60 * 1_000_000_000
 """How often offsets are checked for having outlived their retention."""
 TOO_MANY_GROUPS = ErrorCode.POLICY_VIOLATION
@@ -65,13 +77,29 @@ class GroupDescription(msgspec.Struct, frozen=True, kw_only=True):
     members: tuple[MemberDescription, ...] = ()
 
 
-class GroupCoordinator:
-    """All groups of one broker."""
+class GroupSummary(msgspec.Struct, frozen=True):
+    """A group as ListGroups and metrics report it."""
 
-    def __init__(self, settings: GroupSettings, chance: Random) -> None:
+    group_id: str
+    protocol_type: str
+    state: str
+    group_type: str
+    """The group protocol: classic or consumer."""
+    members: int
+
+
+class GroupCoordinator:
+    """The groups in one partition of `__consumer_offsets`."""
+
+    def __init__(
+        self, settings: GroupSettings, chance: Random, topics: TopicStore | None = None
+    ) -> None:
+        """Groups of the consumer protocol are assigned the partitions of `topics`."""
         self._settings = settings
         self._chance = chance
-        self._groups: dict[str, ClassicGroup] = {}
+        self._topics = topics or TopicStore(MemoryStorage(), TopicSettings(), chance)
+        self._groups: dict[str, Group] = {}
+        self._pending = PendingOffsets()
         self._due: list[tuple[Instant, int, str]] = []
         """Heap of (when, ordinal, group); an entry may be stale, then the group is asked anew."""
         self._armed: dict[str, Instant] = {}
@@ -85,13 +113,41 @@ class GroupCoordinator:
         error = self._join_refusal(request)
         if error is not ErrorCode.NONE:
             return [Answer(token, JoinResult(error=error, member_id=request.member_id))]
+        group = self._group(request.group_id, now)
+        if isinstance(group, MigratingGroup) and not group.members:
+            group = self._replace(
+                ClassicGroup.restore(group.as_classic(), self._settings, self._chance, now)
+            )
+        return group.join(request, token, now) + self._changed(group, now)
+
+    def consumer_heartbeat(
+        self, request: ConsumerHeartbeat, match: Match, now: Instant
+    ) -> tuple[HeartbeatResult, GroupEffects]:
+        """Serve a valid ConsumerGroupHeartbeat. A joining member creates or converts the group."""
         group = self._groups.get(request.group_id)
-        if group is None:
-            group = ClassicGroup(request.group_id, self._settings, self._chance, now)
-            self._groups[request.group_id] = group
-        effects = group.join(request, token, now)
-        self._settle(group)
-        return effects
+        if isinstance(group, MigratingGroup):
+            result, effects = group.consumer_heartbeat(request, match, now)
+            return result, effects + self._changed(group, now)
+        if request.epoch != JOIN_EPOCH:
+            return HeartbeatResult(ErrorCode.UNKNOWN_MEMBER_ID, "not a member of the group"), []
+        if self.is_full_for(request.group_id):
+            message = f"the coordinator has reached its limit of {len(self._groups)} groups"
+            return HeartbeatResult(ErrorCode.GROUP_MAX_SIZE_REACHED, message), []
+        if group is not None and group.state not in (GroupState.STABLE, GroupState.EMPTY):
+            message = "the classic group is converted once its rebalance ends"
+            return HeartbeatResult(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, message), []
+        new = MigratingGroup(request.group_id, self._settings, self._chance, self._topics, now)
+        if group is not None and not new.adopt(group, now):
+            message = (
+                "the group's classic members are not plain consumers or use a custom assignor;"
+                " stop them first, or set group.protocol=classic"
+            )
+            return HeartbeatResult(ErrorCode.GROUP_ID_NOT_FOUND, message), []
+        result, _ = new.consumer_heartbeat(request, match, now)
+        if result.error:
+            return result, []
+        self._settle(self._replace(new))
+        return result, [Persist(record) for record in new.records()]
 
     def sync(self, request: SyncGroup, token: int, now: Instant) -> GroupEffects:
         """Answer a SyncGroup, now or when the leader has brought the assignments."""
@@ -114,7 +170,10 @@ class GroupCoordinator:
         group = self._groups.get(group_id)
         if group is None:
             return _absent(group_id)
-        return group.heartbeat(member_id, instance_id, generation, now)
+        error = group.heartbeat(member_id, instance_id, generation, now)
+        if isinstance(group, MigratingGroup):
+            self._settle(group)
+        return error
 
     def leave(
         self, group_id: str, leaving: Collection[tuple[str, str | None]], now: Instant
@@ -127,8 +186,7 @@ class GroupCoordinator:
             unknown = ErrorCode.UNKNOWN_MEMBER_ID
             return ErrorCode.NONE, tuple(LeaveResult(m, i, unknown) for m, i in leaving), []
         results, effects = group.leave(leaving, now)
-        self._settle(group)
-        return ErrorCode.NONE, results, effects
+        return ErrorCode.NONE, results, effects + self._changed(group, now)
 
     def is_full_for(self, group_id: str) -> bool:
         """Whether this group would be new and exceed `groups_max`."""
@@ -165,19 +223,43 @@ class GroupCoordinator:
             return TOO_MANY_GROUPS
         return ErrorCode.NONE
 
+    def transactional_commit_error(
+        self,
+        group_id: str,
+        member_id: str,
+        instance_id: str | None,
+        generation: int,
+        producer: tuple[int, int],
+    ) -> ErrorCode:
+        """Return why a producer (id, epoch) may not commit for this member, or NONE."""
+        if error := self._pending.epoch_error(*producer):
+            return error
+        group = self._groups.get(group_id)
+        if group is None:
+            return self.commit_error(group_id, member_id, instance_id, generation)
+        if generation < 0 and not (group.members and (member_id or instance_id)):
+            return ErrorCode.NONE  # the producer names no member
+        error = group.member_error(member_id, instance_id, generation)
+        return ErrorCode.ILLEGAL_GENERATION if error is ErrorCode.STALE_MEMBER_EPOCH else error
+
+    def fetch_error(self, group_id: str, member_id: str | None, epoch: int) -> ErrorCode:
+        """Return why this caller may not fetch offsets, or NONE."""
+        group = self._groups.get(group_id)
+        if isinstance(group, MigratingGroup) and epoch >= 0:
+            return group.member_error(member_id or "", None, epoch)
+        return ErrorCode.NONE
+
     def commit(
         self,
         group_id: str,
         member_id: str,
         offsets: Mapping[TopicPartition, CommittedOffset],
         now: Instant,
+        producer: tuple[int, int] | None = None,
     ) -> tuple[dict[TopicPartition, ErrorCode], GroupEffects]:
-        """Store offsets of a caller that `commit_error` let pass."""
-        group = self._groups.get(group_id)
-        if group is None:
-            group = ClassicGroup(group_id, self._settings, self._chance, now)
-            self._groups[group_id] = group
-        elif member_id in group.members:
+        """Store offsets of a permitted caller. With a `producer` id and epoch they are pending."""
+        group = self._group(group_id, now)
+        if isinstance(group, ClassicGroup) and member_id in group.members:
             member = group.members[member_id]
             member.deadline = Instant(now + member.session_timeout_ns)
         errors: dict[TopicPartition, ErrorCode] = {}
@@ -187,11 +269,52 @@ class GroupCoordinator:
             if len(committed.metadata.encode()) > limit:
                 errors[topic, partition] = ErrorCode.OFFSET_METADATA_TOO_LARGE
                 continue
-            group.offsets[topic, partition] = committed
-            effects.append(Persist(OffsetRecord(group_id, topic, partition, committed)))
             errors[topic, partition] = ErrorCode.NONE
+            if producer is None:
+                group.offsets[topic, partition] = committed
+                effects.append(Persist(OffsetRecord(group_id, topic, partition, committed)))
+                effects += self._pending.drop(group_id, [(topic, partition)])
+            else:
+                pending = PendingOffset(*producer, committed)
+                effects += self._pending.add(group_id, (topic, partition), pending)
         self._settle(group)
         return errors, effects
+
+    def end_transaction(
+        self, producer_id: int, epoch: int, coordinator_epoch: int, now: Instant, *, commit: bool
+    ) -> tuple[ErrorCode, GroupEffects]:
+        """Commit or abort a producer's pending offsets in all groups."""
+        if error := self._pending.epoch_error(producer_id, epoch, coordinator_epoch):
+            return error, []
+        offsets, effects = self._pending.end(
+            producer_id, epoch, coordinator_epoch, now, commit=commit
+        )
+        for record in offsets:
+            self.replay(record, now)
+        return error, [*map(Persist, offsets), *effects]
+
+    def open_transactions(self) -> list[ProducerRecord]:
+        """Return the producers with pending offsets."""
+        return self._pending.open_transactions()
+
+    def unstable_offsets(self, group_id: str) -> Collection[TopicPartition]:
+        """Return the partitions for which an open transaction has committed an offset."""
+        return self._pending.groups.get(group_id, ())
+
+    def delete_offsets(
+        self, group_id: str, keys: Collection[TopicPartition]
+    ) -> tuple[ErrorCode, dict[TopicPartition, ErrorCode], GroupEffects]:
+        """Delete offsets, except those of topics that the group subscribes to."""
+        group = self._groups.get(group_id)
+        if group is None:
+            return ErrorCode.GROUP_ID_NOT_FOUND if group_id else ErrorCode.INVALID_GROUP_ID, {}, []
+        subscribed = _subscribed_topics(group)
+        if subscribed is None:
+            return ErrorCode.NON_EMPTY_GROUP, {}, []
+        errors = dict.fromkeys(keys, ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC)
+        gone = [key for key in errors if key[0] not in subscribed]
+        effects = self._pending.drop(group_id, gone) + _delete_offsets(group, gone)
+        return ErrorCode.NONE, errors | dict.fromkeys(gone, ErrorCode.NONE), effects
 
     def offsets_of(self, group_id: str) -> Mapping[TopicPartition, CommittedOffset]:
         """Return all committed offsets of a group."""
@@ -200,7 +323,7 @@ class GroupCoordinator:
 
     def forget_topics(self, topics: Collection[str]) -> GroupEffects:
         """Drop all offsets of deleted topics."""
-        effects: GroupEffects = []
+        effects = self._pending.drop_topics(topics)
         for group_id in sorted(self._groups):
             group = self._groups[group_id]
             gone = [key for key in group.offsets if key[0] in topics]
@@ -233,10 +356,17 @@ class GroupCoordinator:
         group = self._groups.get(group_id)
         if group is None:
             return GroupDescription(group_id=group_id)
+        state = group.state
+        if isinstance(group, MigratingGroup):  # for clients without ConsumerGroupDescribe
+            if state in (GroupState.ASSIGNING, GroupState.RECONCILING):
+                state = GroupState.PREPARING_REBALANCE
+            group = ClassicGroup.restore(
+                group.as_classic(), self._settings, self._chance, group.since
+            )
         chosen = group.protocol_name
         return GroupDescription(
             group_id=group_id,
-            state=group.state.value,
+            state=state.value,
             protocol_type=group.protocol_type,
             protocol_data=chosen or "",
             members=tuple(
@@ -255,10 +385,22 @@ class GroupCoordinator:
     def overview(self, states: Collection[str] = ()) -> Iterator[tuple[str, str, str]]:
         """Yield (group, protocol type, state), all or those in one of these states."""
         wanted = {state.lower() for state in states}
-        for group_id in sorted(self._groups):
-            group = self._groups[group_id]
-            if not wanted or group.state.value.lower() in wanted:
-                yield group_id, group.protocol_type, group.state.value
+        for each in self.summaries():
+            if not wanted or each.state.lower() in wanted:
+                yield each.group_id, each.protocol_type, each.state
+
+    def summaries(self) -> Iterator[GroupSummary]:
+        """Yield every group, in order of id."""
+        for group_id, group in sorted(self._groups.items()):
+            kind = "classic" if isinstance(group, ClassicGroup) else "consumer"
+            yield GroupSummary(
+                group_id, group.protocol_type, group.state.value, kind, len(group.members)
+            )
+
+    def consumer_group(self, group_id: str) -> MigratingGroup | None:
+        """Return a group if it uses the consumer protocol."""
+        group = self._groups.get(group_id)
+        return group if isinstance(group, MigratingGroup) else None
 
     def delete(self, group_id: str) -> tuple[ErrorCode, GroupEffects]:
         """Delete an empty group and its offsets."""
@@ -269,8 +411,10 @@ class GroupCoordinator:
             return ErrorCode.GROUP_ID_NOT_FOUND, []
         if group.members or group.pending:
             return ErrorCode.NON_EMPTY_GROUP, []
+        effects = self._pending.drop(group_id, self.unstable_offsets(group_id))
+        effects += _delete_offsets(group, list(group.offsets))
         self._forget(group)
-        return ErrorCode.NONE, [Persist(GroupDeleted(group_id))]
+        return ErrorCode.NONE, [*effects, Persist(GroupDeleted(group_id))]
 
     # -- time -------------------------------------------------------------------------------
 
@@ -290,8 +434,7 @@ class GroupCoordinator:
                 continue
             del self._armed[group_id]
             group = self._groups[group_id]
-            effects += group.wake(now)
-            self._settle(group)
+            effects += group.wake(now) + self._changed(group, now)
         if self._next_expiry is not None and self._next_expiry <= now:
             effects += self._expire_offsets(now)
         return effects
@@ -304,39 +447,64 @@ class GroupCoordinator:
         effects: GroupEffects = []
         for group_id in sorted(self._groups):
             group = self._groups[group_id]
-            if group.members or group.pending:
+            if self._is_used(group):
                 continue
             if not group.offsets and group.since + _EMPTY_GRACE_NS <= now:
                 effects += self.delete(group_id)[1]
                 continue
             gone = [key for key, kept in group.offsets.items() if self._expired(group, kept, now)]
             effects += self._drop_offsets(group, gone)
+        self._pending.expire(now)
         self._next_expiry = Instant(now + EXPIRY_EVERY_NS)
         return effects
 
-    def _expired(self, group: ClassicGroup, kept: CommittedOffset, now: Instant) -> bool:
+    def _expired(self, group: Group, kept: CommittedOffset, now: Instant) -> bool:
         if kept.expires_at is not None:
             return kept.expires_at <= now
         last_use = max(kept.committed_at, group.since) if group.generation else kept.committed_at
         return last_use + self._settings.offsets_retention_ns <= now
 
-    def _drop_offsets(self, group: ClassicGroup, keys: Iterable[TopicPartition]) -> GroupEffects:
-        effects: GroupEffects = []
-        for key in keys:
-            del group.offsets[key]
-            effects.append(Persist(OffsetDeleted(group.group_id, key[0], key[1])))
-        if effects and not (group.offsets or group.members or group.pending):
+    def _drop_offsets(self, group: Group, keys: Iterable[TopicPartition]) -> GroupEffects:
+        effects = _delete_offsets(group, keys)
+        if effects and not (group.offsets or self._is_used(group)):
             self._forget(group)
             effects.append(Persist(GroupDeleted(group.group_id)))
         return effects
 
-    def _forget(self, group: ClassicGroup) -> None:
+    def _is_used(self, group: Group) -> bool:
+        return bool(group.members or group.pending or self.unstable_offsets(group.group_id))
+
+    def _group(self, group_id: str, now: Instant) -> Group:
+        """Return a group, creating a classic one if there is none."""
+        group = self._groups.get(group_id)
+        return group or self._replace(ClassicGroup(group_id, self._settings, self._chance, now))
+
+    def _replace(self, group: Group) -> Group:
+        """Register a group, which inherits the offsets of its predecessor."""
+        before = self._groups.get(group.group_id)
+        if before is not None:
+            group.offsets = before.offsets
+        self._groups[group.group_id] = group
+        return group
+
+    def _changed(self, group: Group, now: Instant) -> GroupEffects:
+        """Settle a group, and convert it if only classic members remain."""
+        effects: GroupEffects = []
+        if isinstance(group, MigratingGroup) and group.is_classic_again:
+            record = group.as_classic()
+            classic = ClassicGroup.restore(record, self._settings, self._chance, now)
+            effects = [Persist(record), *classic.rebalance(now)]
+            group = self._replace(classic)
+        self._settle(group)
+        return effects
+
+    def _forget(self, group: Group) -> None:
         del self._groups[group.group_id]
         self._armed.pop(group.group_id, None)
 
-    def _settle(self, group: ClassicGroup) -> None:
+    def _settle(self, group: Group) -> None:
         """Arm the group's next deadline; drop a group that never became one."""
-        if not (group.members or group.pending or group.offsets or group.generation):
+        if not (group.offsets or group.generation or self._is_used(group)):
             self._forget(group)
             return
         when = group.next_deadline()
@@ -355,22 +523,28 @@ class GroupCoordinator:
         """Take in one record from disk, in the order they were written."""
         match record:
             case GroupRecord():
-                group = ClassicGroup.restore(record, self._settings, self._chance, now)
-                before = self._groups.get(record.group_id)
-                if before is not None:
-                    group.offsets = before.offsets
-                self._groups[record.group_id] = group
+                group = self._replace(
+                    ClassicGroup.restore(record, self._settings, self._chance, now)
+                )
+            case ConsumerGroupRecord() | ConsumerMember() | MemberRemoved():
+                group = self.consumer_group(record.group_id) or MigratingGroup(
+                    record.group_id, self._settings, self._chance, self._topics, now
+                )
+                group.replay(record, now)
+                self._replace(group)
+            case PendingRecord():
+                self._pending.replay(record)
+                group = self._group(record.group_id, now)
+            case ProducerRecord():
+                self._pending.producers[record.producer_id] = record
+                return
             case GroupDeleted(group_id):
                 self._groups.pop(group_id, None)
                 self._armed.pop(group_id, None)
                 return
             case OffsetRecord(group_id, topic, partition, committed):
-                found = self._groups.get(group_id)
-                if found is None:
-                    found = ClassicGroup(group_id, self._settings, self._chance, now)
-                    self._groups[group_id] = found
-                found.offsets[topic, partition] = committed
-                group = found
+                group = self._group(group_id, now)
+                group.offsets[topic, partition] = committed
             case OffsetDeleted(group_id, topic, partition):
                 kept = self._groups.get(group_id)
                 if kept is not None:
@@ -384,18 +558,36 @@ class GroupCoordinator:
             yield from self.records_of(group_id)
 
     def ids(self) -> list[str]:
-        """Every group that is known, ascending."""
-        return sorted(self._groups)
+        """Every group that is known, ascending, after the empty id if producers are known."""
+        return ([""] if self._pending.producers else []) + sorted(self._groups)
 
     def records_of(self, group_id: str) -> Iterator[DurableRecord]:
         """Yield records that rebuild one group, should it be known still."""
+        yield from self._pending.records_of(group_id)
         group = self._groups.get(group_id)
         if group is None:
             return
-        if group.durable is not None:
-            yield group.durable
+        yield from group.records()
         for (topic, partition), committed in group.offsets.items():
             yield OffsetRecord(group_id, topic, partition, committed)
+
+
+def _delete_offsets(group: Group, keys: Iterable[TopicPartition]) -> GroupEffects:
+    gone = [key for key in keys if group.offsets.pop(key, None) is not None]
+    return [Persist(OffsetDeleted(group.group_id, *key)) for key in gone]
+
+
+def _subscribed_topics(group: Group) -> set[str] | None:
+    """Return the topics that a group's members read; None if they are not consumers."""
+    if isinstance(group, MigratingGroup):
+        return group.subscribed_topics()
+    topics: set[str] = set()
+    for member in group.members.values():
+        subscription = classic_subscription(member.protocols)
+        if subscription is None or group.protocol_type != MigratingGroup.protocol_type:
+            return None
+        topics.update(subscription.topics)
+    return topics
 
 
 def _absent(group_id: str) -> ErrorCode:

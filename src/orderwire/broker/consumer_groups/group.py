@@ -176,6 +176,16 @@ class ClassicGroup:
             self._end_of_joining(now, effects)
         return effects
 
+    def rebalance(self, now: Instant) -> GroupEffects:
+        """Make every member join again."""
+        effects: GroupEffects = []
+        self._prepare_rebalance(now, effects)
+        return effects
+
+    def records(self) -> list[GroupRecord]:
+        """Return the records that rebuild the group."""
+        return [] if self.durable is None else [self.durable]
+
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
         due = [member.deadline for member in self.members.values() if not member.is_waiting]

@@ -1,7 +1,8 @@
 """What a consumer group is made of: settings, members, commands, results, durable records."""
 
+from collections.abc import Iterable
 from enum import Enum
-from typing import TypeAlias
+from typing import ClassVar, TypeAlias
 
 import msgspec
 
@@ -28,14 +29,31 @@ class GroupSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """How long an empty group keeps its offsets."""
     offset_metadata_bytes_max: int = 4_096
     """Longest text a client may store with an offset, in UTF-8 bytes."""
+    consumer_session_timeout_ns: int = 45 * NS_PER_S
+    """Session timeout of members with `group.protocol=consumer`."""
+    consumer_heartbeat_interval_ns: int = 5 * NS_PER_S
+    """Heartbeat interval of members with `group.protocol=consumer`."""
+
+    def __post_init__(self) -> None:
+        interval_ns, timeout_ns = (
+            self.consumer_heartbeat_interval_ns,
+            self.consumer_session_timeout_ns,
+        )
+        if not NS_PER_MS <= interval_ns < timeout_ns:
+            raise ValueError(
+                f"the consumer heartbeat interval ({interval_ns // NS_PER_MS} ms) must be positive"
+                f" and below the consumer session timeout ({timeout_ns // NS_PER_MS} ms)"
+            )
 
 
 class GroupState(Enum):
-    """States of a classic group, under the names that DescribeGroups and ListGroups answer."""
+    """States of a group, under the names that DescribeGroups and ListGroups answer."""
 
     EMPTY = "Empty"
     PREPARING_REBALANCE = "PreparingRebalance"
     COMPLETING_REBALANCE = "CompletingRebalance"
+    ASSIGNING = "Assigning"
+    RECONCILING = "Reconciling"
     STABLE = "Stable"
     DEAD = "Dead"
 
@@ -169,8 +187,140 @@ class OffsetDeleted(msgspec.Struct, frozen=True, tag="offset-deleted"):
     partition: int
 
 
-DurableRecord: TypeAlias = GroupRecord | GroupDeleted | OffsetRecord | OffsetDeleted
-"""What the coordinator's journal holds."""
+class PendingOffset(msgspec.Struct, frozen=True):
+    """An offset that takes effect if its producer's transaction commits."""
+
+    producer_id: int
+    epoch: int
+    committed: CommittedOffset
+
+
+class PendingRecord(msgspec.Struct, frozen=True, tag="pending"):
+    """All pending offsets of one group and partition, oldest first."""
+
+    group_id: str
+    topic: str
+    partition: int
+    pending: tuple[PendingOffset, ...]
+
+
+class ProducerRecord(msgspec.Struct, frozen=True, tag="producer"):
+    """The latest epochs seen of a transactional producer and its coordinator."""
+
+    group_id: ClassVar[str] = ""
+    producer_id: int
+    epoch: int
+    coordinator_epoch: int
+    since: Instant
+
+
+PartitionId: TypeAlias = tuple[bytes, int]
+"""A topic id and a partition index."""
+
+
+def by_topic(partitions: Iterable[PartitionId]) -> list[tuple[bytes, list[int]]]:
+    """Group partitions by topic id, in ascending order."""
+    topics: dict[bytes, list[int]] = {}
+    for topic_id, index in sorted(partitions):
+        topics.setdefault(topic_id, []).append(index)
+    return list(topics.items())
+
+
+class ConsumerHeartbeat(msgspec.Struct, frozen=True, kw_only=True):
+    """A ConsumerGroupHeartbeat request. None leaves a field unchanged."""
+
+    group_id: str
+    member_id: str
+    epoch: int
+    instance_id: str | None = None
+    client_id: str = ""
+    client_host: str = ""
+    principal: str = ""
+    rack_id: str | None = None
+    rebalance_timeout_ns: int | None = None
+    topics: frozenset[str] | None = None
+    regex: str | None = None
+    assignor: str | None = None
+    owned: frozenset[PartitionId] | None = None
+
+
+class HeartbeatResult(msgspec.Struct, frozen=True):
+    """The response to ConsumerGroupHeartbeat."""
+
+    error: ErrorCode = ErrorCode.NONE
+    message: str | None = None
+    member_id: str | None = None
+    epoch: int = 0
+    interval_ns: int = 0
+    assignment: frozenset[PartitionId] | None = None
+    """None if it is unchanged."""
+
+
+class ClassicSession(msgspec.Struct, frozen=True):
+    """What a classic member of a consumer-protocol group sent in its last join."""
+
+    session_timeout_ns: int
+    protocols: tuple[tuple[str, bytes], ...]
+
+
+class ConsumerMember(msgspec.Struct, frozen=True, omit_defaults=True, tag="consumer-member"):
+    """A member of a consumer-protocol group."""
+
+    group_id: str
+    member_id: str
+    instance_id: str | None = None
+    client_id: str = ""
+    client_host: str = ""
+    principal: str = ""
+    rack_id: str | None = None
+    rebalance_timeout_ns: int = 0
+    topics: frozenset[str] = frozenset()
+    regex: str = ""
+    matched: frozenset[str] = frozenset()
+    """The topics that match `regex` and that `principal` may describe."""
+    assignor: str | None = None
+    epoch: int = 0
+    previous_epoch: int = 0
+    assigned: frozenset[PartitionId] = frozenset()
+    revoking: frozenset[PartitionId] = frozenset()
+    """No longer assigned, but the member has not confirmed that yet."""
+    target: frozenset[PartitionId] = frozenset()
+    classic: ClassicSession | None = None
+
+    @property
+    def subscription(self) -> frozenset[str]:
+        """All subscribed topics."""
+        return self.topics | self.matched if self.matched else self.topics
+
+
+class MemberRemoved(msgspec.Struct, frozen=True, tag="consumer-member-removed"):
+    """A member has left a consumer-protocol group."""
+
+    group_id: str
+    member_id: str
+
+
+class ConsumerGroupRecord(msgspec.Struct, frozen=True, tag="consumer-group"):
+    """The epochs of a consumer-protocol group."""
+
+    group_id: str
+    epoch: int
+    assignment_epoch: int
+    since: Instant
+
+
+DurableRecord: TypeAlias = (
+    GroupRecord
+    | GroupDeleted
+    | OffsetRecord
+    | OffsetDeleted
+    | PendingRecord
+    | ProducerRecord
+    | ConsumerGroupRecord
+    | ConsumerMember
+    | MemberRemoved
+)
+"""What the coordinator persists. Release 0.1.0 reads only the first four."""
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -181,7 +331,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Persist(msgspec.Struct, frozen=True):
-    """Write this record to the journal."""
+    """Persist this record."""
 
     record: DurableRecord
 

@@ -85,7 +85,7 @@ def _offset_value(committed: CommittedOffset) -> bytes:
     rest = _string(committed.metadata) + _INT64.pack(committed.committed_at // NS_PER_MS)
     if committed.expires_at is None:
         return _VALUE_V3.pack(3, committed.offset, committed.leader_epoch) + rest
-    expires_ms = min(committed.expires_at // NS_PER_MS, (1 << 63) - 1)
+    expires_ms = committed.expires_at // NS_PER_MS
     return _VALUE_V1.pack(1, committed.offset) + rest + _INT64.pack(expires_ms)
 
 

@@ -1,6 +1,7 @@
 """Consumer groups on the wire: membership, offsets, administration."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -18,7 +19,14 @@ from orderwire.broker.consumer_groups.responses import sync_response as sync_res
 from orderwire.broker.coordinators import Coordinator, kept_by_all
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
-from orderwire.broker.requests.permission import Operation, may_group, may_topic
+from orderwire.broker.requests.permission import (
+    Operation,
+    ResourceType,
+    may,
+    may_cluster,
+    may_group,
+    may_topic,
+)
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.delete_groups import DeletableGroupResult, DeleteGroupsResponse
 from orderwire.broker.wire.generated.describe_groups import (
@@ -30,13 +38,16 @@ from orderwire.broker.wire.generated.heartbeat import HeartbeatResponse
 from orderwire.broker.wire.generated.leave_group import LeaveGroupResponse, MemberResponse
 from orderwire.broker.wire.generated.list_groups import ListedGroup, ListGroupsResponse
 from orderwire.broker.wire.generated.offset_commit import (
-    OffsetCommitRequest,
     OffsetCommitResponse,
     OffsetCommitResponsePartition,
     OffsetCommitResponseTopic,
 )
+from orderwire.broker.wire.generated.offset_delete import (
+    OffsetDeleteResponse,
+    OffsetDeleteResponsePartition,
+    OffsetDeleteResponseTopic,
+)
 from orderwire.broker.wire.generated.offset_fetch import (
-    OffsetFetchRequestGroup,
     OffsetFetchResponse,
     OffsetFetchResponseGroup,
     OffsetFetchResponsePartition,
@@ -44,10 +55,18 @@ from orderwire.broker.wire.generated.offset_fetch import (
     OffsetFetchResponseTopic,
     OffsetFetchResponseTopics,
 )
+from orderwire.broker.wire.generated.txn_offset_commit import (
+    TxnOffsetCommitResponse,
+    TxnOffsetCommitResponsePartition,
+    TxnOffsetCommitResponseTopic,
+)
 from orderwire.kernel import NS_PER_MS, Instant
 
 _NO_OFFSET = -1
-_MAY_NOT = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+_LATEST_NS = (1 << 63) - 1
+_Errors: TypeAlias = Mapping[tuple[str, int], ErrorCode]
+_Fetched: TypeAlias = dict[str, list[tuple[int, int, int, str, ErrorCode]]]
+"""By topic: partition, offset, leader epoch, metadata and error."""
 
 
 def join_group(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
@@ -68,18 +87,19 @@ def join_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
         id_required=request.version >= 4,
         skip_assignment_known=request.version >= 9,
     )
-    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
+    at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         refused = join_response(request, JoinResult(error=at, member_id=body.member_id))
         return _elsewhere(request, refused)
     if at.groups.is_full_for(body.group_id):
-        _warn_of_limit(broker, body.group_id, now)
+        warn_of_limit(broker, body.group_id, now)
     at.expect(request)
     at.apply(at.groups.join(command, request.token, now), now)
     return Outcome.PARKED
 
 
-def _warn_of_limit(broker: BrokerState, group_id: str, now: Instant) -> None:
+def warn_of_limit(broker: BrokerState, group_id: str, now: Instant) -> None:
+    """Log that `groups_max` refused a group."""
     message = (
         f"refused new consumer group {group_id[:200]!r}: its coordinator has reached the limit of"
         f" {broker.settings.groups.groups_max} groups; delete unused groups or raise --groups-max"
@@ -87,7 +107,7 @@ def _warn_of_limit(broker: BrokerState, group_id: str, now: Instant) -> None:
     broker.warnings.add("group limit", message, now)
 
 
-def _coordinator(
+def coordinator_for(
     broker: BrokerState, request: Request, operation: Operation, group_id: str, now: Instant
 ) -> Coordinator | ErrorCode:
     """Return who may be asked for a group, or why this client may not, or not here."""
@@ -114,7 +134,7 @@ def sync_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
         protocol_name=body.protocol_name,
         assignments=tuple((one.member_id, bytes(one.assignment)) for one in body.assignments),
     )
-    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
+    at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, sync_response(SyncResult(error=at)))
     at.expect(request)
@@ -125,7 +145,7 @@ def sync_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
 def heartbeat(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Note that a member lives."""
     body = request.body
-    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
+    at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, HeartbeatResponse(error_code=at))
     error = at.groups.heartbeat(
@@ -140,7 +160,7 @@ def leave_group(broker: BrokerState, request: Request, now: Instant) -> Reply | 
     leaving: list[tuple[str, str | None]] = [(body.member_id, None)]
     if request.version >= 3:
         leaving = [(one.member_id, one.group_instance_id) for one in body.members]
-    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
+    at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, LeaveGroupResponse(error_code=at))
     error, results, effects = at.groups.leave(body.group_id, leaving, now)
@@ -154,178 +174,225 @@ def leave_group(broker: BrokerState, request: Request, now: Instant) -> Reply | 
 def offset_commit(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Store how far a group has read; answered when that is as durable as the data."""
     body = request.body
-    at = _coordinator(broker, request, Operation.READ, body.group_id, now)
+
+    def respond(errors: _Errors, otherwise: ErrorCode) -> OffsetCommitResponse:
+        kinds = OffsetCommitResponseTopic, OffsetCommitResponsePartition
+        return OffsetCommitResponse(topics=_per_partition(body, errors, otherwise, *kinds))
+
+    at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
-        return _elsewhere(request, _commit_response(body, {}, at))
-    whole = at.groups.commit_error(
+        return _elsewhere(request, respond({}, at))
+    error = at.groups.commit_error(
         body.group_id, body.member_id, body.group_instance_id, body.generation_id_or_member_epoch
     )
-    if whole is TOO_MANY_GROUPS:
-        _warn_of_limit(broker, body.group_id, now)
     lapse = body.retention_time_ms
-    expires = Instant(now + lapse * NS_PER_MS) if lapse >= 0 else None
-    accepted: dict[tuple[str, int], CommittedOffset] = {}
-    hidden = {
-        topic.name
-        for topic in body.topics
-        if not may_topic(broker, request, Operation.READ, topic.name)
-    }
-    if whole is ErrorCode.NONE:
-        for topic in body.topics:
-            if topic.name in hidden:
-                continue
-            for one in topic.partitions:
-                if broker.exists(topic.name, one.partition_index):
-                    accepted[topic.name, one.partition_index] = CommittedOffset(
-                        one.committed_offset,
-                        one.committed_leader_epoch,
-                        one.committed_metadata or "",
-                        now,
-                        expires,
-                    )
-    errors: dict[tuple[str, int], ErrorCode] = {}
-    if accepted:
-        errors, effects = at.groups.commit(body.group_id, body.member_id, accepted, now)
-        at.apply(effects, now)
-    missing = whole if whole is not ErrorCode.NONE else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    if whole is ErrorCode.NONE:
-        errors |= {
-            (topic.name, one.partition_index): _MAY_NOT
-            for topic in body.topics
-            if topic.name in hidden
-            for one in topic.partitions
-        }
-    response = _commit_response(body, errors, missing)
-    if not accepted:
-        return reply(request, response)
-    return at.kept(request, response, lambda error: _commit_response(body, {}, error), now)
+    expires = Instant(min(now + lapse * NS_PER_MS, _LATEST_NS)) if lapse >= 0 else None
+    return _commit(broker, request, at, error, respond, now, expires=expires)
 
 
-def _commit_response(
-    body: OffsetCommitRequest, errors: Mapping[tuple[str, int], ErrorCode], otherwise: ErrorCode
-) -> OffsetCommitResponse:
-    return OffsetCommitResponse(
-        topics=[
-            OffsetCommitResponseTopic(
-                topic.name,
-                [
-                    OffsetCommitResponsePartition(
-                        one.partition_index,
-                        errors.get((topic.name, one.partition_index), otherwise),
-                    )
-                    for one in topic.partitions
-                ],
-            )
-            for topic in body.topics
-        ]
+def txn_offset_commit(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+    """Store offsets that take effect if the producer's transaction commits."""
+    body = request.body
+
+    def respond(errors: _Errors, otherwise: ErrorCode) -> TxnOffsetCommitResponse:
+        kinds = TxnOffsetCommitResponseTopic, TxnOffsetCommitResponsePartition
+        return TxnOffsetCommitResponse(topics=_per_partition(body, errors, otherwise, *kinds))
+
+    kind = ResourceType.TRANSACTIONAL_ID
+    if not may(broker, request.client, Operation.WRITE, kind, body.transactional_id):
+        return reply(request, respond({}, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED))
+    if not broker.upgraded:
+        return reply(request, respond({}, ErrorCode.UNSUPPORTED_VERSION))
+    at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
+    if isinstance(at, ErrorCode):
+        return _elsewhere(request, respond({}, at))
+    producer = body.producer_id, body.producer_epoch
+    error = at.groups.transactional_commit_error(
+        body.group_id, body.member_id, body.group_instance_id, body.generation_id, producer
     )
+    return _commit(broker, request, at, error, respond, now, producer=producer)
+
+
+def _commit(
+    broker: BrokerState,
+    request: Request,
+    at: Coordinator,
+    error: ErrorCode,
+    respond: Callable[[_Errors, ErrorCode], msgspec.Struct],
+    now: Instant,
+    *,
+    expires: Instant | None = None,
+    producer: tuple[int, int] | None = None,
+) -> Reply | Outcome:
+    body = request.body
+    if error is TOO_MANY_GROUPS:
+        warn_of_limit(broker, body.group_id, now)
+    if error:
+        return reply(request, respond({}, error))
+    readable, errors = _readable(broker, request)
+    if not readable:
+        return reply(request, respond(errors, error))
+    offsets = {
+        key: CommittedOffset(
+            one.committed_offset,
+            one.committed_leader_epoch,
+            one.committed_metadata or "",
+            now,
+            expires,
+        )
+        for key, one in readable.items()
+    }
+    stored, effects = at.groups.commit(body.group_id, body.member_id, offsets, now, producer)
+    at.apply(effects, now)
+    return at.kept(request, respond(errors | stored, error), lambda why: respond({}, why), now)
+
+
+def _readable(
+    broker: BrokerState, request: Request
+) -> tuple[dict[tuple[str, int], Any], dict[tuple[str, int], ErrorCode]]:
+    """Return the request's partitions that exist and may be read, and the errors of the others."""
+    readable, errors = {}, {}
+    for topic in request.body.topics:
+        permitted = may_topic(broker, request, Operation.READ, topic.name)
+        for one in topic.partitions:
+            key = topic.name, one.partition_index
+            if not permitted:
+                errors[key] = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+            elif broker.exists(*key):
+                readable[key] = one
+            else:
+                errors[key] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    return readable, errors
+
+
+def _per_partition(
+    body: Any,
+    errors: _Errors,
+    otherwise: ErrorCode,
+    topic: Callable[..., Any],
+    partition: Callable[..., Any],
+) -> list[Any]:
+    """Build a response's topics, with an error code for each partition of the request."""
+    return [
+        topic(
+            each.name,
+            [
+                partition(
+                    one.partition_index, errors.get((each.name, one.partition_index), otherwise)
+                )
+                for one in each.partitions
+            ],
+        )
+        for each in body.topics
+    ]
+
+
+def offset_delete(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+    """Delete a group's offsets of topics that it does not subscribe to."""
+    body = request.body
+    at = coordinator_for(broker, request, Operation.DELETE, body.group_id, now)
+    if isinstance(at, ErrorCode):
+        return _elsewhere(request, OffsetDeleteResponse(at))
+    readable, errors = _readable(broker, request)
+    error, deleted, effects = at.groups.delete_offsets(body.group_id, readable)
+    if error:
+        return reply(request, OffsetDeleteResponse(error))
+    at.apply(effects, now)
+    kinds = OffsetDeleteResponseTopic, OffsetDeleteResponsePartition
+    response = OffsetDeleteResponse(topics=_per_partition(body, errors | deleted, error, *kinds))
+    return at.kept(request, response, OffsetDeleteResponse, now)
 
 
 def offset_fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Tell how far groups have read."""
+    """Tell how far groups have read, once that is committed."""
+    body = request.body
+    asked = body.groups if request.version >= 8 else [body]
+    results: list[_Fetched | ErrorCode] = []
+    keeping: dict[Coordinator, None] = {}
+    for group in asked:
+        at = coordinator_for(broker, request, Operation.DESCRIBE, group.group_id, now)
+        results.append(at if isinstance(at, ErrorCode) else _fetch(broker, request, at, group))
+        if not isinstance(at, ErrorCode) and at.is_keeping:
+            keeping[at] = None
+    response = _fetch_response(request, results)
+    if keeping:
+
+        def failed(error: ErrorCode) -> OffsetFetchResponse:
+            return _fetch_response(request, [error] * len(asked))
+
+        return kept_by_all(broker, list(keeping), request, response, failed, now)
+    hasty = any(each in RETRIED_AT_ONCE for each in results if isinstance(each, ErrorCode))
+    return reply(request, response, delay_ns=RETRY_DELAY_NS if hasty else 0)
+
+
+def _fetch(
+    broker: BrokerState, request: Request, at: Coordinator, group: Any
+) -> _Fetched | ErrorCode:
+    if request.version >= 9:
+        error = at.groups.fetch_error(group.group_id, group.member_id, group.member_epoch)
+        if error:
+            return error
+    offsets = at.groups.offsets_of(group.group_id)
+    unstable = at.groups.unstable_offsets(group.group_id) if request.body.require_stable else ()
+    wanted: dict[str, list[int]] = {}
+    if group.topics is None:
+        for name, index in sorted(offsets):
+            wanted.setdefault(name, []).append(index)
+    else:
+        wanted = {topic.name: topic.partition_indexes for topic in group.topics}
+    fetched: _Fetched = {}
+    for name, indexes in wanted.items():
+        if not may_topic(broker, request, Operation.DESCRIBE, name):
+            if group.topics is not None:
+                fetched[name] = _no_offsets(indexes, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+            continue
+        rows = fetched[name] = []
+        for index in indexes:
+            found = offsets.get((name, index))
+            if (name, index) in unstable:
+                rows += _no_offsets([index], ErrorCode.UNSTABLE_OFFSET_COMMIT)
+            elif found is None:
+                rows += _no_offsets([index], ErrorCode.NONE)
+            else:
+                rows.append(
+                    (index, found.offset, found.leader_epoch, found.metadata, ErrorCode.NONE)
+                )
+    return fetched
+
+
+def _no_offsets(
+    indexes: Iterable[int], error: ErrorCode
+) -> list[tuple[int, int, int, str, ErrorCode]]:
+    return [(index, _NO_OFFSET, -1, "", error) for index in indexes]
+
+
+def _fetch_response(request: Request, results: list[_Fetched | ErrorCode]) -> OffsetFetchResponse:
     body = request.body
     if request.version >= 8:
-        groups: list[OffsetFetchResponseGroup] = []
-        keeping: list[Coordinator] = []
-        for group in body.groups:
-            answer = _fetched_group(broker, request, group, now)
-            at = broker.coordinator(group.group_id)
-            if not answer.error_code and not isinstance(at, ErrorCode) and at.is_keeping:
-                keeping.append(at)
-            groups.append(answer)
-        if keeping:
-            return kept_by_all(
-                broker,
-                keeping,
-                request,
-                OffsetFetchResponse(groups=groups),
-                lambda error: OffsetFetchResponse(
-                    groups=[
-                        OffsetFetchResponseGroup(group.group_id, error_code=error)
-                        for group in body.groups
-                    ]
-                ),
-                now,
-            )
-        hasty = any(group.error_code in RETRIED_AT_ONCE for group in groups)
-        delay_ns = RETRY_DELAY_NS if hasty else 0
-        return reply(request, OffsetFetchResponse(groups=groups), delay_ns=delay_ns)
-    at = _coordinator(broker, request, Operation.DESCRIBE, body.group_id, now)
-
-    def failed(error: ErrorCode) -> OffsetFetchResponse:
-        asked = [
-            OffsetFetchResponseTopic(
-                topic.name,
-                [
-                    OffsetFetchResponsePartition(index, -1, -1, "", error)
-                    for index in topic.partition_indexes
-                ],
-            )
-            for topic in body.topics or ()
-        ]
-        return OffsetFetchResponse(topics=asked, error_code=error)
-
-    if isinstance(at, ErrorCode):
-        return _elsewhere(request, failed(at))
-    kept = _seen(broker, request, at.groups.offsets_of(body.group_id))
-    if body.topics is None:
-        wanted = _all_topics(kept)
-    else:
-        wanted = {topic.name: list(topic.partition_indexes) for topic in body.topics}
-    topics = []
-    for name, indexes in wanted.items():
-        found = [
-            OffsetFetchResponsePartition(index, *_position(kept.get((name, index))))
-            for index in indexes
-        ]
-        topics.append(OffsetFetchResponseTopic(name, found))
-    response = OffsetFetchResponse(topics=topics)
-    return at.kept(request, response, failed, now) if at.is_keeping else reply(request, response)
-
-
-def _seen(
-    broker: BrokerState, request: Request, kept: Mapping[tuple[str, int], CommittedOffset]
-) -> Mapping[tuple[str, int], CommittedOffset]:
-    """Leave out the topics that the client may not know of."""
-    return {
-        place: one
-        for place, one in kept.items()
-        if may_topic(broker, request, Operation.DESCRIBE, place[0])
-    }
-
-
-def _fetched_group(
-    broker: BrokerState, request: Request, group: OffsetFetchRequestGroup, now: Instant
-) -> OffsetFetchResponseGroup:
-    at = _coordinator(broker, request, Operation.DESCRIBE, group.group_id, now)
-    if isinstance(at, ErrorCode):
-        return OffsetFetchResponseGroup(group.group_id, error_code=at)
-    kept = _seen(broker, request, at.groups.offsets_of(group.group_id))
-    if group.topics is None:
-        wanted = _all_topics(kept)
-    else:
-        wanted = {topic.name: list(topic.partition_indexes) for topic in group.topics}
-    topics = []
-    for name, indexes in wanted.items():
-        found = [
-            OffsetFetchResponsePartitions(index, *_position(kept.get((name, index))))
-            for index in indexes
-        ]
-        topics.append(OffsetFetchResponseTopics(name, found))
-    return OffsetFetchResponseGroup(group.group_id, topics)
-
-
-def _all_topics(kept: Mapping[tuple[str, int], CommittedOffset]) -> dict[str, list[int]]:
-    topics: dict[str, list[int]] = {}
-    for name, index in sorted(kept):
-        topics.setdefault(name, []).append(index)
-    return topics
-
-
-def _position(committed: CommittedOffset | None) -> tuple[int, int, str]:
-    if committed is None:
-        return _NO_OFFSET, -1, ""
-    return committed.offset, committed.leader_epoch, committed.metadata
+        groups = []
+        for group, result in zip(body.groups, results, strict=True):
+            if isinstance(result, ErrorCode):
+                groups.append(OffsetFetchResponseGroup(group.group_id, error_code=result))
+                continue
+            found = [
+                OffsetFetchResponseTopics(
+                    name, [OffsetFetchResponsePartitions(*row) for row in rows]
+                )
+                for name, rows in result.items()
+            ]
+            groups.append(OffsetFetchResponseGroup(group.group_id, found))
+        return OffsetFetchResponse(groups=groups)
+    (result,), error = results, ErrorCode.NONE
+    if isinstance(result, ErrorCode):  # version 1 has error codes only for partitions
+        error = result
+        result = {
+            each.name: _no_offsets(each.partition_indexes, error) for each in body.topics or ()
+        }
+    topics = [
+        OffsetFetchResponseTopic(name, [OffsetFetchResponsePartition(*row) for row in rows])
+        for name, rows in result.items()
+    ]
+    return OffsetFetchResponse(topics=topics, error_code=error)
 
 
 def describe_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
@@ -360,19 +427,24 @@ def describe_groups(broker: BrokerState, request: Request, now: Instant) -> Repl
 def _description(
     broker: BrokerState, request: Request, group_id: str, now: Instant
 ) -> GroupDescription:
-    at = _coordinator(broker, request, Operation.DESCRIBE, group_id, now)
+    at = coordinator_for(broker, request, Operation.DESCRIBE, group_id, now)
     if isinstance(at, ErrorCode):
         return GroupDescription(error=at, group_id=group_id)
     return at.groups.describe(group_id)
 
 
 def list_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """List all groups, or those in some states."""
+    """List all groups, or those of some states and types."""
+    states = {each.lower() for each in request.body.states_filter}
+    types = {each.lower() for each in request.body.types_filter}
+    sees_all = may_cluster(broker, request, Operation.DESCRIBE)
     listed = [
-        ListedGroup(*one)
+        ListedGroup(one.group_id, one.protocol_type, one.state, one.group_type)
         for at in broker.coordinators()
-        for one in at.groups.overview(request.body.states_filter)
-        if may_group(broker, request, Operation.DESCRIBE, one[0])
+        for one in at.groups.summaries()
+        if (not states or one.state.lower() in states)
+        and (not types or one.group_type in types)
+        and (sees_all or may_group(broker, request, Operation.DESCRIBE, one.group_id))
     ]
     return reply(request, ListGroupsResponse(groups=listed))
 
@@ -383,7 +455,7 @@ def delete_groups(broker: BrokerState, request: Request, now: Instant) -> Reply 
     results = []
     changed: list[Coordinator] = []
     for group_id in names:
-        at = _coordinator(broker, request, Operation.DELETE, group_id, now)
+        at = coordinator_for(broker, request, Operation.DELETE, group_id, now)
         if isinstance(at, ErrorCode):
             results.append(DeletableGroupResult(group_id, at))
             continue
