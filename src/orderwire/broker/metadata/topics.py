@@ -118,6 +118,8 @@ class TopicStore:
         self._space = space
         self._by_name: dict[str, Topic] = {}
         self._by_id: dict[bytes, Topic] = {}
+        self.version = 0
+        """Rises with every change."""
         self._load()
 
     def __iter__(self) -> Iterator[Topic]:
@@ -268,6 +270,7 @@ class TopicStore:
         self._by_id[topic.topic_id] = topic
 
     def _save(self, topics: list[Topic]) -> None:
+        self.version += 1
         self._files.replace_file(_FILE, msgspec.json.encode(_Kept(_VERSION, topics)))
 
     def _load(self) -> None:

@@ -13,6 +13,8 @@ from orderwire.broker.wire.generated import (
     alter_partition_reassignments,
     alter_user_scram_credentials,
     api_versions,
+    consumer_group_describe,
+    consumer_group_heartbeat,
     create_acls,
     create_partitions,
     create_topics,
@@ -42,12 +44,14 @@ from orderwire.broker.wire.generated import (
     list_transactions,
     metadata,
     offset_commit,
+    offset_delete,
     offset_fetch,
     offset_for_leader_epoch,
     produce,
     sasl_authenticate,
     sasl_handshake,
     sync_group,
+    txn_offset_commit,
     write_txn_markers,
 )
 
@@ -60,6 +64,8 @@ class ApiKey(enum.IntEnum):
     ALTER_PARTITION_REASSIGNMENTS = 45
     ALTER_USER_SCRAM_CREDENTIALS = 51
     API_VERSIONS = 18
+    CONSUMER_GROUP_DESCRIBE = 69
+    CONSUMER_GROUP_HEARTBEAT = 68
     CREATE_ACLS = 30
     CREATE_PARTITIONS = 37
     CREATE_TOPICS = 19
@@ -89,12 +95,14 @@ class ApiKey(enum.IntEnum):
     LIST_TRANSACTIONS = 66
     METADATA = 3
     OFFSET_COMMIT = 8
+    OFFSET_DELETE = 47
     OFFSET_FETCH = 9
     OFFSET_FOR_LEADER_EPOCH = 23
     PRODUCE = 0
     SASL_AUTHENTICATE = 36
     SASL_HANDSHAKE = 17
     SYNC_GROUP = 14
+    TXN_OFFSET_COMMIT = 28
     WRITE_TXN_MARKERS = 27
 
 
@@ -247,7 +255,7 @@ APIS: tuple[Api, ...] = (
         key=16,
         name="ListGroups",
         oldest=0,
-        newest=4,
+        newest=5,
         advertised_oldest=0,
         flexible_from=3,
         decode_request=list_groups.decode_list_groups_request,
@@ -388,6 +396,18 @@ APIS: tuple[Api, ...] = (
         encode_response=write_txn_markers.encode_write_txn_markers_response,
     ),
     Api(
+        key=28,
+        name="TxnOffsetCommit",
+        oldest=0,
+        newest=4,
+        advertised_oldest=0,
+        flexible_from=3,
+        decode_request=txn_offset_commit.decode_txn_offset_commit_request,
+        encode_request=txn_offset_commit.encode_txn_offset_commit_request,
+        decode_response=txn_offset_commit.decode_txn_offset_commit_response,
+        encode_response=txn_offset_commit.encode_txn_offset_commit_response,
+    ),
+    Api(
         key=29,
         name="DescribeAcls",
         oldest=1,
@@ -520,6 +540,18 @@ APIS: tuple[Api, ...] = (
         encode_response=list_partition_reassignments.encode_list_partition_reassignments_response,
     ),
     Api(
+        key=47,
+        name="OffsetDelete",
+        oldest=0,
+        newest=0,
+        advertised_oldest=0,
+        flexible_from=None,
+        decode_request=offset_delete.decode_offset_delete_request,
+        encode_request=offset_delete.encode_offset_delete_request,
+        decode_response=offset_delete.decode_offset_delete_response,
+        encode_response=offset_delete.encode_offset_delete_response,
+    ),
+    Api(
         key=50,
         name="DescribeUserScramCredentials",
         oldest=0,
@@ -590,5 +622,29 @@ APIS: tuple[Api, ...] = (
         encode_request=list_transactions.encode_list_transactions_request,
         decode_response=list_transactions.decode_list_transactions_response,
         encode_response=list_transactions.encode_list_transactions_response,
+    ),
+    Api(
+        key=68,
+        name="ConsumerGroupHeartbeat",
+        oldest=0,
+        newest=1,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=consumer_group_heartbeat.decode_consumer_group_heartbeat_request,
+        encode_request=consumer_group_heartbeat.encode_consumer_group_heartbeat_request,
+        decode_response=consumer_group_heartbeat.decode_consumer_group_heartbeat_response,
+        encode_response=consumer_group_heartbeat.encode_consumer_group_heartbeat_response,
+    ),
+    Api(
+        key=69,
+        name="ConsumerGroupDescribe",
+        oldest=0,
+        newest=1,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=consumer_group_describe.decode_consumer_group_describe_request,
+        encode_request=consumer_group_describe.encode_consumer_group_describe_request,
+        decode_response=consumer_group_describe.decode_consumer_group_describe_response,
+        encode_response=consumer_group_describe.encode_consumer_group_describe_response,
     ),
 )
