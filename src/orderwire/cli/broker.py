@@ -21,6 +21,7 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.metadata.topic_config import check_configs
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.transactions.model import TransactionSettings
 from orderwire.cli.options.broker_security import security_of, security_options
 from orderwire.cli.options.cluster import member_options, taken
 from orderwire.cli.options.listeners import LISTENER_OPTION, Settings, listeners_of, parse_address
@@ -31,8 +32,15 @@ from orderwire.cli.running import end_with_input
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 
-_GROUPS_MAX = GroupSettings().groups_max
+_GROUPS = GroupSettings()
 _RACK_CHARACTERS_MAX = 255
+
+
+def _milliseconds(
+    name: str, default: int, help: str, most: int = (1 << 31) - 1
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    limits = click.IntRange(1, most)
+    return click.option(name, default=default, show_default=True, type=limits, help=help)
 
 
 def _check_rack(context: click.Context, option: click.Parameter, rack: str | None) -> str | None:
@@ -135,10 +143,36 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 )
 @click.option(
     "--groups-max",
-    default=_GROUPS_MAX,
+    default=_GROUPS.groups_max,
     show_default=True,
     type=click.IntRange(1),
     help="Maximum number of consumer groups per coordinator.",
+)
+@_milliseconds(
+    "--group-min-session-timeout-ms",
+    _GROUPS.session_timeout_min_ns // NS_PER_MS,
+    "Shortest session.timeout.ms that a member of a classic group may request.",
+    most=_GROUPS.session_timeout_max_ns // NS_PER_MS,
+)
+@_milliseconds(
+    "--group-consumer-session-timeout-ms",
+    _GROUPS.consumer_session_timeout_ns // NS_PER_MS,
+    "Session timeout of members with group.protocol=consumer.",
+)
+@_milliseconds(
+    "--group-consumer-heartbeat-interval-ms",
+    _GROUPS.consumer_heartbeat_interval_ns // NS_PER_MS,
+    "Heartbeat interval of members with group.protocol=consumer.",
+)
+@_milliseconds(
+    "--transaction-max-timeout-ms",
+    TransactionSettings().timeout_max_ms,
+    "Longest transaction.timeout.ms that a producer may request.",
+)
+@_milliseconds(
+    "--transactional-id-expiration-ms",
+    TransactionSettings().id_expiration_ms,
+    "Time after which an unused transactional id is forgotten.",
 )
 @member_options
 @security_options
@@ -175,7 +209,7 @@ def command(
     loop: str,
     tied: bool,
     as_json: bool,
-    groups_max: int = _GROUPS_MAX,
+    groups_max: int = _GROUPS.groups_max,
     listener: tuple[Settings, ...] = (),
     rack: str | None = None,
     **member: Any,
@@ -202,7 +236,15 @@ def command(
     try:
         joined = taken(member).joined(insecure=insecure)
         tls = secured.tls()
-    except LocalProtocolError as error:
+        groups = GroupSettings(
+            initial_rebalance_delay_ns=rebalance_delay_ms * NS_PER_MS,
+            groups_max=groups_max,
+            session_timeout_min_ns=member["group_min_session_timeout_ms"] * NS_PER_MS,
+            consumer_session_timeout_ns=member["group_consumer_session_timeout_ms"] * NS_PER_MS,
+            consumer_heartbeat_interval_ns=member["group_consumer_heartbeat_interval_ms"]
+            * NS_PER_MS,
+        )
+    except (LocalProtocolError, ValueError) as error:
         raise click.UsageError(str(error)) from None
     allow_single_member = "min.insync.replicas" not in defaults
     if joined is not None:
@@ -218,8 +260,10 @@ def command(
         replication=replication,
         allow_single_member=allow_single_member,
         preferred_after_ns=preferred_after_s * NS_PER_S,
-        groups=GroupSettings(
-            initial_rebalance_delay_ns=rebalance_delay_ms * NS_PER_MS, groups_max=groups_max
+        groups=groups,
+        transactions=TransactionSettings(
+            timeout_max_ms=member["transaction_max_timeout_ms"],
+            id_expiration_ms=member["transactional_id_expiration_ms"],
         ),
     )
     try:

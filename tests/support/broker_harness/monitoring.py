@@ -1,10 +1,10 @@
 """Probe and scrape a server's --http endpoint."""
 
-import socket
 import time
 import urllib.error
 import urllib.request
 
+from loopback import free_members
 from prometheus_client.parser import text_string_to_metric_families
 
 TIMEOUT_S = 90
@@ -12,8 +12,7 @@ _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return free_members("server")["server"]
 
 
 def get(address, path, **headers):

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import asdict
+
 from orderwire.aio.monitoring.families import Family, Labels, by, counter, gauge
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.error_codes import ErrorCode
@@ -23,10 +25,16 @@ _SLICE = 250
 """Items between two turns of the event loop, and questions to other brokers in flight."""
 _ERROR_NAMES = {code.value: code.name for code in ErrorCode}
 
+
+def _unstable(partition: Partition) -> int:
+    return partition.high_watermark - partition.log.last_stable_offset(partition.high_watermark)
+
+
 _PER_PARTITION: tuple[tuple[Callable[..., Family], str, str, Callable[[Partition], int]], ...] = (
     (gauge, "size_bytes", "Size of this replica's log.", lambda p: p.log.size_bytes),
     (gauge, "start_offset", "First readable offset.", lambda p: p.log.start_offset),
     (gauge, "high_watermark", "End of the committed records.", lambda p: p.high_watermark),
+    (gauge, "unstable_offsets", "Offsets that an open transaction holds back.", _unstable),
     (counter, "appended_bytes", "Bytes written to this replica.", lambda p: p.log.appended_bytes),
     (counter, "fetched_bytes", "Bytes sent to consumers.", lambda p: p.sent_bytes),
 )
@@ -59,7 +67,7 @@ class BrokerMetrics:
 
     async def metrics(self) -> list[Family]:
         """Return all metrics."""
-        families = [*self._requests(), *self._disk(), *self._cluster()]
+        families = [*self._requests(), *self._disk(), *self._cluster(), *self._features()]
         partitions = [(_labels(one), one) for one in self._broker.all_partitions()]
         for make, name, help, value_of in _PER_PARTITION:
             await asyncio.sleep(0)
@@ -118,6 +126,15 @@ class BrokerMetrics:
             events = by("event", self._server.host.events)
             yield counter("replication_events", "Elections, ISR changes and losses.", events)
 
+    def _features(self) -> Iterator[Family]:
+        broker = self._broker
+        transactions = broker.transactions
+        yield gauge("transactions_open", "Open at this coordinator.", transactions.open_count)
+        events = by("event", asdict(transactions.counters))
+        yield counter("transaction_events", "Outcomes, fencings and marker retries.", events)
+        moves = sum(len(topic.moves) for topic in broker.topics)
+        yield gauge("reassigning_partitions", "Partitions of the cluster that are moving.", moves)
+
     def _replication(self, partitions: list[tuple[Labels, Partition]]) -> Iterator[Family]:
         """Each partition is reported by its leader only, so that sums over brokers are right."""
         broker, replicas = self._broker, self._broker.replicas
@@ -148,10 +165,11 @@ class BrokerMetrics:
         committed: list[tuple[str, tuple[str, int], int]] = []
         total = 0
         for groups in [coordinator.groups for coordinator in self._broker.coordinators()]:
-            for number, (group, _, state, *_) in enumerate(list(groups.overview())):
+            for number, summary in enumerate(list(groups.summaries())):
+                group = summary.group_id
                 if number % _SLICE == 0:
                     await asyncio.sleep(0)
-                states[state] += 1
+                states[summary.state] += 1
                 offsets = groups.offsets_of(group)
                 total += len(offsets)
                 if total <= LAG_SERIES_MAX:

@@ -70,7 +70,7 @@ def _parse(path: Path) -> dict[str, Any]:
         return tomllib.loads(text, parse_float=str)  # so that `rack = 1.10` keeps its zero
     except (ValueError, RecursionError) as error:  # the line is not quoted: it may hold a password
         raise click.UsageError(
-            f'{path} is not valid TOML: {error}; write key = "value", with text in straight quotes'
+            f'{path} is not valid TOML: {error}; write key = "value", with plain spaces and quotes'
         ) from None
 
 
@@ -93,8 +93,10 @@ def text_of(value: Any, directory: Path | None = None) -> str:
         found = "a table" if isinstance(value, dict) else "a list"
         raise ValueError(f"found {found}; expected one string, number or boolean")
     text = str(value).lower() if isinstance(value, bool) else str(value)
-    if not text or not text.isprintable():
-        raise ValueError("the value is empty or has control characters; correct or remove it")
+    if not text:
+        raise ValueError("a value is empty; fill it in or remove its key")
+    if re.search(r"[\x00-\x1f]", text):
+        raise ValueError("a value has a control character; put text with backslashes in '…'")
     if directory is None or is_url(text):
         return text
     try:

@@ -34,11 +34,14 @@ class _SettingsType(Table):
     name = "listener"
 
     def from_table(self, table: dict[str, Any], directory: Path) -> Settings:
-        return [
-            (key, text_of(item, directory if key.startswith("tls") else None))
-            for key, value in table.items()
-            for item in (value if isinstance(value, list) else [value])
-        ]
+        settings = []
+        for key, value in table.items():
+            for item in value if isinstance(value, list) else [value]:
+                try:
+                    settings.append((key, text_of(item, directory if key[:3] == "tls" else None)))
+                except ValueError as error:
+                    raise ValueError(f"{key}: {error}") from None
+        return settings
 
     def convert(
         self, value: str | Settings, param: click.Parameter | None, ctx: click.Context | None

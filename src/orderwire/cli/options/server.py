@@ -145,6 +145,9 @@ class _ServerCommand(click.Command):
                 for key in dict.fromkeys(re.findall(r"(?<![\w-])--([\w-]+)", text))
                 if key in self._options and (source := self._source(context, key))
             ]
+            path = context.meta.get(_SETTINGS, {}).get("config")
+            if isinstance(error, click.MissingParameter) and path is not None:
+                sources.append(f"Pass it, or add its key to {path}")
             if sources:
                 raise click.UsageError("\n".join([text, *sources]), context) from None
             raise
