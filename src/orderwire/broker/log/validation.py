@@ -1,4 +1,4 @@
-"""Validates the records in a producer's batch, following the rules of Kafka's LogValidator."""
+"""Validates and converts a producer's batches, following the rules of Kafka's LogValidator."""
 
 from struct import pack_into
 
@@ -10,31 +10,48 @@ from orderwire.broker.wire.batch import (
     COMPRESSION_MASK,
     CRC_FROM,
     HEADER_BYTES,
+    LENGTH_AT,
+    LENGTH_OVERHEAD,
     LOG_APPEND_TIME,
+    MAGIC,
+    crc_matches,
     read_header,
+    walk,
 )
-from orderwire.broker.wire.compression import UNPACKED_BYTES_MAX, UnpackedTooLarge, decompress
+from orderwire.broker.wire.compression import (
+    UNPACKED_BYTES_MAX,
+    UnpackedTooLarge,
+    compress,
+    decompress,
+)
 from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.record_scan import NO_TIMESTAMP, timestamp_range
 from orderwire.kernel.errors import RemoteProtocolError
 
 _CRC_AT = CRC_FROM - 4
+_FLAGS_AT = CRC_FROM + 1
+"""The low byte of a batch's attributes."""
 _MAX_TIMESTAMP_AT = 35
+_UNPACKS_TOO_LARGE = Refused(
+    ErrorCode.MESSAGE_TOO_LARGE,
+    f"the records decompress to more than {UNPACKED_BYTES_MAX} bytes; send smaller batches",
+)
 
 
 class Validator:
     """Validates the batches of one append, which share a limit on decompressed bytes."""
 
-    __slots__ = ("_earliest", "_latest", "_unpacked_left")
+    __slots__ = ("_append_ms", "_earliest", "_latest", "_unpacked_left")
 
     def __init__(self, config: LogConfig, now_ms: int) -> None:
         latest = now_ms + config.timestamp_after_max_ms
         self._latest = latest if latest < UNLIMITED else UNLIMITED
         self._earliest = now_ms - config.timestamp_before_max_ms
         self._unpacked_left = UNPACKED_BYTES_MAX
+        self._append_ms = now_ms + config.clock_offset_ms if config.log_append_time else None
 
     def check(self, body: bytes, attributes: int, count: int, base_timestamp: int) -> int | Refused:
-        """Check the bytes after a batch's header, and return the largest record timestamp."""
+        """Check the bytes after a batch's header, and return the header's maxTimestamp."""
         if attributes & LOG_APPEND_TIME:
             return Refused(
                 ErrorCode.INVALID_TIMESTAMP, "a producer must not mark a batch as LogAppendTime"
@@ -45,13 +62,11 @@ class Validator:
                 self._unpacked_left -= len(body)
             oldest, newest = timestamp_range(body, count, base_timestamp)
         except UnpackedTooLarge:
-            return Refused(
-                ErrorCode.MESSAGE_TOO_LARGE,
-                f"the records decompress to more than {UNPACKED_BYTES_MAX} bytes;"
-                " send smaller batches",
-            )
+            return _UNPACKS_TOO_LARGE
         except RemoteProtocolError as error:
             return Refused(ErrorCode.INVALID_RECORD, f"invalid record batch: {error}")
+        if self._append_ms is not None:
+            return self._append_ms
         if newest > self._latest:
             return _out_of_range(newest, "after", self._latest)
         if oldest < self._earliest and oldest != NO_TIMESTAMP:
@@ -67,8 +82,63 @@ def _out_of_range(timestamp: int, side: str, limit: int) -> Refused:
     )
 
 
-def set_max_timestamp(data: bytearray | memoryview, at: int, end: int, timestamp: int) -> None:
+def needs_recompression(records: Buffer, config: LogConfig) -> bool:
+    """Whether a batch has another codec than the topic. Malformed records do not count."""
+    codec = config.compression
+    try:
+        return codec is not None and any(
+            header.attributes & COMPRESSION_MASK != codec for _, header in walk(records)
+        )
+    except RemoteProtocolError:
+        return False
+
+
+class Recompressor:
+    """Converts the batches of one request, which share a limit on decompressed bytes."""
+
+    def __init__(self) -> None:
+        self._unpacked_left = UNPACKED_BYTES_MAX
+
+    def convert(self, records: Buffer, config: LogConfig) -> bytearray | Refused:
+        """Change the codec of each batch. From an invalid batch on, the log's checks decide."""
+        codec = config.compression
+        assert codec is not None
+        out, end = bytearray(), 0
+        try:
+            for at, header in walk(records):
+                size = header.size_bytes
+                if (
+                    header.magic != MAGIC
+                    or size > config.max_message_bytes
+                    or not crc_matches(records, at, size, header.crc)
+                ):
+                    break
+                batch = bytearray(records[at : at + size])
+                if header.attributes & COMPRESSION_MASK != codec:
+                    body = decompress(header.attributes, batch[HEADER_BYTES:], self._unpacked_left)
+                    self._unpacked_left -= len(body)
+                    if self._unpacked_left < 0:
+                        return _UNPACKS_TOO_LARGE
+                    batch[HEADER_BYTES:] = compress(codec, bytes(body), config.compression_level)
+                    batch[_FLAGS_AT] = batch[_FLAGS_AT] & ~COMPRESSION_MASK | codec
+                    pack_into(">i", batch, LENGTH_AT, len(batch) - LENGTH_OVERHEAD)
+                    set_max_timestamp(batch, 0, len(batch), header.max_timestamp)
+                out += batch
+                end = at + size
+        except UnpackedTooLarge:
+            self._unpacked_left = 0
+            return _UNPACKS_TOO_LARGE
+        except RemoteProtocolError as error:
+            return Refused(ErrorCode.INVALID_RECORD, f"invalid record batch: {error}")
+        return out + records[end:]
+
+
+def set_max_timestamp(
+    data: bytearray | memoryview, at: int, end: int, timestamp: int, *, append_time: bool = False
+) -> None:
     """Correct the header of the batch `data[at:end]`, including its checksum."""
+    if append_time:
+        data[at + _FLAGS_AT] |= LOG_APPEND_TIME
     pack_into(">q", data, at + _MAX_TIMESTAMP_AT, timestamp)
     pack_into(">I", data, at + _CRC_AT, crc32c(data[at + CRC_FROM : end]))
 

@@ -1,13 +1,24 @@
 """The configuration of a topic: which keys exist, what they may hold, what they are by default."""
 
+import re
 from collections.abc import Callable, Mapping
-from enum import IntEnum
+from enum import Enum, IntEnum
 
 import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
 
 INT64_MAX = (1 << 63) - 1
+INT32_MAX = (1 << 31) - 1
+VALUE_CHARACTERS_MAX = (1 << 15) - 1
+"""The longest string in the older versions of Kafka's protocol."""
+IMMUTABLE = ("orderwire.mode", "orderwire.coordination")
+"""Settings on which all replicas of a topic must agree from its first record."""
+RECORD_FORMAT = ("cleanup.policy", "compression.type", "message.timestamp.type")
+"""Settings that change stored records. A 0.1.0 broker knows only their defaults."""
+_INTEGER = re.compile(r"[+-]?[0-9]{1,30}")
+_DECIMAL = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?")
+_REPLICA = re.compile(r"[0-9]{1,10}:[0-9]{1,10}")
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -37,58 +48,96 @@ class ConfigSource(IntEnum):
     """Kafka's numbers for where a value comes from."""
 
     TOPIC = 1
+    DYNAMIC_BROKER = 2
+    DYNAMIC_DEFAULT_BROKER = 3
     STATIC_BROKER = 4
     DEFAULT = 5
+    DYNAMIC_BROKER_LOGGER = 6
+
+
+class Support(Enum):
+    """What the broker does with a setting."""
+
+    HONOURED = "Honoured"
+    NO_EFFECT = "No effect"
+    REFUSED = "Refused"
 
 
 class ConfigKey(msgspec.Struct, frozen=True):
-    """One key that a topic may set."""
+    """One setting of topics or brokers."""
 
     name: str
     kind: ConfigType
     default: str
     documentation: str
-    refuse: Callable[[str], str | None]
-    """Returns why a value is refused, or None."""
+    parse: Callable[[str], str]
+    """Returns the canonical form of a trimmed value. Raises ValueError."""
+    synonym: str | None = None
+    """The broker setting that supplies the default."""
+    support: Support = Support.HONOURED
 
 
-def _between(lowest: int, highest: int) -> Callable[[str], str | None]:
-    def refuse(value: str) -> str | None:
-        try:
-            number = int(value)
-        except ValueError:
-            return f"{value!r} is not an integer"
-        if lowest <= number <= highest:
-            return None
-        return f"{number} is outside {lowest} … {highest}"
+def between(lowest: int, highest: int = INT64_MAX) -> Callable[[str], str]:
+    """Return a parser of integers in an inclusive range."""
 
-    return refuse
+    def parse(value: str) -> str:
+        if not _INTEGER.fullmatch(value):
+            raise ValueError(f"{value!r} is not an integer")
+        if not lowest <= int(value) <= highest:
+            raise ValueError(f"{value} is outside {lowest} … {highest}")
+        return str(int(value))
 
-
-def _one_of(*allowed: str) -> Callable[[str], str | None]:
-    def refuse(value: str) -> str | None:
-        if value in allowed:
-            return None
-        return f"{value!r} is not supported; supported: {', '.join(allowed)}"
-
-    return refuse
+    return parse
 
 
-def _ratio(value: str) -> str | None:
-    try:
-        number = float(value)
-    except ValueError:
-        return f"{value!r} is not a number"
-    return None if 0 <= number <= 1 else f"{value} is outside 0 … 1"
+def list_items(value: str) -> list[str]:
+    """Split the value of a list setting."""
+    return [item.strip() for item in value.split(",")] if value.strip() else []
 
 
-def _cleanup_policy(value: str) -> str | None:
-    if {each.strip() for each in value.split(",")} <= {"compact", "delete"}:
-        return None
-    return f"{value!r} is not supported; supported: delete, compact, or both with a comma"
+def _one_of(*allowed: str) -> Callable[[str], str]:
+    def parse(value: str) -> str:
+        if value not in allowed:
+            raise ValueError(f"{value!r} is not supported; supported: {', '.join(allowed)}")
+        return value
+
+    return parse
 
 
-_LONG_FROM_MINUS_1 = _between(-1, INT64_MAX)
+def _boolean(value: str) -> str:
+    return _one_of("true", "false")(value.lower())
+
+
+def _ratio(value: str) -> str:
+    if not _DECIMAL.fullmatch(value):
+        raise ValueError(f"{value!r} is not a number")
+    if not 0 <= float(value) <= 1:
+        raise ValueError(f"{value} is outside 0 … 1")
+    return str(float(value))
+
+
+def _cleanup_policy(value: str) -> str:
+    return ",".join(map(_one_of("delete", "compact"), list_items(value) or [value]))
+
+
+def _gzip_level(value: str) -> str:
+    return value if value == "-1" else between(1, 9)(value)
+
+
+def _replicas(value: str) -> str:
+    items = [item for item in list_items(value) if item]
+    if items != ["*"] and not all(map(_REPLICA.fullmatch, items)):
+        raise ValueError(f"{value!r} is neither * nor a list of PARTITION:BROKER pairs")
+    return ",".join(items)
+
+
+def _no_tiered_storage(value: str) -> str:
+    if _boolean(value) == "true":
+        raise ValueError("tiered storage is not supported; limit disk use with retention.bytes")
+    return "false"
+
+
+_TIERED_ONLY = "Applies only to tiered storage, which cannot be enabled."
 
 TOPIC_KEYS: Mapping[str, ConfigKey] = {
     key.name: key
@@ -97,120 +146,268 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "cleanup.policy",
             ConfigType.LIST,
             "delete",
-            "delete: apply retention. compact: keep each key's last record. Or compact,delete.",
+            "Delete old segments (delete), keep each key's last record (compact), or both.",
             _cleanup_policy,
-        ),
-        ConfigKey(
-            "delete.retention.ms",
-            ConfigType.LONG,
-            "86400000",
-            "How long a tombstone or transaction marker stays after it is first compacted.",
-            _between(0, INT64_MAX),
-        ),
-        ConfigKey(
-            "max.compaction.lag.ms",
-            ConfigType.LONG,
-            str(INT64_MAX),
-            "Age at which a record is compacted regardless of min.cleanable.dirty.ratio.",
-            _between(1, INT64_MAX),
-        ),
-        ConfigKey(
-            "min.cleanable.dirty.ratio",
-            ConfigType.DOUBLE,
-            "0.5",
-            "Share of a partition's bytes that must be uncompacted before compaction starts.",
-            _ratio,
-        ),
-        ConfigKey(
-            "min.compaction.lag.ms",
-            ConfigType.LONG,
-            "0",
-            "Age below which a record is not compacted.",
-            _between(0, INT64_MAX),
+            "log.cleanup.policy",
         ),
         ConfigKey(
             "compression.type",
             ConfigType.STRING,
             "producer",
-            "Batches keep the producer's compression.",
-            _one_of("producer"),
+            "Codec of stored batches: uncompressed, gzip, snappy, lz4, zstd, or the producer's.",
+            _one_of("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"),
+            "compression.type",
+        ),
+        ConfigKey(
+            "compression.gzip.level",
+            ConfigType.INT,
+            "-1",
+            "Level for recompression with gzip: 1 to 9, or -1 for the codec's default.",
+            _gzip_level,
+            "compression.gzip.level",
+        ),
+        ConfigKey(
+            "compression.lz4.level",
+            ConfigType.INT,
+            "9",
+            "Level for recompression with lz4: 1 to 17.",
+            between(1, 17),
+            "compression.lz4.level",
+        ),
+        ConfigKey(
+            "compression.zstd.level",
+            ConfigType.INT,
+            "3",
+            "Level for recompression with zstd: -131072 to 22.",
+            between(-131_072, 22),
+            "compression.zstd.level",
+        ),
+        ConfigKey(
+            "delete.retention.ms",
+            ConfigType.LONG,
+            "86400000",
+            "How long compaction keeps a tombstone, in milliseconds.",
+            between(0),
+            "log.cleaner.delete.retention.ms",
+        ),
+        ConfigKey(
+            "file.delete.delay.ms",
+            ConfigType.LONG,
+            "60000",
+            "Files are deleted immediately, and reads in progress still complete.",
+            between(0),
+            "log.segment.delete.delay.ms",
+            support=Support.NO_EFFECT,
         ),
         ConfigKey(
             "flush.messages",
             ConfigType.LONG,
             str(INT64_MAX),
             "With --flush none: sync a partition once this many records are unsynced.",
-            _between(1, INT64_MAX),
+            between(1),
+            "log.flush.interval.messages",
         ),
         ConfigKey(
             "flush.ms",
             ConfigType.LONG,
             str(INT64_MAX),
             "With --flush none: sync a partition this many milliseconds after a write.",
-            _between(0, INT64_MAX),
+            between(0),
+            "log.flush.interval.ms",
+        ),
+        ConfigKey(
+            "follower.replication.throttled.replicas",
+            ConfigType.LIST,
+            "",
+            "PARTITION:BROKER pairs, or *, that follower.replication.throttled.rate limits.",
+            _replicas,
+        ),
+        ConfigKey(
+            "index.interval.bytes",
+            ConfigType.INT,
+            "4096",
+            "Bytes of records between index entries. Values above 65536 act as 65536.",
+            between(0, INT32_MAX),
+            "log.index.interval.bytes",
+        ),
+        ConfigKey(
+            "leader.replication.throttled.replicas",
+            ConfigType.LIST,
+            "",
+            "PARTITION:BROKER pairs, or *, that leader.replication.throttled.rate limits.",
+            _replicas,
+        ),
+        ConfigKey(
+            "local.retention.bytes",
+            ConfigType.LONG,
+            "-2",
+            _TIERED_ONLY,
+            between(-2),
+            "log.local.retention.bytes",
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
+            "local.retention.ms",
+            ConfigType.LONG,
+            "-2",
+            _TIERED_ONLY,
+            between(-2),
+            "log.local.retention.ms",
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
+            "max.compaction.lag.ms",
+            ConfigType.LONG,
+            str(INT64_MAX),
+            "Age in milliseconds at which a record triggers compaction, whatever the dirty ratio.",
+            between(1),
+            "log.cleaner.max.compaction.lag.ms",
         ),
         ConfigKey(
             "max.message.bytes",
             ConfigType.INT,
             "1048588",
-            "Largest record batch, in bytes.",
-            _between(1, (1 << 31) - 1),
+            "Largest record batch in bytes, before and after recompression.",
+            between(1, INT32_MAX),
+            "message.max.bytes",
         ),
         ConfigKey(
             "message.timestamp.after.max.ms",
             ConfigType.LONG,
             "3600000",
             "How far a record's timestamp may be ahead of the broker's clock, in milliseconds.",
-            _between(0, INT64_MAX),
+            between(0),
+            "log.message.timestamp.after.max.ms",
         ),
         ConfigKey(
             "message.timestamp.before.max.ms",
             ConfigType.LONG,
             str(INT64_MAX),
             "How far a record's timestamp may be behind the broker's clock, in milliseconds.",
-            _between(0, INT64_MAX),
+            between(0),
+            "log.message.timestamp.before.max.ms",
         ),
         ConfigKey(
             "message.timestamp.type",
             ConfigType.STRING,
             "CreateTime",
-            "Record timestamps are set by the producer.",
-            _one_of("CreateTime"),
+            "Whether the producer (CreateTime) or the broker (LogAppendTime) sets timestamps.",
+            _one_of("CreateTime", "LogAppendTime"),
+            "log.message.timestamp.type",
+        ),
+        ConfigKey(
+            "min.cleanable.dirty.ratio",
+            ConfigType.DOUBLE,
+            "0.5",
+            "Share of a log that must be uncompacted before compaction runs.",
+            _ratio,
+            "log.cleaner.min.cleanable.ratio",
+        ),
+        ConfigKey(
+            "min.compaction.lag.ms",
+            ConfigType.LONG,
+            "0",
+            "Age in milliseconds below which a record is not compacted.",
+            between(0),
+            "log.cleaner.min.compaction.lag.ms",
         ),
         ConfigKey(
             "min.insync.replicas",
             ConfigType.INT,
             "1",
             "Minimum ISR size for a produce with acks=all.",
-            _between(1, (1 << 15) - 1),
+            between(1, INT32_MAX),
+            "min.insync.replicas",
+        ),
+        ConfigKey(
+            "preallocate",
+            ConfigType.BOOLEAN,
+            "false",
+            "Segment files grow as they are written; Kafka needs this mainly on Windows.",
+            _boolean,
+            "log.preallocate",
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
+            "remote.log.copy.disable",
+            ConfigType.BOOLEAN,
+            "false",
+            _TIERED_ONLY,
+            _boolean,
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
+            "remote.log.delete.on.disable",
+            ConfigType.BOOLEAN,
+            "false",
+            _TIERED_ONLY,
+            _boolean,
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
+            "remote.storage.enable",
+            ConfigType.BOOLEAN,
+            "false",
+            "Tiered storage is not supported, so only false is accepted.",
+            _no_tiered_storage,
+            support=Support.REFUSED,
         ),
         ConfigKey(
             "retention.bytes",
             ConfigType.LONG,
             "-1",
             "Partition size above which the oldest segment is deleted; -1 for no limit.",
-            _LONG_FROM_MINUS_1,
+            between(-INT64_MAX - 1),
+            "log.retention.bytes",
         ),
         ConfigKey(
             "retention.ms",
             ConfigType.LONG,
             "604800000",
             "Segment retention time in milliseconds; -1 for no limit.",
-            _LONG_FROM_MINUS_1,
+            between(-1),
+            "log.retention.ms",
         ),
         ConfigKey(
             "segment.bytes",
             ConfigType.INT,
             "1073741824",
             "Size in bytes at which the log rolls a new segment.",
-            _between(1_024, (1 << 31) - 1),
+            between(1_024, INT32_MAX),
+            "log.segment.bytes",
+        ),
+        ConfigKey(
+            "segment.index.bytes",
+            ConfigType.INT,
+            "10485760",
+            "Limits a segment to one index interval for every 8 of these bytes.",
+            between(4, INT32_MAX),
+            "log.index.size.max.bytes",
+        ),
+        ConfigKey(
+            "segment.jitter.ms",
+            ConfigType.LONG,
+            "0",
+            "Largest pseudorandom time subtracted from segment.ms for each segment.",
+            between(0),
+            "log.roll.jitter.ms",
         ),
         ConfigKey(
             "segment.ms",
             ConfigType.LONG,
             "604800000",
             "Age in milliseconds at which the log rolls a new segment.",
-            _between(1, INT64_MAX),
+            between(1),
+            "log.roll.ms",
+        ),
+        ConfigKey(
+            "unclean.leader.election.enable",
+            ConfigType.BOOLEAN,
+            "false",
+            "Whether to elect an out-of-sync replica automatically when the ISR is unavailable. "
+            "Records that it lacks are lost.",
+            _boolean,
+            "unclean.leader.election.enable",
         ),
         ConfigKey(
             "orderwire.mode",
@@ -224,28 +421,28 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             ConfigType.LONG,
             "1000",
             "Active-active: maximum interval between synchronisation rounds while work is pending.",
-            _between(1, 3_600_000),
+            between(1, 3_600_000),
         ),
         ConfigKey(
             "orderwire.sync.on.fetch",
             ConfigType.BOOLEAN,
             "true",
             "Active-active: whether a waiting fetch triggers a synchronisation round.",
-            _one_of("true", "false"),
+            _boolean,
         ),
         ConfigKey(
             "orderwire.eager.copy",
             ConfigType.BOOLEAN,
             "true",
             "Active-active: whether batches are replicated before a round requests them.",
-            _one_of("true", "false"),
+            _boolean,
         ),
         ConfigKey(
             "orderwire.round.timeout.ms",
             ConfigType.LONG,
             "2000",
             "Timeout after which an unresponsive replica is removed from the ISR.",
-            _between(10, 3_600_000),
+            between(10, 3_600_000),
         ),
         ConfigKey(
             "orderwire.hole.policy",
@@ -260,7 +457,7 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             ConfigType.LONG,
             "0",
             "Active-active: how long to wait before sealing an offset gap.",
-            _between(0, 3_600_000),
+            between(0, 3_600_000),
         ),
         ConfigKey(
             "orderwire.orphan.policy",
@@ -285,34 +482,47 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "Active-active: run rounds over RPC, or through znodes as published. Immutable.",
             _one_of("rpc", "zookeeper"),
         ),
-        # Kept and shown because clients set them; they choose nothing here.
-        ConfigKey(
-            "file.delete.delay.ms",
-            ConfigType.LONG,
-            "60000",
-            "Stored but unused: files are deleted immediately, and reads in progress complete.",
-            _between(0, INT64_MAX),
-        ),
-        ConfigKey(
-            "unclean.leader.election.enable",
-            ConfigType.BOOLEAN,
-            "false",
-            "Whether to elect an out-of-sync replica automatically when the ISR is unavailable. "
-            "Records that it lacks are lost.",
-            _one_of("true", "false"),
-        ),
     )
 }
 """Every key that a topic may set, by name."""
 
 
+def parse_configs(
+    configs: Mapping[str, str], keys: Mapping[str, ConfigKey] = TOPIC_KEYS
+) -> dict[str, str] | Refusal:
+    """Return the settings in canonical form, or the reason to refuse them."""
+    parsed = {}
+    for name, value in configs.items():
+        if name not in keys:
+            return Refusal(ErrorCode.INVALID_CONFIG, f"unknown topic config name: {name[:200]}")
+        try:
+            if len(value) > VALUE_CHARACTERS_MAX:
+                raise ValueError(f"{len(value)} characters; at most {VALUE_CHARACTERS_MAX}")
+            parsed[name] = keys[name].parse(value.strip())
+        except ValueError as error:
+            return Refusal(ErrorCode.INVALID_CONFIG, f"invalid value for {name}: {error}"[:1_000])
+    return parsed
+
+
 def check_configs(configs: Mapping[str, str]) -> Refusal | None:
     """Return why these settings are refused, or None when all may be set."""
-    for name, value in configs.items():
-        key = TOPIC_KEYS.get(name)
-        if key is None:
-            return Refusal(ErrorCode.INVALID_CONFIG, f"unknown topic config name: {name}")
-        why = key.refuse(value)
-        if why is not None:
-            return Refusal(ErrorCode.INVALID_CONFIG, f"invalid value for {name}: {why}")
+    parsed = parse_configs(configs)
+    return parsed if isinstance(parsed, Refusal) else conflict(parsed)
+
+
+def conflict(configs: Mapping[str, str]) -> Refusal | None:
+    """Refuse valid settings that contradict each other."""
+    least = int(configs.get("min.compaction.lag.ms", 0))
+    most = int(configs.get("max.compaction.lag.ms", INT64_MAX))
+    if least <= most:
+        return None
+    message = f"min.compaction.lag.ms ({least}) must not exceed max.compaction.lag.ms ({most})"
+    return Refusal(ErrorCode.INVALID_CONFIG, message)
+
+
+def upgrade_refusal(configs: Mapping[str, str]) -> Refusal | None:
+    """Refuse canonical settings that a 0.1.0 broker would ignore."""
+    for name in RECORD_FORMAT:
+        if name in configs and configs[name] != TOPIC_KEYS[name].default:
+            return needs_upgrade(f"{name}={configs[name]}", ErrorCode.INVALID_CONFIG)
     return None

@@ -6,6 +6,7 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.replies import NS_PER_FAILED_LOGIN, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
+from orderwire.broker.requests.configs import outcome
 from orderwire.broker.requests.permission import Operation, may_cluster
 from orderwire.broker.security.acls import (
     BINDINGS_MAX,
@@ -54,7 +55,7 @@ from orderwire.kernel import Instant
 from orderwire.kernel.errors import LocalProtocolError
 
 _WAIT_MS = 30_000
-_NO_GUARD = Refusal(ErrorCode.SECURITY_DISABLED, "users and ACLs need a broker started with --sasl")
+_NO_GUARD = Refusal(ErrorCode.SECURITY_DISABLED, "ACLs need a broker started with --authorize")
 _MAY_NOT = Refusal(
     ErrorCode.CLUSTER_AUTHORIZATION_FAILED, "not authorized to manage users and ACLs"
 )
@@ -147,7 +148,9 @@ def create_acls(broker: BrokerState, request: Request, now: Instant) -> Reply | 
         results = [
             one if isinstance(one, Refusal) else written[0] or excess.get(one) for one in asked
         ]
-        return CreateAclsResponse(results=[AclCreationResult(*_said(result)) for result in results])
+        return CreateAclsResponse(
+            results=[AclCreationResult(*outcome(result)) for result in results]
+        )
 
     write = _writing(broker, add) if valid else None
     return carried_out(broker, request, [write], respond, _WAIT_MS, now)
@@ -172,7 +175,7 @@ def delete_acls(broker: BrokerState, request: Request, now: Instant) -> Reply | 
         return DeleteAclsResponse(
             filter_results=[
                 DeleteAclsFilterResult(
-                    *_said(result),
+                    *outcome(result),
                     matching_acls=[
                         DeleteAclsMatchingAcl(
                             error_message=None,
@@ -201,14 +204,13 @@ def _writing(broker: BrokerState, change: Change) -> Part:
     return partial(broker.guard.store.change_rules, change)
 
 
-def _refusal(broker: BrokerState, request: Request, operation: Operation) -> Refusal | None:
-    if broker.guard is None or broker.guard.store is None:
+def _refusal(
+    broker: BrokerState, request: Request, operation: Operation, *, users: bool = False
+) -> Refusal | None:
+    guard = broker.users if users else broker.guard
+    if guard is None or guard.store is None:
         return _NO_GUARD
     return None if may_cluster(broker, request, operation) else _MAY_NOT
-
-
-def _said(result: Refusal | None) -> tuple[int, str | None]:
-    return (ErrorCode.NONE, None) if result is None else (result.error, result.message)
 
 
 def _binding(ask: AclCreation) -> Binding | Refusal:
@@ -248,14 +250,14 @@ def _filter(ask: DescribeAclsRequest | DeleteAclsFilter) -> Filter | Refusal:
 
 def describe_users(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Tell which mechanisms users have; nothing of their keys."""
-    refusal = _refusal(broker, request, Operation.DESCRIBE)
+    refusal = _refusal(broker, request, Operation.DESCRIBE, users=True)
     if refusal is not None:
         response = DescribeUserScramCredentialsResponse(
             error_code=refusal.error, error_message=refusal.message
         )
         return reply(request, response)
-    assert broker.guard is not None
-    users = broker.guard.accounts.users
+    assert broker.users is not None
+    users = broker.users.accounts.users
     asked = request.body.users
     names = sorted(users) if not asked else [one.name for one in asked]
     numbers = {mechanism: number for number, mechanism in _NUMBERS.items()}
@@ -279,7 +281,7 @@ def alter_users(broker: BrokerState, request: Request, now: Instant) -> Reply | 
     body = request.body
     named = [(one.name, one.mechanism) for one in (*body.deletions, *body.upsertions)]
     names = sorted({name for name, _ in named})
-    refusal = _refusal(broker, request, Operation.ALTER)
+    refusal = _refusal(broker, request, Operation.ALTER, users=True)
     parts: list[Part] = []
     for name in names:
         part: Part = refusal
@@ -295,7 +297,7 @@ def alter_users(broker: BrokerState, request: Request, now: Instant) -> Reply | 
     def respond(results: list[Refusal | None]) -> AlterUserScramCredentialsResponse:
         return AlterUserScramCredentialsResponse(
             results=[
-                AlterUserScramCredentialsResult(name, *_said(result))
+                AlterUserScramCredentialsResult(name, *outcome(result))
                 for name, result in zip(names, results, strict=True)
             ]
         )
@@ -304,7 +306,7 @@ def alter_users(broker: BrokerState, request: Request, now: Instant) -> Reply | 
 
 
 def _altering(broker: BrokerState, request: Request, name: str) -> Part:
-    guard = broker.guard
+    guard = broker.users
     assert guard is not None
     store = guard.store
     assert store is not None

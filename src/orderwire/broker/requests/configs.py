@@ -1,19 +1,37 @@
-"""Configurations on the wire: describe those of topics and broker, change those of topics."""
+"""Describe, list and alter the settings of topics, brokers and broker loggers."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from functools import partial
+from typing import TypeAlias
 
 import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigSource, ConfigType, Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.log import StorageFull
+from orderwire.broker.metadata.dynamic_config import ALL_BROKERS, BROKER_KEYS, Document
+from orderwire.broker.metadata.topic_config import (
+    IMMUTABLE,
+    TOPIC_KEYS,
+    ConfigKey,
+    ConfigType,
+    Refusal,
+    conflict,
+    list_items,
+    needs_upgrade,
+    parse_configs,
+    upgrade_refusal,
+)
+from orderwire.broker.metadata.topics import Topic, name_error
+from orderwire.broker.ports import LOG_LEVELS, ROOT_LOGGER
 from orderwire.broker.replies import Outcome, Reply, Request, reply
+from orderwire.broker.requests.admin import entries
 from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
 from orderwire.broker.requests.permission import Operation as Permitted
 from orderwire.broker.requests.permission import may_cluster, may_topic
 from orderwire.broker.state import BrokerState
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.generated import alter_configs as legacy
 from orderwire.broker.wire.generated.describe_configs import (
     DescribeConfigsResource,
     DescribeConfigsResourceResult,
@@ -22,15 +40,16 @@ from orderwire.broker.wire.generated.describe_configs import (
     DescribeConfigsSynonym,
 )
 from orderwire.broker.wire.generated.incremental_alter_configs import (
-    AlterConfigsResource,
     AlterConfigsResourceResponse,
     IncrementalAlterConfigsResponse,
 )
-from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.broker.wire.generated.list_config_resources import (
+    ConfigResource,
+    ListConfigResourcesResponse,
+)
+from orderwire.kernel import Instant
 
-_FOR_EVER = ("orderwire.mode", "orderwire.coordination")
-"""What all replicas of a topic have to do alike from its first message on."""
-_ALTER_WAIT_MS = 30_000
+ALTER_WAIT_MS = 30_000
 
 
 class Resource(IntEnum):
@@ -38,6 +57,9 @@ class Resource(IntEnum):
 
     TOPIC = 2
     BROKER = 4
+    BROKER_LOGGER = 8
+    CLIENT_METRICS = 16
+    GROUP = 32
 
 
 class Operation(IntEnum):
@@ -49,253 +71,270 @@ class Operation(IntEnum):
     SUBTRACT = 3
 
 
-class _Entry(msgspec.Struct, frozen=True):
-    name: str
-    value: str
-    source: ConfigSource
-    kind: ConfigType
-    documentation: str
-    read_only: bool
-    synonyms: tuple[tuple[str, str, ConfigSource], ...] = ()
+_Edits: TypeAlias = Mapping[str, tuple[Operation, str]]
 
 
-def describe_configs(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Describe the configuration of topics and of the broker."""
-    body = request.body
-    results = [
-        _forbidden(broker, request, one)
-        or _described(broker, one, synonyms=body.include_synonyms, texts=body.include_documentation)
-        for one in body.resources
-    ]
-    return reply(request, DescribeConfigsResponse(results=results))
-
-
-def _forbidden(
-    broker: BrokerState, request: Request, ask: DescribeConfigsResource
-) -> DescribeConfigsResult | None:
-    refusal = _may_not(
-        broker, request, Permitted.DESCRIBE_CONFIGS, ask.resource_type, ask.resource_name
-    )
-    if refusal is None:
-        return None
-    return DescribeConfigsResult(
-        refusal.error, refusal.message, ask.resource_type, ask.resource_name
-    )
-
-
-def _may_not(
+def _refusal(
     broker: BrokerState, request: Request, operation: Permitted, kind: int, name: str
 ) -> Refusal | None:
+    """Check that a resource exists here and that the client may access it."""
     if kind == Resource.TOPIC:
-        if may_topic(broker, request, operation, name):
+        if not may_topic(broker, request, operation, name):
+            message = f"not authorized to access the configuration of {name!r}"
+            return Refusal(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
+        if broker.topics.get(name) is not None:
             return None
-        message = f"not authorized to access the configuration of {name!r}"
-        return Refusal(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
-    if may_cluster(broker, request, operation):
-        return None
-    message = "not authorized to access the broker's configuration"
-    return Refusal(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, message)
-
-
-def _described(
-    broker: BrokerState, ask: DescribeConfigsResource, *, synonyms: bool, texts: bool
-) -> DescribeConfigsResult:
-    found = _entries(broker, ask.resource_type, ask.resource_name)
-    if isinstance(found, Refusal):
-        return DescribeConfigsResult(
-            found.error, found.message, ask.resource_type, ask.resource_name
-        )
-    wanted: Collection[str] | None = ask.configuration_keys or None
-    configs = [
-        DescribeConfigsResourceResult(
-            name=entry.name,
-            value=entry.value,
-            read_only=entry.read_only,
-            config_source=entry.source,
-            synonyms=[DescribeConfigsSynonym(*one) for one in entry.synonyms] if synonyms else (),
-            config_type=entry.kind,
-            documentation=entry.documentation if texts else None,
-        )
-        for entry in found
-        if wanted is None or entry.name in wanted
-    ]
-    return DescribeConfigsResult(
-        ErrorCode.NONE, None, ask.resource_type, ask.resource_name, configs
-    )
-
-
-def _entries(broker: BrokerState, kind: int, name: str) -> "Iterator[_Entry] | Refusal":
-    if kind == Resource.TOPIC:
-        topic = broker.topics.get(name)
-        if topic is None:
-            message = f"topic {name!r} does not exist"
-            return Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
-        return _topic_entries(broker, topic)
-    if kind == Resource.BROKER:
-        if name not in ("", str(broker.settings.node_id)):
-            message = f"this is broker {broker.settings.node_id}, not {name!r}"
-            return Refusal(ErrorCode.INVALID_REQUEST, message)
-        return _broker_entries(broker)
-    message = f"resource type {kind}: only topics (2) and brokers (4) have configurations"
-    return Refusal(ErrorCode.INVALID_REQUEST, message)
-
-
-def _topic_entries(broker: BrokerState, topic: Topic) -> Iterator[_Entry]:
-    topics = broker.topics
-    for name, key in TOPIC_KEYS.items():
-        source = topics.config_source(topic, name)
-        broker_value = (name, topics.default_config(name), topics.config_source(None, name))
-        own = ((name, topic.configs[name], ConfigSource.TOPIC),) if name in topic.configs else ()
-        yield _Entry(
-            name,
-            topics.config(topic, name),
-            source,
-            key.kind,
-            key.documentation,
-            read_only=False,
-            synonyms=(*own, broker_value),
-        )
-
-
-def _broker_entries(broker: BrokerState) -> Iterator[_Entry]:
-    settings = broker.settings
-    own = (
-        ("broker.id", str(settings.node_id), ConfigType.INT, "The broker's id."),
-        (
-            "orderwire.flush",
-            settings.flush.value,
-            ConfigType.STRING,
-            "When a produce request is acknowledged.",
-        ),
-        (
-            "auto.create.topics.enable",
-            str(settings.topics.auto_create).lower(),
-            ConfigType.BOOLEAN,
-            "Whether unknown topics are created on first use.",
-        ),
-        (
-            "num.partitions",
-            str(settings.topics.default_partitions),
-            ConfigType.INT,
-            "Default number of partitions per topic.",
-        ),
-        (
-            "default.replication.factor",
-            "1" if broker.replicas is None else str(settings.replication),
-            ConfigType.INT,
-            "Default replication factor.",
-        ),
-        (
-            "group.initial.rebalance.delay.ms",
-            str(settings.groups.initial_rebalance_delay_ns // NS_PER_MS),
-            ConfigType.INT,
-            "Delay before an empty group's first rebalance.",
-        ),
-        (
-            "offsets.retention.minutes",
-            str(settings.groups.offsets_retention_ns // (60_000 * NS_PER_MS)),
-            ConfigType.INT,
-            "Retention time for an empty group's offsets.",
-        ),
-    )
-    for name, value, kind, documentation in own:
-        yield _Entry(name, value, ConfigSource.STATIC_BROKER, kind, documentation, read_only=True)
-    for name, key in TOPIC_KEYS.items():
-        yield _Entry(
-            f"log.{name}",
-            broker.topics.default_config(name),
-            broker.topics.config_source(None, name),
-            key.kind,
-            key.documentation,
-            read_only=True,
-        )
-
-
-def incremental_alter_configs(
-    broker: BrokerState, request: Request, now: Instant
-) -> Reply | Outcome:
-    """Set topic keys, or give them back to the default."""
-    asked = request.body.resources
-    parts: list[Part] = [
-        _may_not(broker, request, Permitted.ALTER_CONFIGS, ask.resource_type, ask.resource_name)
-        or of_the_cluster(broker, ask.resource_name)
-        or _altered(broker, ask, now, dry_run=request.body.validate_only)
-        for ask in asked
-    ]
-
-    def respond(results: list[Refusal | None]) -> IncrementalAlterConfigsResponse:
-        return IncrementalAlterConfigsResponse(
-            responses=[
-                AlterConfigsResourceResponse(
-                    ErrorCode.NONE if refusal is None else refusal.error,
-                    None if refusal is None else refusal.message,
-                    ask.resource_type,
-                    ask.resource_name,
-                )
-                for ask, refusal in zip(asked, results, strict=True)
-            ]
-        )
-
-    return carried_out(broker, request, parts, respond, _ALTER_WAIT_MS, now)
-
-
-def _altered(
-    broker: BrokerState, ask: AlterConfigsResource, now: Instant, *, dry_run: bool
-) -> Part:
-    if ask.resource_type != Resource.TOPIC:
-        message = "only topics can be configured while the broker runs"
+        if (why := name_error(name)) is not None:
+            return Refusal(ErrorCode.INVALID_TOPIC_EXCEPTION, why)
+        return Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"topic {name!r} does not exist")
+    if not may_cluster(broker, request, operation):
+        message = "not authorized to access the broker's configuration"
+        return Refusal(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, message)
+    if kind not in (Resource.BROKER, Resource.BROKER_LOGGER):
+        message = f"resource type {kind}: only topics, brokers and broker loggers have settings"
         return Refusal(ErrorCode.INVALID_REQUEST, message)
-    topic = broker.topics.get(ask.resource_name)
-    if topic is None:
-        message = f"topic {ask.resource_name!r} does not exist"
-        return Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
-    changes: dict[str, str | None] = {}
-    for config in ask.configs:
-        if config.name in changes:
-            message = f"the request names config {config.name!r} more than once"
-            return Refusal(ErrorCode.INVALID_REQUEST, message)
-        value = config.value
-        if config.config_operation == Operation.DELETE:
-            value = None
-        elif value is None:
-            return Refusal(ErrorCode.INVALID_CONFIG, f"no value for config {config.name!r}")
-        elif config.config_operation in (Operation.APPEND, Operation.SUBTRACT):
-            edited = _edited(broker, topic, config.name, value, config.config_operation)
-            if isinstance(edited, Refusal):
-                return edited
-            value = edited
-        elif config.config_operation != Operation.SET:
-            message = f"config operation {config.config_operation} is unknown"
-            return Refusal(ErrorCode.INVALID_REQUEST, message)
-        changes[config.name] = value
-    replicas = broker.replicas
-    if replicas is not None:
-        for name in _FOR_EVER:
-            if name in changes and changes[name] != topic.configs.get(name):
-                return Refusal(
-                    ErrorCode.INVALID_CONFIG, f"{name} cannot be changed after the topic is created"
-                )
-    changed = broker.topics.configure(topic, changes, dry_run=dry_run or replicas is not None)
-    if isinstance(changed, Refusal):
-        return changed
-    if replicas is not None:
-        return None if dry_run else partial(replicas.cluster.change, changed)
-    if not dry_run:
-        broker.reconfigure(changed, now)
+    if name != str(broker.settings.node_id) and (kind, name) != (Resource.BROKER, ALL_BROKERS):
+        message = f"this is broker {broker.settings.node_id}, not {name[:100]!r}"
+        return Refusal(ErrorCode.INVALID_REQUEST, message)
     return None
 
 
+def list_config_resources(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+    """List the resources that have settings. Version 0 asks only for client metrics."""
+    kinds = set(request.body.resource_types or Resource) if request.version else set()
+    error = ErrorCode.NONE
+    if not may_cluster(broker, request, Permitted.DESCRIBE_CONFIGS):
+        error, kinds = ErrorCode.CLUSTER_AUTHORIZATION_FAILED, set()
+    elif not kinds <= set(Resource):
+        error, kinds = ErrorCode.UNSUPPORTED_VERSION, set()
+    brokers = [str(broker.settings.node_id)]
+    if broker.replicas is not None:
+        brokers = [str(each.broker_id) for each in broker.replicas.cluster.brokers()]
+    names = {
+        Resource.TOPIC: [topic.name for topic in broker.topics],
+        Resource.BROKER: brokers,
+        Resource.BROKER_LOGGER: brokers,
+    }
+    found = [ConfigResource(name, kind) for kind in names if kind in kinds for name in names[kind]]
+    return reply(request, ListConfigResourcesResponse(error_code=error, config_resources=found))
+
+
+def describe_configs(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+    """Describe the settings of each resource."""
+    results = [_described(broker, request, one) for one in request.body.resources]
+    return reply(request, DescribeConfigsResponse(results=results))
+
+
+def _described(
+    broker: BrokerState, request: Request, ask: DescribeConfigsResource
+) -> DescribeConfigsResult:
+    kind, name, body = ask.resource_type, ask.resource_name, request.body
+    refusal = _refusal(broker, request, Permitted.DESCRIBE_CONFIGS, kind, name)
+    if refusal is not None:
+        return DescribeConfigsResult(refusal.error, refusal.message, kind, name)
+    if kind == Resource.TOPIC:
+        found = entries.topic_entries(broker, _topic(broker, name))
+    elif kind == Resource.BROKER_LOGGER:
+        found = entries.logger_entries(broker)
+    else:
+        found = entries.broker_entries(broker) if name else entries.default_entries(broker)
+    wanted = set(ask.configuration_keys or ())
+    configs = [
+        DescribeConfigsResourceResult(
+            name=entry.name,
+            value=entry.synonyms[0][1],
+            read_only=entry.read_only,
+            config_source=entry.synonyms[0][2],
+            synonyms=[DescribeConfigsSynonym(*one) for one in entry.synonyms]
+            if body.include_synonyms and kind != Resource.BROKER_LOGGER
+            else (),
+            config_type=entry.kind,
+            documentation=entry.documentation if body.include_documentation else None,
+        )
+        for entry in found
+        if not wanted or entry.name in wanted
+    ]
+    return DescribeConfigsResult(ErrorCode.NONE, None, kind, name, configs)
+
+
+def _topic(broker: BrokerState, name: str) -> Topic:
+    topic = broker.topics.get(name)
+    assert topic is not None
+    return topic
+
+
+def alter_configs(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+    """Serve IncrementalAlterConfigs, and AlterConfigs, which resets every key that it omits."""
+    asked = request.body.resources
+    replaces = request.api.key == ApiKey.ALTER_CONFIGS
+    seen: dict[tuple[int, str], int] = {}
+    for ask in asked:
+        key = ask.resource_type, ask.resource_name
+        seen[key] = seen.get(key, 0) + 1
+    parts: list[Part] = []
+    for ask in asked:
+        kind, name = ask.resource_type, ask.resource_name
+        refusal = _refusal(broker, request, Permitted.ALTER_CONFIGS, kind, name)
+        if refusal is None and seen[kind, name] > 1:
+            message = f"the request names resource {name!r} more than once"
+            refusal = Refusal(ErrorCode.INVALID_REQUEST, message)
+        edits = refusal or _edits(
+            (one.name, Operation.SET if replaces else one.config_operation, one.value)
+            for one in ask.configs
+        )
+        if isinstance(edits, Refusal):
+            parts.append(edits)
+        else:
+            dry_run = request.body.validate_only
+            parts.append(_ALTER[kind](broker, name, edits, now, replaces=replaces, dry_run=dry_run))
+
+    def respond(results: list[Refusal | None]) -> msgspec.Struct:
+        rows = [
+            (*outcome(refusal), ask.resource_type, ask.resource_name)
+            for ask, refusal in zip(asked, results, strict=True)
+        ]
+        if replaces:
+            return legacy.AlterConfigsResponse(
+                responses=[legacy.AlterConfigsResourceResponse(*row) for row in rows]
+            )
+        return IncrementalAlterConfigsResponse(
+            responses=[AlterConfigsResourceResponse(*row) for row in rows]
+        )
+
+    return carried_out(broker, request, parts, respond, ALTER_WAIT_MS, now)
+
+
+def outcome(refusal: Refusal | None) -> tuple[int, str | None]:
+    """Return the error code and message of a response."""
+    return (ErrorCode.NONE, None) if refusal is None else (refusal.error, refusal.message)
+
+
+def _edits(configs: Iterable[tuple[str, int, str | None]]) -> _Edits | Refusal:
+    edits: dict[str, tuple[Operation, str]] = {}
+    for name, operation, value in configs:
+        if name in edits:
+            problem = "is named more than once"
+        elif not Operation.SET <= operation <= Operation.SUBTRACT:
+            problem = f"has the unknown operation {operation}"
+        elif value is None and operation != Operation.DELETE:
+            problem = "has no value"
+        else:
+            edits[name] = Operation(operation), value or ""
+            continue
+        return Refusal(ErrorCode.INVALID_REQUEST, f"config {name[:200]!r} {problem}")
+    return edits
+
+
 def _edited(
-    broker: BrokerState, topic: Topic, name: str, value: str, operation: int
-) -> str | Refusal:
-    key = TOPIC_KEYS.get(name)
-    if key is None or key.kind is not ConfigType.LIST:
-        message = f"config {name!r} is not a list: it can only be set or deleted"
-        return Refusal(ErrorCode.INVALID_CONFIG, message)
-    items = broker.topics.config(topic, name).split(",")
-    for item in value.split(","):
-        if operation == Operation.APPEND and item not in items:
-            items.append(item)
-        elif operation == Operation.SUBTRACT and item in items:
-            items.remove(item)
-    return ",".join(items)
+    configs: Mapping[str, str],
+    edits: _Edits,
+    keys: Mapping[str, ConfigKey],
+    default: Callable[[str], str],
+) -> dict[str, str] | Refusal:
+    """Apply edits to a resource's own settings."""
+    kept, values = dict(configs), {}
+    for name, (operation, value) in edits.items():
+        if name not in keys:
+            return Refusal(ErrorCode.INVALID_CONFIG, f"unknown topic config name: {name[:200]}")
+        if operation is Operation.DELETE:
+            kept.pop(name, None)
+        elif operation is Operation.SET:
+            values[name] = value
+        elif keys[name].kind is not ConfigType.LIST:
+            message = f"config {name!r} is not a list: it can only be set or deleted"
+            return Refusal(ErrorCode.INVALID_CONFIG, message)
+        else:
+            given = dict.fromkeys(list_items(value))
+            items = dict.fromkeys(list_items(kept.get(name, default(name)))) | given
+            appends = operation is Operation.APPEND
+            values[name] = ",".join(item for item in items if appends or item not in given)
+    parsed = parse_configs(values, keys)
+    return parsed if isinstance(parsed, Refusal) else kept | parsed
+
+
+def _alter_topic(
+    broker: BrokerState, name: str, edits: _Edits, now: Instant, *, replaces: bool, dry_run: bool
+) -> Part:
+    topic = _topic(broker, name)
+    # AlterConfigs keeps the replication settings, which a Kafka client does not know of.
+    kept = {k: v for k, v in topic.configs.items() if not replaces or k.startswith("orderwire.")}
+    configs = of_the_cluster(broker, name) or _edited(
+        kept, edits, TOPIC_KEYS, broker.topics.default_config
+    )
+    if isinstance(configs, Refusal):
+        return configs
+    refusal = conflict(configs) or (None if broker.upgraded else upgrade_refusal(configs))
+    if broker.replicas is not None:
+        for key in IMMUTABLE:
+            default = TOPIC_KEYS[key].default
+            if configs.get(key, default) != topic.configs.get(key, default):
+                message = f"{key} cannot be changed after the topic is created"
+                refusal = Refusal(ErrorCode.INVALID_CONFIG, message)
+    if refusal is not None or dry_run:
+        return refusal
+    changed = msgspec.structs.replace(topic, configs=configs)
+    if broker.replicas is not None:
+        return partial(broker.replicas.cluster.change, changed)
+    try:
+        broker.topics.take(changed)
+    except StorageFull as error:
+        return Refusal(ErrorCode.KAFKA_STORAGE_ERROR, str(error))
+    broker.reconfigure(changed, now)
+    return None
+
+
+def _alter_broker(
+    broker: BrokerState, name: str, edits: _Edits, now: Instant, *, replaces: bool, dry_run: bool
+) -> Part:
+    for key in edits:
+        if key not in BROKER_KEYS:
+            message = (
+                f"{key[:200]} cannot be changed while the broker runs; only topic defaults and"
+                " replication throttles can (see `orderwire broker --help` for other options)"
+            )
+            return Refusal(ErrorCode.INVALID_REQUEST, message)
+    if not broker.upgraded:
+        return needs_upgrade("changing broker settings")
+
+    def change(document: Document) -> Document | Refusal:
+        own = {} if replaces else document.brokers.get(name, {})
+        configs = _edited(own, edits, BROKER_KEYS, lambda key: BROKER_KEYS[key].default)
+        if isinstance(configs, Refusal):
+            return configs
+        defaults = {
+            key.name: configs[key.synonym] for key in TOPIC_KEYS.values() if key.synonym in configs
+        }
+        brokers = {k: v for k, v in (document.brokers | {name: configs}).items() if v}
+        return conflict(defaults) or msgspec.structs.replace(document, brokers=brokers)
+
+    return broker.dynamic.step(change, now, dry_run=dry_run)
+
+
+def _alter_loggers(
+    broker: BrokerState, name: str, edits: _Edits, now: Instant, *, replaces: bool, dry_run: bool
+) -> Part:
+    if replaces or broker.loggers is None:
+        return Refusal(ErrorCode.INVALID_REQUEST, "set log levels with IncrementalAlterConfigs")
+    known = broker.loggers.levels()
+    for logger, (operation, level) in edits.items():
+        if logger not in known:
+            message = f"logger {logger[:200]!r} does not exist; describe the broker's loggers"
+            return Refusal(ErrorCode.INVALID_CONFIG, message)
+        if operation is Operation.SET:
+            if level not in LOG_LEVELS:
+                message = f"log level {level[:200]!r}; expected one of {', '.join(LOG_LEVELS)}"
+                return Refusal(ErrorCode.INVALID_CONFIG, message)
+        elif operation is not Operation.DELETE or logger == ROOT_LOGGER:
+            message = f"{operation.name} is not allowed for the level of logger {logger!r}"
+            return Refusal(ErrorCode.INVALID_REQUEST, message)
+    if not dry_run:
+        for logger, (operation, level) in edits.items():
+            broker.loggers.set_level(logger, level if operation is Operation.SET else None)
+    return None
+
+
+_ALTER = {
+    Resource.TOPIC: _alter_topic,
+    Resource.BROKER: _alter_broker,
+    Resource.BROKER_LOGGER: _alter_loggers,
+}

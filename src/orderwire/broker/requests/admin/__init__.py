@@ -1,0 +1,1 @@
+"""Handlers for brokers' settings, quotas, log directories and paginated topic listings."""
