@@ -28,6 +28,18 @@ DoAside: TypeAlias = Callable[
 """Does a job in another thread, begun now, and then something with its result, in ours."""
 Fits: TypeAlias = Callable[[PartitionView], bool]
 """Whether a view is what somebody waits for."""
+ROOT_LOGGER = "root"
+LOG_LEVELS = ("FATAL", "ERROR", "WARN", "INFO", "DEBUG", "TRACE")
+
+
+class Loggers(Protocol):
+    """The runtime's loggers, with Kafka's names for levels."""
+
+    def levels(self) -> dict[str, str]:
+        """Return the effective level of each logger."""
+
+    def set_level(self, name: str, level: str | None) -> None:
+        """Set a level; None inherits the parent's."""
 
 
 class ClusterMember(Protocol):

@@ -81,6 +81,8 @@ class Outcome(Enum):
 
     PARKED = "parked"
     """The reply comes later, under the request's token; until then the connection is mute."""
+    BUSY = "busy"
+    """Like PARKED, but the request is completed even if the client has stopped sending."""
     PENDING = "pending"
     """The reply comes later, under the request's token; the connection is served on meanwhile."""
     NOTHING = "nothing"

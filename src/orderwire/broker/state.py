@@ -26,18 +26,27 @@ from orderwire.broker.log import (
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, Cluster
+from orderwire.broker.metadata.dynamic_config import DynamicConfig
 from orderwire.broker.metadata.producer_ids import ProducerIds
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import Partition
+from orderwire.broker.ports import Loggers
+from orderwire.broker.quotas import Quotas
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Replicas
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.service import Transactions
+from orderwire.broker.wire.batch import HEADER_BYTES
+from orderwire.broker.wire.compression import Compression
 from orderwire.kernel import NS_PER_MS, Instant
+
+_CODECS = {each.name.lower(): each for each in Compression} | {"uncompressed": Compression.NONE}
+_INDEX_INTERVAL_BYTES_MAX = 64 << 10
+"""Bounds the scan that finds an offset, which runs on the event loop."""
 
 OpenLog = Callable[[Topic, int, LogConfig], PartitionLog]
 """Opens (or makes) the log of one partition of a topic."""
@@ -75,6 +84,8 @@ class BrokerState:
         self.refused = RefusedProducers()
         self.guard = guard
         """Who may do what; None: everybody everything."""
+        self.users = guard
+        """Holds the SCRAM credentials, even if security is disabled."""
         self._cluster_id, self.producer_ids = ProducerIds.open(files, chance)
         self.files = files
         self.chance = chance
@@ -95,7 +106,12 @@ class BrokerState:
         else:
             files_of_topics = files
         self.topics = TopicStore(files_of_topics, settings.topics, chance, space)
+        self.dynamic = DynamicConfig(files_of_topics, settings.node_id, self._dynamic_changed)
+        self.topics.set_defaults(self.dynamic.values)
+        self.quotas = Quotas(self.dynamic.document.quotas)
+        self.loggers: Loggers | None = None
         self.aside: DoAside = aside or (lambda job, then, now: then(job(), now))
+        self.compress_aside = self.aside
         self._open_log = open_log
         self._remove_logs = remove_logs
         self.remove_replica = remove_replica
@@ -301,6 +317,7 @@ class BrokerState:
         offset_ms = 0 if topic.name in INTERNAL_TOPICS else self._clock_offset_ms
         config = msgspec.structs.replace(
             config,
+            clock_offset_ms=offset_ms,
             timestamp_after_max_ms=config.timestamp_after_max_ms + offset_ms,
             timestamp_before_max_ms=config.timestamp_before_max_ms - offset_ms,
         )
@@ -332,6 +349,12 @@ class BrokerState:
     def _start_moved(self, partition: Partition, now: Instant) -> None:
         if self.replicas is not None and partition.replica is not None:
             self.replicas.have(partition, lambda replica: replica.start_moved(now), now)
+
+    def _dynamic_changed(self, now: Instant) -> None:
+        self.quotas.configure(self.dynamic.document.quotas)
+        if self.topics.set_defaults(self.dynamic.values):
+            for topic in self.topics:
+                self.reconfigure(topic, now)
 
     def reconfigure(self, topic: Topic, now: Instant) -> None:
         """Tell a topic's logs and replicas that its configuration changed."""
@@ -379,13 +402,22 @@ def log_config(topics: TopicStore, topic: Topic) -> LogConfig:
         return int(topics.config(topic, name))
 
     policy = {each.strip() for each in topics.config(topic, "cleanup.policy").split(",")}
+    interval = min(max(number("index.interval.bytes"), 1), _INDEX_INTERVAL_BYTES_MAX)
+    index_entries = max(number("segment.index.bytes") // 8, 1)
+    codec = topics.config(topic, "compression.type")
+    level = number(f"compression.{codec}.level") if codec in ("gzip", "lz4", "zstd") else None
     return LogConfig(
         cleanup_policy=",".join(sorted(policy)),
         delete_retention_ms=number("delete.retention.ms"),
         min_compaction_lag_ms=number("min.compaction.lag.ms"),
         max_compaction_lag_ms=number("max.compaction.lag.ms"),
         min_cleanable_dirty_ratio=float(topics.config(topic, "min.cleanable.dirty.ratio")),
-        segment_bytes=number("segment.bytes"),
+        segment_bytes=min(number("segment.bytes"), index_entries * max(interval, HEADER_BYTES)),
+        index_interval_bytes=interval,
+        segment_jitter_ms=min(number("segment.jitter.ms"), number("segment.ms")),
+        log_append_time=topics.config(topic, "message.timestamp.type") == "LogAppendTime",
+        compression=_CODECS.get(codec),
+        compression_level=None if (codec, level) == ("gzip", -1) else level,
         segment_ms=number("segment.ms"),
         retention_bytes=number("retention.bytes") if "delete" in policy else -1,
         retention_ms=number("retention.ms") if "delete" in policy else -1,

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from orderwire.aio.cluster.advertising import routable
+from orderwire.aio.cluster.dynamic_config import SharedConfig
 from orderwire.aio.cluster.links import Peer, peer_of
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.security import ClusterSecurity
@@ -62,6 +63,7 @@ class ZookeeperDriver:
         access: ZookeeperAccess | None = None,
         kept: KeptSession | None = None,
         metadata: LocalMetadata | None = None,
+        dynamic: SharedConfig | None = None,
     ) -> None:
         """`kept` has the session of the process that was this broker before, if it is no more."""
         self._ensemble = ensemble
@@ -71,6 +73,7 @@ class ZookeeperDriver:
         self._access = access
         self._kept = kept
         self._metadata = metadata
+        self._dynamic = dynamic or SharedConfig()
         self._zookeeper: ClusterZookeeper | None = None
         self._security: ClusterSecurity | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -119,7 +122,9 @@ class ZookeeperDriver:
             keep=None if self._kept is None else self._kept.keep,
             metadata=self._metadata,
         )
+        self._dynamic.follow(self._zookeeper.config)
         await self._zookeeper.open()
+        self._dynamic.current()  # do not start with unreadable settings
         if self._access is not None and self._access.digest is not None:
             await protect_cluster(self._zookeeper.client)
 
@@ -135,6 +140,7 @@ class ZookeeperDriver:
 
     async def close(self) -> None:
         """End the session."""
+        self._dynamic.close()
         if self._security is not None:
             self._security.close()
         for task in list(self._tasks):

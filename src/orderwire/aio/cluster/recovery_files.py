@@ -11,6 +11,7 @@ from urllib.parse import quote
 import msgspec
 from msgspec.structs import replace
 
+from orderwire.aio.cluster.dynamic_config import DYNAMIC_PATH
 from orderwire.aio.storage.files import (
     is_standalone,
     partition_directories,
@@ -27,6 +28,7 @@ from orderwire.broker.coordination.recovery_plan import DirectorySummary
 from orderwire.broker.internal_topics import INTERNAL_CONFIGS, standalone_topic
 from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
+from orderwire.broker.metadata.dynamic_config import DYNAMIC_FILE
 from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.settings import Mode
@@ -152,6 +154,8 @@ class StoppedDirectory:
                 f"{CONFIG}/acls": bytes(found.rules),
                 **{f"{USERS}/{quote(n, safe='')}": bytes(v) for n, v in found.users.items()},
             }
+        if (file := self.path / DYNAMIC_FILE).exists():
+            record.security[DYNAMIC_PATH] = file.read_bytes()
         return record
 
     def prepare(self) -> None:

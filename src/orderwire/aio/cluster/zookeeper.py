@@ -522,7 +522,7 @@ class ClusterZookeeper:
     # -- what is there ----------------------------------------------------------------------
 
     def _folders(self) -> tuple[ZnodeFolder, ...]:
-        return self._members, self.outdated, self.topics.folder, self.config, self.users
+        return self._members, self.outdated, self.config, self.topics.folder, self.users
 
     def _every_partition(self) -> list[FollowedPartition]:
         return [each for partitions in self.partitions.values() for each in partitions]

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from orderwire.aio.cluster.advertising import without_wildcard
+from orderwire.aio.cluster.dynamic_config import SharedConfig
 from orderwire.aio.cluster.frames import MESSAGE_KINDS, Ask, Codec, FrameKind, Told
 from orderwire.aio.cluster.links import ClusterLinks, Peer
 from orderwire.aio.cluster.links import peer_of as peer_of
@@ -174,9 +175,11 @@ class ClusterHost:
         advertised: tuple[str, int] | None = None,
         history: "ClusterHistory | None" = None,
         metadata: LocalMetadata | None = None,
+        dynamic: SharedConfig | None = None,
     ) -> None:
         self.driver = driver
         self.metadata = metadata
+        self._dynamic = dynamic
         self.events: Counter[str] = Counter()
         """What replicas have told of, by kind."""
         self._me = me
@@ -216,6 +219,10 @@ class ClusterHost:
         if history is not None:
             assert server.broker.replicas is not None
             server.broker.replicas.on_advance = history.advanced
+        if (shared := self._dynamic) is not None:
+            dynamic = server.broker.dynamic
+            dynamic.shared = lambda change, done: shared.change(change, self._then(done))
+            shared.on_change = lambda new: self._turn(lambda _, now: dynamic.take(new, now))
         internal = without_wildcard(self._advertised, self.links.address[0]) or self.links.address
         rack = server.broker.settings.rack
         if listeners or rack:
@@ -225,7 +232,7 @@ class ClusterHost:
         if self.metadata is not None:
             self.metadata.on_mismatch = server.fail
             self._broker.replicas.has_seen_peers |= self.metadata.has_peers
-        guard = server.broker.guard
+        guard = server.broker.users
         if guard is not None:
             await self.driver.secure(guard, self._settle)
         if history is not None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from orderwire.aio.cluster.driver import ZookeeperDriver
+from orderwire.aio.cluster.dynamic_config import SharedConfig
 from orderwire.aio.cluster.frames import Codec
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.replicas import MESSAGES, open_replica
@@ -70,6 +71,7 @@ class ClusterJoining:
         options = self._options
         incarnation = secrets.token_hex(8)
         metadata = LocalMetadata(data, self._me)
+        dynamic = SharedConfig()
         driver = ZookeeperDriver(
             options.zookeeper,
             self._me,
@@ -78,6 +80,7 @@ class ClusterJoining:
             access=options.access,
             kept=KeptSession(data, options.zookeeper),
             metadata=metadata,
+            dynamic=dynamic,
         )
         host = ClusterHost(
             self._me,
@@ -88,6 +91,7 @@ class ClusterJoining:
             advertised=options.internal_advertised,
             history=self._history(data, incarnation),
             metadata=metadata,
+            dynamic=dynamic,
         )
         await host.links.listen(options.internal_host, options.internal_port)
         return host

@@ -1,6 +1,6 @@
 """One client's connection to a broker: frames in, replies out, in request order."""
 
-from asyncio import AbstractEventLoop, BaseTransport, BufferedProtocol, Transport
+from asyncio import AbstractEventLoop, BaseTransport, BufferedProtocol, TimerHandle, Transport
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol, cast
@@ -17,6 +17,7 @@ from orderwire.aio.server.request_latency import (
 from orderwire.aio.server.tls_outbox import TlsOutbox
 from orderwire.broker.log import StorageError
 from orderwire.broker.node import Broker
+from orderwire.broker.quotas import Meter
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.requests.produce_run import produce_run
 from orderwire.broker.security.login import Login
@@ -38,7 +39,7 @@ _JOIN_BYTES_MAX = 64 << 10
 class Slot:
     """The place of one reply in the order of a connection."""
 
-    __slots__ = ("connection", "parks", "reply", "requests", "token")
+    __slots__ = ("busy", "connection", "meter", "parks", "reply", "requests", "token")
 
     def __init__(
         self, connection: "Connection", token: int, *, parks: bool, requests: int = 1
@@ -49,6 +50,9 @@ class Slot:
         """How many requests the reply answers."""
         self.parks = parks
         """Whether the connection takes no more requests until this one is answered."""
+        self.busy = False
+        """Whether the request is completed even after the client has stopped sending."""
+        self.meter: Meter | None = None
         self.reply: Reply | None = None
 
     def fill(self, reply: Reply) -> None:
@@ -128,6 +132,8 @@ class Connection(BufferedProtocol):
         """Bytes of replies that are ready and not yet in the outbox."""
         self._mute = 0
         """Requests that keep the connection from being parsed further."""
+        self._throttle: TimerHandle | None = None
+        """Ends the muting for an exceeded quota."""
         self._reading = True
         self._ended = False
         """The peer will send no more: close when everything is answered."""
@@ -191,6 +197,8 @@ class Connection(BufferedProtocol):
             if slot.reply is None:
                 self._server.forget(slot)
         self._slots.clear()
+        if self._throttle is not None:
+            self._throttle.cancel()
         self._waiting = 0
         self._transport = None
 
@@ -246,6 +254,7 @@ class Connection(BufferedProtocol):
     def _serve_frames(self) -> None:
         server = self._server
         serve = server.broker.serve
+        quotas = server.broker.quotas
         limit = self._limits.request_bytes_max
         buffer = self._buffer
         while not self._is_stopped():
@@ -266,9 +275,12 @@ class Connection(BufferedProtocol):
             if now >= self._sample_at and self._sample is None:
                 key = int.from_bytes(buffer[start : start + 2], "big")
                 self._sample = self.served + 1, key, now
+            meter = None
+            if quotas.active:
+                meter = quotas.meter(self.client, buffer[start : start + size], now)
             if self._skip_runs > 0:
                 self._skip_runs -= 1
-            elif have >= 2 * self._need:
+            elif have >= 2 * self._need and meter is None:
                 if self._serve_run(now):
                     self._run_misses = 0
                     continue
@@ -279,13 +291,38 @@ class Connection(BufferedProtocol):
             self._head = start + size
             self._need = _LENGTH_BYTES
             self.served += 1
+            if meter is not None:
+                meter.served(size, server.clock.now() - now, now)
+                if isinstance(outcome, Reply):
+                    outcome = meter.answered(outcome, now)
+                self._throttle_for(meter.delay_ms(now))
             if isinstance(outcome, Reply):
                 self._take(outcome, token)
-            elif outcome is Outcome.PARKED:
-                self._mute += 1
-                server.park(self._slot(token, parks=True))
-            elif outcome is Outcome.PENDING:
-                server.park(self._slot(token, parks=False))
+            elif outcome is not Outcome.NOTHING:
+                slot = self._slot(token, parks=outcome is not Outcome.PENDING)
+                slot.meter = meter
+                if slot.parks:
+                    self._mute += 1
+                    slot.busy = outcome is Outcome.BUSY
+                server.park(slot)
+
+    def _throttle_for(self, delay_ms: int) -> None:
+        """Serve no more requests for this long."""
+        if not delay_ms:
+            return
+        if self._throttle is None:
+            self._mute += 1
+            self._server.broker.quotas.throttled += 1
+            self._server.broker.quotas.throttled_ms += delay_ms
+        else:
+            self._throttle.cancel()
+        self._throttle = self._server.loop.call_later(delay_ms / 1_000, self._end_throttle)
+
+    def _end_throttle(self) -> None:
+        self._throttle = None
+        self._mute -= 1
+        self.frame_since = self._server.clock.now()
+        self._go_on()
 
     def _serve_run(self, now: Instant) -> bool:
         """Serve the requests from here on together that differ only in their records."""
@@ -351,6 +388,10 @@ class Connection(BufferedProtocol):
         assert slot.reply is not None
         if self._outbox is None or self._closing:
             return
+        if slot.meter is not None:
+            now = self._server.clock.now()
+            slot.reply = slot.meter.answered(slot.reply, now)
+            self._throttle_for(slot.meter.delay_ms(now))
         self._held_bytes += slot.reply.length
         if slot.parks:
             slot.parks = False
@@ -529,7 +570,7 @@ class Connection(BufferedProtocol):
     def _forget_parked(self) -> None:
         kept: deque[Slot] = deque()
         for slot in self._slots:
-            if slot.parks:
+            if slot.parks and not slot.busy:
                 self._server.forget(slot)
                 self._mute -= 1
                 self._waiting -= slot.requests

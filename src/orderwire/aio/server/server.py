@@ -26,6 +26,7 @@ from orderwire.aio.server.connection import Connection, Slot
 from orderwire.aio.server.limits import BrokerFailed as BrokerFailed
 from orderwire.aio.server.limits import BrokerLimits as BrokerLimits
 from orderwire.aio.server.listener import Listener
+from orderwire.aio.server.loggers import ProcessLoggers
 from orderwire.aio.server.request_latency import RequestLatency
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.aio.storage.private import PrivateStorage
@@ -109,6 +110,7 @@ class BrokerServer:
         self._advertise = advertise
         self._one_by_one = settings.flush is Flush.MESSAGE
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-disk")
+        self._compressor = ThreadPoolExecutor(2, thread_name_prefix="orderwire-compress")
         self._login_worker: ThreadPoolExecutor | None = None
         self._opener: ThreadPoolExecutor | None = None
         self._scrub_worker: ThreadPoolExecutor | None = None
@@ -143,16 +145,22 @@ class BrokerServer:
             space=files.space,
             remove_replica=files.remove_replica,
         )
+        self.broker.compress_aside = partial(self._open_aside, worker=self._compressor)
+        self.broker.loggers = ProcessLoggers()
         self._timer = DeadlineTimer(self.broker.next_deadline, self.clock.now, self._wake)
         self.broker.check_space(self.clock.now())
 
     def _open_aside(
-        self, job: Callable[[], Any], then: Callable[[Any, Instant], None], now: Instant
+        self,
+        job: Callable[[], Any],
+        then: Callable[[Any, Instant], None],
+        now: Instant,
+        worker: ThreadPoolExecutor | None = None,
     ) -> None:
         """Read files in a thread of its own: it may take longer than a session."""
         if self._opener is None:
             self._opener = ThreadPoolExecutor(1, thread_name_prefix="orderwire-open")
-        future = self.loop.run_in_executor(self._opener, job)
+        future = self.loop.run_in_executor(worker or self._opener, job)
 
         def opened(done: "asyncio.Future[Any]") -> None:
             if done.cancelled() or not self._servers or self.failed.done():
@@ -212,6 +220,8 @@ class BrokerServer:
                 None if security is None else cls._guarded(data, security, alone=cluster is None),
                 tls,
             )
+            if security is None:  # users can be prepared before SASL is enabled
+                server.broker.users = cls._guarded(data, None, alone=cluster is None)
             await server._listen(host, port, listeners)
         except BaseException:
             for listening in () if server is None else server._servers:
@@ -223,11 +233,12 @@ class BrokerServer:
         return server
 
     @staticmethod
-    def _guarded(data: Path, security: SecuritySettings, *, alone: bool) -> Guard:
-        chance = SystemRandom()
+    def _guarded(data: Path, security: SecuritySettings | None, *, alone: bool) -> Guard:
+        chance, lazy = SystemRandom(), security is None
+        security = security or SecuritySettings()
         if not alone:  # the cluster tells it
             return Guard(security, b"", chance)
-        store = FileSecurityStore(PrivateStorage(data), chance)
+        store = FileSecurityStore(PrivateStorage(data), chance, lazy=lazy)
         guard = Guard(security, store.secret, chance)
         store.tell(guard)
         return guard
@@ -291,7 +302,7 @@ class BrokerServer:
         self._worker.shutdown(wait=True)
         if self._opener is not None:
             self._opener.shutdown(wait=True, cancel_futures=True)
-        for worker in (self._login_worker, self._scrub_worker):
+        for worker in (self._compressor, self._login_worker, self._scrub_worker):
             if worker is not None:
                 worker.shutdown(wait=False, cancel_futures=True)
         if not self.failed.done():

@@ -140,11 +140,11 @@ def admit(
                 )
             body = bytes(records[at + HEADER_BYTES : end])
             found = validator.check(body, attributes, count, base_timestamp)
-            if found != newest:
+            if found != newest or config.log_append_time:
                 if isinstance(found, Refused):
                     return found
                 newest = found
-                set_max_timestamp(records, at, end, newest)
+                set_max_timestamp(records, at, end, newest, append_time=config.log_append_time)
         batches.append((offset, at, length, newest))
         offset += delta + 1
         at = end

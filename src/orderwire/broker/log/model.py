@@ -3,6 +3,7 @@
 import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.wire.compression import Compression
 from orderwire.kernel.errors import LocalProtocolError
 
 DAMAGED = "damaged"
@@ -18,6 +19,8 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """A segment that would grow beyond this is closed first."""
     segment_ms: int = 7 * _DAY_MS
     """A segment is closed this long after its first append."""
+    segment_jitter_ms: int = 0
+    """A segment may be closed up to this much earlier."""
     retention_ms: int = 7 * _DAY_MS
     """Segments whose newest record is older go; −1: never."""
     retention_bytes: int = -1
@@ -49,6 +52,13 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """How far a record's timestamp may be ahead of the broker's clock."""
     timestamp_before_max_ms: int = UNLIMITED
     """How far a record's timestamp may be behind the broker's clock."""
+    log_append_time: bool = False
+    """Whether the broker's clock replaces the producer's timestamps."""
+    clock_offset_ms: int = 0
+    """The system clock minus the time that callers pass in."""
+    compression: Compression | None = None
+    """The codec to which producers' batches are converted before they reach the log."""
+    compression_level: int | None = None
     flush_messages: int = UNLIMITED
     """An append that brings the unsynced records to this number syncs before it returns."""
     flush_ms: int = UNLIMITED

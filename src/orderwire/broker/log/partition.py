@@ -50,7 +50,7 @@ from orderwire.broker.log.storage import LogDamaged, LogFile, Storage, StorageEr
 from orderwire.broker.log.syncing import SyncJob
 from orderwire.broker.log.times import find_time, newest_from
 from orderwire.broker.log.transactions import Aborted
-from orderwire.broker.wire.batch import PLACE, BatchHeader, walk
+from orderwire.broker.wire.batch import HEADER_BYTES, PLACE, BatchHeader, read_header, walk
 from orderwire.broker.wire.parts import Buffer, FileSlice, Part
 from orderwire.kernel.errors import LocalProtocolError
 
@@ -192,13 +192,19 @@ class PartitionLog:
         start = active.file.size
         if start == 0:
             active.began_ms = now_ms
-        elif (
-            start + size > self.config.segment_bytes
-            or now_ms - active.began_ms >= self.config.segment_ms
+        elif start + size > self.config.segment_bytes or (
+            (left_ms := active.began_ms + self.config.segment_ms - now_ms)
+            <= self.config.segment_jitter_ms
+            and (left_ms <= 0 or left_ms <= self._jitter_ms())
         ):
             active = self._roll()
             active.began_ms = now_ms
         return active
+
+    def _jitter_ms(self) -> int:
+        """Derive the active segment's jitter from its first batch, so that it needs no state."""
+        checksum = read_header(self._active.file.read(0, HEADER_BYTES)).crc
+        return self.config.segment_jitter_ms * checksum >> 32
 
     def room(self, leader_epoch: int, now_ms: int) -> int:
         """Bytes that the active segment takes as it is: without a roll, or a new epoch.
@@ -213,7 +219,7 @@ class PartitionLog:
             or self._closed
             or leader_epoch != self._epoch
             or size == 0
-            or now_ms - active.began_ms >= config.segment_ms
+            or now_ms - active.began_ms >= config.segment_ms - config.segment_jitter_ms
         ):
             return 0
         return config.segment_bytes - size
@@ -287,6 +293,10 @@ class PartitionLog:
         position, _ = segment.find(offset, index.before_offset(offset), self.epochs)
         after = bisect_right(index.positions, position + size - 1)
         return index.offsets[after] if after < len(index.offsets) else segment.next_offset
+
+    def segment_end(self, offset: int) -> int:
+        """Return the offset after the segment that holds this offset."""
+        return self._segment_of(offset).next_offset
 
     def found_damaged(self, reason: str) -> None:
         """Write down what is wrong, durably: a crash does not forget it.  Raises StorageError."""

@@ -113,6 +113,11 @@ class DiskSpace:
             self._overdraft = free // 2 + self._reserved() // 4
         self.full = _no_space(free, needed)
 
+    def usage(self) -> tuple[str, int, int]:
+        """Return the directory's absolute path, and its file system's total and free bytes."""
+        free, _, total = self._measure()
+        return str(self._directory.absolute()), total, free
+
     def _measure(self) -> tuple[int, int, int]:
         """Return the free bytes, their minimum and the size of the file system."""
         with suppress(OSError):

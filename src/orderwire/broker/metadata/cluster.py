@@ -15,6 +15,7 @@ import msgspec
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.racks import Racks, alternated, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
+from orderwire.broker.metadata.topics import INTERNAL_TOPICS as INTERNAL_TOPICS
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import Effect
 from orderwire.broker.replication.view import BrokerId, PartitionView
@@ -24,8 +25,6 @@ Done: TypeAlias = Callable[[Refusal | None], None]
 """Called once: None when it was done."""
 GROUPS_TOPIC = "__consumer_offsets"
 """Holds consumer groups and their offsets.  Always active-standby."""
-INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, "__transaction_state"})
-"""Written only by coordinators."""
 
 
 class Question(IntEnum):

@@ -4,7 +4,7 @@ All of it is one small file, replaced as a whole at every change and before the 
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Any
 
@@ -13,7 +13,14 @@ import msgspec
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.log.storage import Storage
-from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigSource, Refusal, check_configs
+from orderwire.broker.metadata.topic_config import (
+    RECORD_FORMAT,
+    TOPIC_KEYS,
+    ConfigSource,
+    Refusal,
+    conflict,
+    parse_configs,
+)
 from orderwire.broker.replication.view import Move
 from orderwire.kernel.errors import OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
@@ -23,6 +30,8 @@ _NAME = re.compile(r"[a-zA-Z0-9._-]+")
 _FILE = "topics.json"
 _VERSION = 1
 _GROUPS_TOPIC = "__consumer_offsets"
+INTERNAL_TOPICS = frozenset({_GROUPS_TOPIC, "__transaction_state"})
+"""Written only by coordinators."""
 
 
 class TopicsDamaged(OrderwireError):
@@ -109,9 +118,14 @@ class TopicStore:
         chance: Random,
         space: DiskSpace | None = None,
     ) -> None:
-        refusal = check_configs(settings.configs)
-        if refusal is not None:
-            raise ValueError(f"topic defaults of the broker: {refusal.message}")
+        static = parse_configs(settings.configs)
+        if isinstance(static, Refusal):
+            raise ValueError(f"topic defaults of the broker: {static.message}")
+        self._static = static
+        self.recompresses = False
+        """Whether any topic may have a `compression.type`; if not, produce skips the check."""
+        self._defaults: dict[str, list[tuple[str, ConfigSource]]] = {}
+        self.set_defaults(lambda _: [])
         self._files = files
         self._settings = settings
         self._chance = chance
@@ -141,22 +155,46 @@ class TopicStore:
     def config(self, topic: Topic, name: str) -> str:
         """Return the value of this key that holds for the topic."""
         value = topic.configs.get(name)
-        if value is None and topic.replicas and name == "orderwire.mode":
-            # Any other mode is stored at creation.  A new default must not reinterpret the files.
-            return TOPIC_KEYS[name].default
-        return self.default_config(name) if value is None else value
+        return self._inherited(topic, name)[0][0] if value is None else value
 
     def default_config(self, name: str) -> str:
         """Return the broker's value of this key."""
-        return self._settings.configs.get(name, TOPIC_KEYS[name].default)
+        return self._defaults[name][0][0]
+
+    def config_values(self, topic: Topic | None, name: str) -> list[tuple[str, ConfigSource]]:
+        """Return every value set for a key of a topic or the broker, highest precedence first."""
+        if topic is None:
+            return self._defaults[name]
+        own = [(topic.configs[name], ConfigSource.TOPIC)] if name in topic.configs else []
+        return own + self._inherited(topic, name)
 
     def config_source(self, topic: Topic | None, name: str) -> ConfigSource:
         """Say where the value of this key comes from."""
-        if topic is not None and name in topic.configs:
-            return ConfigSource.TOPIC
-        if name in self._settings.configs:
-            return ConfigSource.STATIC_BROKER
-        return ConfigSource.DEFAULT
+        return self.config_values(topic, name)[0][1]
+
+    def _inherited(self, topic: Topic, name: str) -> list[tuple[str, ConfigSource]]:
+        # Any other mode is stored at creation.  A new default must not reinterpret the files.
+        # Nor must it change how the broker's own records are stored.
+        if (topic.replicas and name == "orderwire.mode") or (
+            topic.name in INTERNAL_TOPICS and name in RECORD_FORMAT
+        ):
+            return self._defaults[name][-1:]
+        return self._defaults[name]
+
+    def set_defaults(self, dynamic: Callable[[str], list[tuple[str, ConfigSource]]]) -> bool:
+        """Rank dynamic broker settings above the static ones; returns whether any changed."""
+        before = self._defaults
+        static = {name: [(v, ConfigSource.STATIC_BROKER)] for name, v in self._static.items()}
+        self._defaults = {
+            name: [
+                *(dynamic(key.synonym) if key.synonym else ()),
+                *static.get(name, ()),
+                (key.default, ConfigSource.DEFAULT),
+            ]
+            for name, key in TOPIC_KEYS.items()
+        }
+        self.recompresses |= len(self._defaults["compression.type"]) > 1
+        return self._defaults != before
 
     # -- changes ----------------------------------------------------------------------------
 
@@ -174,12 +212,15 @@ class TopicStore:
             message = f"topic {name!r} collides with {clash!r}: '.' and '_' are treated as equal"
             return Refusal(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
         count = self._settings.default_partitions if partitions == -1 else partitions
-        refusal = self._partitions_error(count, count) or check_configs(configs)
+        parsed = parse_configs(configs)
+        if isinstance(parsed, Refusal):
+            return parsed
+        refusal = self._partitions_error(count, count) or conflict(parsed)
         if name != _GROUPS_TOPIC:  # consumers need it in order to read from a full disk
             refusal = refusal or self._space_error(count)
         if refusal is not None:
             return refusal
-        topic = Topic(name, self._new_id(), count, dict(configs))
+        topic = Topic(name, self._new_id(), count, parsed)
         if not dry_run:
             self._put(topic)
         return topic
@@ -209,27 +250,6 @@ class TopicStore:
         if not dry_run:
             self._put(grown)
         return grown
-
-    def configure(
-        self, topic: Topic, changes: Mapping[str, str | None], *, dry_run: bool = False
-    ) -> Topic | Refusal:
-        """Set keys, or give them back to the broker's default (None)."""
-        unknown = next((name for name in changes if name not in TOPIC_KEYS), None)
-        if unknown is not None:
-            return Refusal(ErrorCode.INVALID_CONFIG, f"unknown topic config name: {unknown}")
-        refusal = check_configs({k: v for k, v in changes.items() if v is not None})
-        if refusal is not None:
-            return refusal
-        configs = dict(topic.configs)
-        for name, value in changes.items():
-            if value is None:
-                configs.pop(name, None)
-            else:
-                configs[name] = value
-        changed = msgspec.structs.replace(topic, configs=configs)
-        if not dry_run:
-            self._put(changed)
-        return changed
 
     def _partitions_error(self, count: int, more: int) -> Refusal | None:
         if not 1 <= count <= self._settings.partitions_max:
@@ -266,8 +286,12 @@ class TopicStore:
 
     def _put(self, topic: Topic) -> None:
         self._save([*(kept for kept in self if kept.name != topic.name), topic])
+        self._index(topic)
+
+    def _index(self, topic: Topic) -> None:
         self._by_name[topic.name] = topic
         self._by_id[topic.topic_id] = topic
+        self.recompresses |= "compression.type" in topic.configs
 
     def _save(self, topics: list[Topic]) -> None:
         self.version += 1
@@ -284,8 +308,7 @@ class TopicStore:
         if kept.version != _VERSION:
             raise TopicsDamaged(f"{_FILE} has version {kept.version}; expected {_VERSION}")
         for topic in kept.topics:
-            self._by_name[topic.name] = topic
-            self._by_id[topic.topic_id] = topic
+            self._index(topic)
 
 
 def name_error(name: str) -> str | None:

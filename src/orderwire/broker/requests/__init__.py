@@ -18,6 +18,7 @@ from orderwire.broker.requests import (
     transaction_admin,
     transactions,
 )
+from orderwire.broker.requests.admin import client_quotas, log_dirs, topic_partitions
 from orderwire.broker.requests.cluster import unsupported_version
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.apis import ApiKey
@@ -67,6 +68,14 @@ HANDLERS: Mapping[int, Handler] = {
     ApiKey.INCREMENTAL_ALTER_CONFIGS: configs.incremental_alter_configs,
     ApiKey.ALTER_PARTITION_REASSIGNMENTS: reassignments.alter_reassignments,
     ApiKey.LIST_PARTITION_REASSIGNMENTS: reassignments.list_reassignments,
+    ApiKey.INCREMENTAL_ALTER_CONFIGS: configs.alter_configs,
+    ApiKey.ALTER_CONFIGS: configs.alter_configs,
+    ApiKey.LIST_CONFIG_RESOURCES: configs.list_config_resources,
+    ApiKey.DESCRIBE_CLIENT_QUOTAS: client_quotas.describe_client_quotas,
+    ApiKey.ALTER_CLIENT_QUOTAS: client_quotas.alter_client_quotas,
+    ApiKey.DESCRIBE_LOG_DIRS: log_dirs.describe_log_dirs,
+    ApiKey.ALTER_REPLICA_LOG_DIRS: log_dirs.alter_replica_log_dirs,
+    ApiKey.DESCRIBE_TOPIC_PARTITIONS: topic_partitions.describe_topic_partitions,
     ApiKey.DESCRIBE_CLUSTER: cluster.describe_cluster,
     ApiKey.DESCRIBE_ACLS: access.describe_acls,
     ApiKey.CREATE_ACLS: access.create_acls,

@@ -131,9 +131,9 @@ def with_replicas(
     assert broker.replicas is not None
     sets_minimum = "min.insync.replicas" in topic.configs and not topic.replicas
     agreed = {
-        name: value
-        for name, value in broker.settings.topics.configs.items()
-        if name.startswith("orderwire.") or name == "min.insync.replicas"
+        name: broker.topics.default_config(name)
+        for name in broker.settings.topics.configs
+        if name.startswith("orderwire.")
     }
     topic = msgspec.structs.replace(topic, configs=agreed | topic.configs)
     alive = [one.broker_id for one in eligible_brokers(broker.replicas.cluster)]
@@ -177,6 +177,7 @@ def _is_single_member(broker: BrokerState) -> bool:
     assert replicas is not None
     return (
         broker.settings.allow_single_member
+        and not broker.dynamic.values("min.insync.replicas")
         and not replicas.has_seen_peers
         and all(set(ids) == {replicas.me} for topic in broker.topics for ids in topic.replicas)
     )

@@ -4,6 +4,8 @@ from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import TypeAlias
 
+from msgspec.structs import replace
+
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
@@ -22,6 +24,8 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, re
 from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import (
     Operation,
+    ResourceType,
+    authorized_operations,
     may_create,
     may_group,
     may_produce_somewhere,
@@ -62,6 +66,7 @@ _Described: TypeAlias = Callable[[Topic], MetadataResponseTopic]
 _KEY_TYPE_GROUP = 0
 _KEY_TYPE_TRANSACTION = 1
 _ENDPOINT_BROKERS = 1
+_NOT_REQUESTED = -(1 << 31)
 _PRODUCER_ID_WAIT_NS = 10 * NS_PER_S
 _UNSUPPORTED_ENDPOINT_TYPE = 115
 _HEAD = Struct(">ii")
@@ -106,7 +111,7 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
     """
     body = request.body
     wanted = body.topics
-    described = _description(broker, request)
+    described = description(broker, request)
     if wanted is None or (request.version == 0 and not wanted):
         topics = [
             described(topic)
@@ -116,6 +121,8 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
     else:
         create = body.allow_auto_topic_creation and broker.topics.auto_create
         topics = [_wanted(broker, request, ask, described, now, create=create) for ask in wanted]
+    if body.include_topic_authorized_operations:
+        topics = [_with_operations(broker, request, topic) for topic in topics]
     response = MetadataResponse(
         brokers=[
             MetadataResponseBroker(one.broker_id, one.host, one.port, one.rack)
@@ -124,9 +131,25 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
         cluster_id=broker.cluster_id,
         controller_id=_controller(broker, request),
         topics=topics,
+        cluster_authorized_operations=_cluster_operations(broker, request),
     )
     hasty = any(topic.error_code in RETRIED_AT_ONCE for topic in topics)
     return reply(request, response, delay_ns=RETRY_DELAY_NS if hasty else 0)
+
+
+def _with_operations(
+    broker: BrokerState, request: Request, topic: MetadataResponseTopic
+) -> MetadataResponseTopic:
+    if topic.name is None or topic.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+        return topic
+    operations = authorized_operations(broker, request, ResourceType.TOPIC, topic.name)
+    return replace(topic, topic_authorized_operations=operations)
+
+
+def _cluster_operations(broker: BrokerState, request: Request) -> int:
+    if not request.body.include_cluster_authorized_operations:
+        return _NOT_REQUESTED
+    return authorized_operations(broker, request, ResourceType.CLUSTER)
 
 
 def brokers_told(broker: BrokerState, request: Request) -> Sequence[BrokerAddress]:
@@ -197,7 +220,7 @@ def _wanted(
     return described(topic)
 
 
-def _description(broker: BrokerState, request: Request) -> _Described:
+def description(broker: BrokerState, request: Request) -> _Described:
     """How this client is told of a topic, in this moment."""
     if broker.replicas is not None:
         return _Replicated(broker, broker.replicas, request).described
@@ -288,6 +311,7 @@ def describe_cluster(broker: BrokerState, request: Request, now: Instant) -> Rep
         )
         return reply(request, refusal)
     response = DescribeClusterResponse(
+        cluster_authorized_operations=_cluster_operations(broker, request),
         cluster_id=broker.cluster_id,
         controller_id=_controller(broker, request),
         brokers=[

@@ -3,11 +3,13 @@
 Sessions are not kept: every response carries session id 0, which clients take as "ask in full".
 """
 
+from msgspec.structs import replace
+
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import LogDamaged, PartitionLog, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply_of_parts
+from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply, reply_of_parts
 from orderwire.broker.requests.permission import Operation, may_topic, unseen_topic
 from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.state import BrokerState
@@ -32,6 +34,12 @@ _PREFERRED_FROM = 11
 
 def fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Send what there is, or wait until there is enough."""
+    if broker.quotas.active:
+        allowed = broker.quotas.fetch_bytes_max(request.client, request.client_id, now)
+        if not allowed:
+            return reply(request, FetchResponse())
+        body = replace(request.body, max_bytes=min(request.body.max_bytes, allowed))
+        request = replace(request, body=body)
     plan = FetchPlan(broker, request, now)
     wait_ns = min(request.body.max_wait_ms * NS_PER_MS, broker.settings.fetch_wait_max_ns)
     if plan.is_beyond(broker):  # the original has to be asked; an error would be delayed anyway
@@ -190,7 +198,7 @@ class FetchPlan:
             responses.append(FetchableTopicResponse(name, topic_id, answers))
         if not (
             at_deadline or failed or self._elsewhere or total >= body.min_bytes or not responses
-        ):
+        ) and not (total and self._has_later_segment()):
             return None
         if failed and RESPONSE_ERRORS.enabled:
             RESPONSE_ERRORS.count(self.request.api.key, responses)
@@ -201,6 +209,15 @@ class FetchPlan:
         )
         delay_ns = RETRY_DELAY_NS if hasty and not total else 0
         return reply_of_parts(self.request, parts, delay_ns=delay_ns)
+
+    def _has_later_segment(self) -> bool:
+        """Whether waiting is futile: a read ends with its segment, and later ones have records."""
+        return any(
+            partition is not None
+            and partition.log.segment_end(ask.fetch_offset) < partition.high_watermark
+            for _, _, asked in self._topics
+            for ask, partition in asked
+        )
 
     def _read(
         self,

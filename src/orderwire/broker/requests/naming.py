@@ -112,6 +112,10 @@ def _altered(broker: BrokerState, request: Request) -> Iterable[Named]:
     ]
 
 
+def _listed(broker: BrokerState, request: Request) -> Iterable[Named]:
+    return [Named(one.name, None, here=False) for one in request.body.topics or broker.topics]
+
+
 def _grown(broker: BrokerState, request: Request) -> Iterable[Named]:
     return [Named(one.name, anew=True) for one in request.body.topics]
 
@@ -141,6 +145,8 @@ _NAMINGS: Mapping[int, _Naming] = {
     ApiKey.ELECT_LEADERS: _elections,
     ApiKey.DESCRIBE_CONFIGS: _described,
     ApiKey.INCREMENTAL_ALTER_CONFIGS: _altered,
+    ApiKey.ALTER_CONFIGS: _altered,
+    ApiKey.DESCRIBE_TOPIC_PARTITIONS: _listed,
     ApiKey.CREATE_PARTITIONS: _grown,
     ApiKey.DELETE_TOPICS: _deleted,
     ApiKey.FIND_COORDINATOR: _coordinators,

@@ -33,6 +33,8 @@ _MAY_NOT = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 LATEST = -1
 EARLIEST = -2
 MAX_TIMESTAMP = -3
+EARLIEST_LOCAL = -4
+LATEST_TIERED = -5
 
 
 def list_offsets(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
@@ -64,8 +66,10 @@ def _offset_at(
     if error is not ErrorCode.NONE:
         return ListOffsetsPartitionResponse(index, error)
     log = partition.log
-    if ask.timestamp == EARLIEST:
+    if ask.timestamp in (EARLIEST, EARLIEST_LOCAL):
         return _found(partition, -1, log.start_offset)
+    if ask.timestamp == LATEST_TIERED:
+        return _timed(partition, None, 0)
     if _high_watermark_may_be_stale(partition):
         return ListOffsetsPartitionResponse(index, ErrorCode.LEADER_NOT_AVAILABLE)
     end = partition.high_watermark

@@ -9,6 +9,7 @@ __all__ = [
     "FORBIDDEN",
     "Operation",
     "ResourceType",
+    "authorized_operations",
     "may",
     "may_cluster",
     "may_create",
@@ -22,6 +23,26 @@ __all__ = [
 
 FORBIDDEN = (ErrorCode.TOPIC_AUTHORIZATION_FAILED,)
 """What is said of a topic that is there."""
+_CONFIGS = (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)
+_CHANGES = (Operation.CREATE, Operation.ALTER)
+_OPERATIONS = {
+    ResourceType.TOPIC: (*_CONFIGS, *_CHANGES, Operation.READ, Operation.WRITE, Operation.DELETE),
+    ResourceType.GROUP: (*_CONFIGS, Operation.READ, Operation.DELETE),
+    ResourceType.CLUSTER: (
+        *_CONFIGS,
+        *_CHANGES,
+        Operation.CLUSTER_ACTION,
+        Operation.IDEMPOTENT_WRITE,
+    ),
+}
+
+
+def authorized_operations(
+    broker: BrokerState, request: Request, kind: ResourceType, name: str = CLUSTER_NAME
+) -> int:
+    """Return the bit field of the client's permitted operations; 0 if it may not describe."""
+    permitted = [op for op in _OPERATIONS[kind] if may(broker, request.client, op, kind, name)]
+    return sum(1 << op for op in permitted) if Operation.DESCRIBE in permitted else 0
 
 
 def may(

@@ -1,4 +1,4 @@
-"""Produce: append record batches as they came."""
+"""Produce: append record batches."""
 
 from functools import partial
 
@@ -26,6 +26,7 @@ from orderwire.broker.requests.produce_waiting import (
     produced,
     refused_single,
 )
+from orderwire.broker.requests.recompression import Refusals, recompress
 from orderwire.broker.requests.verification import verifies_produce
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.produce import (
@@ -55,12 +56,17 @@ _CLIENT_ID_AT = 10
 
 
 def produce(
-    broker: BrokerState, request: Request, now: Instant, *, verified: bool = False
+    broker: BrokerState,
+    request: Request,
+    now: Instant,
+    *,
+    verified: bool = False,
+    unconverted: Refusals | None = None,
 ) -> Reply | Outcome:
     """Append every batch and tell its offset.
 
     With acks=0 there is no reply; then an error closes the connection, which is the only way to
-    tell the producer (it asks for metadata again).
+    tell the producer (it asks for metadata again). `unconverted` is passed after recompression.
     """
     body = request.body
     acks = body.acks
@@ -75,6 +81,11 @@ def produce(
         elif verifies_produce(broker, request, partial(produce, broker, verified=True), now):
             return Outcome.PARKED
     by_id = request.version >= BY_ID_FROM
+    if broker.topics.recompresses and unconverted is None and not whole:
+        found = [_topic_name(broker, request, each, now, by_id=by_id) for each in body.topic_data]
+        names = ["" if error else name for name, error in found]
+        if recompress(broker, request, names, _converted, now):
+            return Outcome.BUSY
     responses: list[TopicProduceResponse] = []
     waiting = ProduceWaiting(broker, request, responses)
     failed = hasty = appended = False
@@ -94,6 +105,8 @@ def produce(
                 answer = PartitionProduceResponse(data.index, error, -1)
             elif partition.topic in INTERNAL_TOPICS:
                 answer = PartitionProduceResponse(data.index, ErrorCode.INVALID_TOPIC_EXCEPTION, -1)
+            elif unconverted and (name, data.index) in unconverted:
+                answer = produced(partition, unconverted[name, data.index], now)
             elif partition.replica is not None and data.records:
                 waiting.ask(partition, answers, data.records, now)
                 continue
@@ -118,6 +131,12 @@ def produce(
         return waiting.reply()
     delay_ns = RETRY_DELAY_NS if hasty else 0
     return reply(request, ProduceResponse(responses), durable=appended, delay_ns=delay_ns)
+
+
+def _converted(
+    broker: BrokerState, request: Request, now: Instant, unconverted: Refusals
+) -> Reply | Outcome:
+    return produce(broker, request, now, verified=True, unconverted=unconverted)
 
 
 def _topic_name(
@@ -189,6 +208,8 @@ def produce_single(
     partition = broker.partition(name, index)
     if partition is None or not records or acks not in ACKS_WITH_REPLY or name in INTERNAL_TOPICS:
         return None
+    if (config := partition.log.config).log_append_time or config.compression is not None:
+        return None
     if partition.replica is not None and not partition.replica.takes_produce:
         return None  # it may be held until ours does
     if not may(broker, client, Operation.WRITE, ResourceType.TOPIC, name):
@@ -218,7 +239,7 @@ def _append(
             data.index, ErrorCode.INVALID_RECORD, -1, error_message="no record batch"
         )
     assert isinstance(data.records, memoryview)
-    return produced(partition, _store(broker, partition, data.records, now))
+    return produced(partition, _store(broker, partition, data.records, now), now)
 
 
 def _store(

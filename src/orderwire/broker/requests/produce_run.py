@@ -64,7 +64,12 @@ def produce_run(
         broker, client, Operation.WRITE, ResourceType.TOPIC, partition.topic
     ):
         return None
-    if partition.topic in INTERNAL_TOPICS:
+    config = partition.log.config
+    if (
+        partition.topic in INTERNAL_TOPICS
+        or config.log_append_time
+        or config.compression is not None
+    ):
         return None
     if partition.replica is not None:
         if not partition.replica.takes_produce:

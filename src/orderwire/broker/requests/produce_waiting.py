@@ -1,7 +1,9 @@
 """Produce requests that wait for replicas: answered when every partition's replica has answered."""
 
+from contextlib import suppress
+
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import Appended, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Reply, Request, framed, reply
 from orderwire.broker.state import BrokerState
@@ -47,7 +49,7 @@ class ProduceWaiting:
         self._broker = broker
         self._request = request
         self._responses = responses
-        self._slots: list[tuple[list[PartitionProduceResponse], int, Partition]] = []
+        self._slots: list[tuple[list[PartitionProduceResponse], int, Partition, Instant]] = []
         self._asked: dict[int, int] = {}
         """What each replica is to be asked under, by position."""
         self._missing = 0
@@ -76,7 +78,7 @@ class ProduceWaiting:
         assert replicas is not None
         position = len(self._slots)
         answers.append(PartitionProduceResponse(partition.index))
-        self._slots.append((answers, len(answers) - 1, partition))
+        self._slots.append((answers, len(answers) - 1, partition, now))
         self._missing += 1
         acks = self._request.body.acks or 1
         connection = self._request.client.connection
@@ -85,8 +87,8 @@ class ProduceWaiting:
 
     def answered(self, position: int, result: Appended | Refused) -> None:
         """Take a replica's answer."""
-        answers, at, partition = self._slots[position]
-        answers[at] = produced(partition, result)
+        answers, at, partition, asked_at = self._slots[position]
+        answers[at] = produced(partition, result, asked_at)
         self._asked.pop(position, None)
         self._missing -= 1
         if self._missing == 0 and self.complete:
@@ -106,8 +108,8 @@ class ProduceWaiting:
         waiting = list(self._asked)
         self.leave()
         for position in waiting:
-            answers, at, partition = self._slots[position]
-            answers[at] = produced(partition, _TIMED_OUT)
+            answers, at, partition, _ = self._slots[position]
+            answers[at] = refusal(partition.index, _TIMED_OUT)
         return self.reply()
 
     def leave(self) -> None:
@@ -255,12 +257,22 @@ def refused_single(
     )
 
 
-def produced(partition: Partition, result: Appended | Refused) -> PartitionProduceResponse:
+def produced(
+    partition: Partition, result: Appended | Refused, asked_at: Instant
+) -> PartitionProduceResponse:
     """A partition's part of a response."""
     if isinstance(result, Refused):
         return refusal(partition.index, result)
+    log, offset, append_ms = partition.log, result.base_offset, -1
+    if log.config.log_append_time:
+        append_ms = asked_at // NS_PER_MS + log.config.clock_offset_ms
+        if offset >= log.start_offset and not log.is_closed:
+            with suppress(
+                StorageError, StopIteration
+            ):  # a retry gets the time of its first attempt
+                append_ms = next(log.batches(offset, offset + 1)).max_timestamp
     return PartitionProduceResponse(
-        partition.index, ErrorCode.NONE, result.base_offset, -1, partition.log.start_offset
+        partition.index, ErrorCode.NONE, offset, append_ms, log.start_offset
     )
 
 

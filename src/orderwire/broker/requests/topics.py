@@ -4,7 +4,7 @@ from functools import partial
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import StorageFull
-from orderwire.broker.metadata.topic_config import TOPIC_KEYS, Refusal
+from orderwire.broker.metadata.topic_config import TOPIC_KEYS, Refusal, upgrade_refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.changes import (
@@ -134,7 +134,8 @@ def _checked(broker: BrokerState, ask: CreatableTopic) -> Topic | Refusal:
     made = broker.topics.create(ask.name, partitions, configs, dry_run=True)
     if alone or isinstance(made, Refusal):
         return made
-    return with_replicas(broker, made, ask.replication_factor, assigned)
+    refusal = None if broker.upgraded else upgrade_refusal(made.configs)
+    return refusal or with_replicas(broker, made, ask.replication_factor, assigned)
 
 
 def _created(broker: BrokerState, name: str, made: Topic | Refusal) -> CreatableTopicResult:

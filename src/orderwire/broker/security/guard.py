@@ -130,15 +130,16 @@ class _Kept(msgspec.Struct):
 class FileSecurityStore:
     """Users and rules of a broker that is alone, in one file of its data directory."""
 
-    def __init__(self, files: Storage, chance: Random) -> None:
-        """Read the file, or begin one.  Raises SecurityDamaged."""
+    def __init__(self, files: Storage, chance: Random, *, lazy: bool = False) -> None:
+        """Read the file, or begin one (if `lazy`, at the first change).  Raises SecurityDamaged."""
         self._files = files
         self._guard: Guard | None = None
         data = files.read_file(_FILE)
         if data is None:
             secret = chance.getrandbits(8 * SECRET_BYTES).to_bytes(SECRET_BYTES, "big")
             self._kept = _Kept(_VERSION, secret, {}, [])
-            self._save(self._kept)
+            if not lazy:
+                self._save(self._kept)
             return
         try:
             self._kept = msgspec.json.decode(data, type=_Kept)

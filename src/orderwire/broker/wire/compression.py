@@ -1,4 +1,4 @@
-"""The codecs of record batches.  The broker decompresses to validate, and stores what was sent.
+"""The codecs of record batches.  The broker decompresses to validate and to change the codec.
 
 Snappy travels in the framing of xerial's snappy-java, which every Kafka client writes; readers
 accept a bare snappy block as well.
@@ -41,19 +41,22 @@ class Compression(enum.IntEnum):
     ZSTD = 4
 
 
-def compress(codec: Compression, data: bytes) -> bytes:
-    """Pack the records of a batch."""
+def compress(codec: Compression, data: bytes, level: int | None = None) -> bytes:
+    """Pack the records of a batch, at the codec's default level unless one is given."""
     match codec:
         case Compression.NONE:
             return data
         case Compression.GZIP:
-            return bytes(cramjam.gzip.compress(data))
+            return bytes(cramjam.gzip.compress(data, level=level))
         case Compression.SNAPPY:
             return _snappy_frames(data)
         case Compression.LZ4:
-            return bytes(cramjam.lz4.compress(data))
+            # Kafka's Java client reads only frames of independent blocks.
+            frame = cramjam.lz4.Compressor(level, content_checksum=False, block_linked=False)
+            frame.compress(data)
+            return bytes(frame.finish())
         case Compression.ZSTD:
-            return bytes(cramjam.zstd.compress(data))
+            return bytes(cramjam.zstd.compress(data, level=level))
 
 
 def decompress(attributes: int, data: Buffer, limit: int | None = None) -> Buffer:

@@ -80,6 +80,8 @@ def _sources() -> dict[str, str]:
 def load_message(name: str) -> Message:
     """Read one definition by its name, such as ProduceRequest."""
     text = _sources()[f"common/message/{name}.json"]
+    if name == "AlterClientQuotasResponse":  # its request has a different struct of this name
+        text = text.replace("[]EntryData", "[]EntryResult")
     raw: dict[str, Any] = json.loads(_COMMENT.sub("", text))
     shared = {struct["name"]: struct["fields"] for struct in raw.get("commonStructs", ())}
     return Message(

@@ -24,6 +24,7 @@ _PYTHON_TYPES = {
     "int16": "int",
     "int32": "int",
     "int64": "int",
+    "float64": "float",
     "string": "str",
     "uuid": "bytes",
     "bytes": "Buffer",

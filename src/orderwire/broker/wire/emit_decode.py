@@ -1,5 +1,6 @@
 """Writes the decoding function of one layout."""
 
+import re
 from collections.abc import Callable
 
 from orderwire.broker.wire.layout import FIXED, SIZES, Layout, Slot
@@ -43,7 +44,7 @@ def decode_function(
     slots = (*layout.plain, *layout.tagged)
     arguments = ", ".join(f"{slot.field.name}={local(slot)}" for slot in slots)
     body = writer.lines
-    if any("size" in line for line in body):
+    if any(re.search(r"\bsize\b", line) for line in body):
         body = ["    size = len(data)", *body]
     return [
         f"def _decode_{names(layout)}(data: memoryview, at: int) -> tuple[{layout.name}, int]:",

@@ -63,7 +63,8 @@ class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
         """Return what is demanded; None: nothing.  Raises click.UsageError."""
         if self.allow_without_acl and not self.authorize:
             raise click.UsageError("--allow-without-acl requires --authorize")
-        if not (self.sasl or sasl_elsewhere):
+        anonymous_acls = self.allow_without_acl and self.users is None
+        if not (self.sasl or sasl_elsewhere or anonymous_acls):
             if self.authorize or self.users is not None or self.super_user:
                 raise click.UsageError("--authorize, --users and --super-user require --sasl")
             return None

@@ -10,7 +10,10 @@ from orderwire.broker.wire.api import Api
 from orderwire.broker.wire.generated import (
     add_offsets_to_txn,
     add_partitions_to_txn,
+    alter_client_quotas,
+    alter_configs,
     alter_partition_reassignments,
+    alter_replica_log_dirs,
     alter_user_scram_credentials,
     api_versions,
     consumer_group_describe,
@@ -23,10 +26,13 @@ from orderwire.broker.wire.generated import (
     delete_records,
     delete_topics,
     describe_acls,
+    describe_client_quotas,
     describe_cluster,
     describe_configs,
     describe_groups,
+    describe_log_dirs,
     describe_producers,
+    describe_topic_partitions,
     describe_transactions,
     describe_user_scram_credentials,
     elect_leaders,
@@ -38,6 +44,7 @@ from orderwire.broker.wire.generated import (
     init_producer_id,
     join_group,
     leave_group,
+    list_config_resources,
     list_groups,
     list_offsets,
     list_partition_reassignments,
@@ -61,7 +68,10 @@ class ApiKey(enum.IntEnum):
 
     ADD_OFFSETS_TO_TXN = 25
     ADD_PARTITIONS_TO_TXN = 24
+    ALTER_CLIENT_QUOTAS = 49
+    ALTER_CONFIGS = 33
     ALTER_PARTITION_REASSIGNMENTS = 45
+    ALTER_REPLICA_LOG_DIRS = 34
     ALTER_USER_SCRAM_CREDENTIALS = 51
     API_VERSIONS = 18
     CONSUMER_GROUP_DESCRIBE = 69
@@ -74,10 +84,13 @@ class ApiKey(enum.IntEnum):
     DELETE_RECORDS = 21
     DELETE_TOPICS = 20
     DESCRIBE_ACLS = 29
+    DESCRIBE_CLIENT_QUOTAS = 48
     DESCRIBE_CLUSTER = 60
     DESCRIBE_CONFIGS = 32
     DESCRIBE_GROUPS = 15
+    DESCRIBE_LOG_DIRS = 35
     DESCRIBE_PRODUCERS = 61
+    DESCRIBE_TOPIC_PARTITIONS = 75
     DESCRIBE_TRANSACTIONS = 65
     DESCRIBE_USER_SCRAM_CREDENTIALS = 50
     ELECT_LEADERS = 43
@@ -89,6 +102,7 @@ class ApiKey(enum.IntEnum):
     INIT_PRODUCER_ID = 22
     JOIN_GROUP = 11
     LEAVE_GROUP = 13
+    LIST_CONFIG_RESOURCES = 74
     LIST_GROUPS = 16
     LIST_OFFSETS = 2
     LIST_PARTITION_REASSIGNMENTS = 46
@@ -135,7 +149,7 @@ APIS: tuple[Api, ...] = (
         key=2,
         name="ListOffsets",
         oldest=1,
-        newest=7,
+        newest=10,
         advertised_oldest=1,
         flexible_from=6,
         decode_request=list_offsets.decode_list_offsets_request,
@@ -456,6 +470,42 @@ APIS: tuple[Api, ...] = (
         encode_response=describe_configs.encode_describe_configs_response,
     ),
     Api(
+        key=33,
+        name="AlterConfigs",
+        oldest=0,
+        newest=2,
+        advertised_oldest=0,
+        flexible_from=2,
+        decode_request=alter_configs.decode_alter_configs_request,
+        encode_request=alter_configs.encode_alter_configs_request,
+        decode_response=alter_configs.decode_alter_configs_response,
+        encode_response=alter_configs.encode_alter_configs_response,
+    ),
+    Api(
+        key=34,
+        name="AlterReplicaLogDirs",
+        oldest=1,
+        newest=2,
+        advertised_oldest=1,
+        flexible_from=2,
+        decode_request=alter_replica_log_dirs.decode_alter_replica_log_dirs_request,
+        encode_request=alter_replica_log_dirs.encode_alter_replica_log_dirs_request,
+        decode_response=alter_replica_log_dirs.decode_alter_replica_log_dirs_response,
+        encode_response=alter_replica_log_dirs.encode_alter_replica_log_dirs_response,
+    ),
+    Api(
+        key=35,
+        name="DescribeLogDirs",
+        oldest=1,
+        newest=4,
+        advertised_oldest=1,
+        flexible_from=2,
+        decode_request=describe_log_dirs.decode_describe_log_dirs_request,
+        encode_request=describe_log_dirs.encode_describe_log_dirs_request,
+        decode_response=describe_log_dirs.decode_describe_log_dirs_response,
+        encode_response=describe_log_dirs.encode_describe_log_dirs_response,
+    ),
+    Api(
         key=36,
         name="SaslAuthenticate",
         oldest=0,
@@ -552,6 +602,30 @@ APIS: tuple[Api, ...] = (
         encode_response=offset_delete.encode_offset_delete_response,
     ),
     Api(
+        key=48,
+        name="DescribeClientQuotas",
+        oldest=0,
+        newest=1,
+        advertised_oldest=0,
+        flexible_from=1,
+        decode_request=describe_client_quotas.decode_describe_client_quotas_request,
+        encode_request=describe_client_quotas.encode_describe_client_quotas_request,
+        decode_response=describe_client_quotas.decode_describe_client_quotas_response,
+        encode_response=describe_client_quotas.encode_describe_client_quotas_response,
+    ),
+    Api(
+        key=49,
+        name="AlterClientQuotas",
+        oldest=0,
+        newest=1,
+        advertised_oldest=0,
+        flexible_from=1,
+        decode_request=alter_client_quotas.decode_alter_client_quotas_request,
+        encode_request=alter_client_quotas.encode_alter_client_quotas_request,
+        decode_response=alter_client_quotas.decode_alter_client_quotas_response,
+        encode_response=alter_client_quotas.encode_alter_client_quotas_response,
+    ),
+    Api(
         key=50,
         name="DescribeUserScramCredentials",
         oldest=0,
@@ -580,6 +654,18 @@ APIS: tuple[Api, ...] = (
         name="DescribeCluster",
         oldest=0,
         newest=1,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=describe_cluster.decode_describe_cluster_request,
+        encode_request=describe_cluster.encode_describe_cluster_request,
+        decode_response=describe_cluster.decode_describe_cluster_response,
+        encode_response=describe_cluster.encode_describe_cluster_response,
+    ),
+    Api(
+        key=60,
+        name="DescribeCluster",
+        oldest=0,
+        newest=2,
         advertised_oldest=0,
         flexible_from=0,
         decode_request=describe_cluster.decode_describe_cluster_request,
@@ -646,5 +732,29 @@ APIS: tuple[Api, ...] = (
         encode_request=consumer_group_describe.encode_consumer_group_describe_request,
         decode_response=consumer_group_describe.decode_consumer_group_describe_response,
         encode_response=consumer_group_describe.encode_consumer_group_describe_response,
+    ),
+    Api(
+        key=74,
+        name="ListConfigResources",
+        oldest=0,
+        newest=1,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=list_config_resources.decode_list_config_resources_request,
+        encode_request=list_config_resources.encode_list_config_resources_request,
+        decode_response=list_config_resources.decode_list_config_resources_response,
+        encode_response=list_config_resources.encode_list_config_resources_response,
+    ),
+    Api(
+        key=75,
+        name="DescribeTopicPartitions",
+        oldest=0,
+        newest=0,
+        advertised_oldest=0,
+        flexible_from=0,
+        decode_request=describe_topic_partitions.decode_describe_topic_partitions_request,
+        encode_request=describe_topic_partitions.encode_describe_topic_partitions_request,
+        decode_response=describe_topic_partitions.decode_describe_topic_partitions_response,
+        encode_response=describe_topic_partitions.encode_describe_topic_partitions_response,
     ),
 )
