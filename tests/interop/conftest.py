@@ -18,6 +18,7 @@ IN_A_CLUSTER = {
     "test_aiokafka",
     "test_cli_topic",
     "test_confluent_kafka",
+    "test_go_clients",
     "test_java_client",
     "test_kafka_python",
     "test_kafkajs",

@@ -65,7 +65,6 @@ HANDLERS: Mapping[int, Handler] = {
     ApiKey.CREATE_PARTITIONS: topics.create_partitions,
     ApiKey.DELETE_GROUPS: groups.delete_groups,
     ApiKey.ELECT_LEADERS: elections.elect_leaders,
-    ApiKey.INCREMENTAL_ALTER_CONFIGS: configs.incremental_alter_configs,
     ApiKey.ALTER_PARTITION_REASSIGNMENTS: reassignments.alter_reassignments,
     ApiKey.LIST_PARTITION_REASSIGNMENTS: reassignments.list_reassignments,
     ApiKey.INCREMENTAL_ALTER_CONFIGS: configs.alter_configs,

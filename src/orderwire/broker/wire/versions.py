@@ -63,7 +63,6 @@ SERVED = (
     ServedApi("IncrementalAlterConfigs", 0, 1),
     ServedApi("AlterPartitionReassignments", 0, 1),
     ServedApi("ListPartitionReassignments", 0, 0),
-    ServedApi("DescribeCluster", 0, 1),
     ServedApi("DescribeCluster", 0, 2),
     ServedApi("DescribeAcls", 1, 3),
     ServedApi("CreateAcls", 1, 3),
