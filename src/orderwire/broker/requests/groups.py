@@ -18,6 +18,7 @@ from orderwire.broker.consumer_groups.responses import join_response as join_res
 from orderwire.broker.consumer_groups.responses import sync_response as sync_response
 from orderwire.broker.coordinators import Coordinator, kept_by_all
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.broker.log import Refused
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.permission import (
     Operation,
@@ -27,6 +28,7 @@ from orderwire.broker.requests.permission import (
     may_group,
     may_topic,
 )
+from orderwire.broker.requests.verification import after_verification
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.delete_groups import DeletableGroupResult, DeleteGroupsResponse
 from orderwire.broker.wire.generated.describe_groups import (
@@ -207,10 +209,20 @@ def txn_offset_commit(broker: BrokerState, request: Request, now: Instant) -> Re
     if isinstance(at, ErrorCode):
         return _elsewhere(request, respond({}, at))
     producer = body.producer_id, body.producer_epoch
-    error = at.groups.transactional_commit_error(
-        body.group_id, body.member_id, body.group_instance_id, body.generation_id, producer
+
+    def verified(refused: Refused | None, later: Instant) -> Reply | Outcome:
+        shard = broker.coordinator(body.group_id) if refused is None else refused.error
+        if isinstance(shard, ErrorCode):
+            return _elsewhere(request, respond({}, shard))
+        error = shard.groups.transactional_commit_error(
+            body.group_id, body.member_id, body.group_instance_id, body.generation_id, producer
+        )
+        return _commit(broker, request, shard, error, respond, later, producer=producer)
+
+    target = [(at.partition.topic, at.partition.index)]
+    return after_verification(
+        broker, request, body.transactional_id, *producer, target, verified, now
     )
-    return _commit(broker, request, at, error, respond, now, producer=producer)
 
 
 def _commit(

@@ -1,0 +1,283 @@
+"""Both group protocols with confluent-kafka and Kafka's tools; Apache Kafka is the reference."""
+
+import json
+import subprocess
+import time
+from contextlib import ExitStack
+
+import pytest
+from apache_kafka import java, running_kafka, tool
+from broker_harness.transactional import SECONDS, client, create, producer
+from confluent_kafka import (
+    Consumer,
+    ConsumerGroupState,
+    ConsumerGroupTopicPartitions,
+    ConsumerGroupType,
+    KafkaError,
+    KafkaException,
+    Producer,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient, NewPartitions
+
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.launch.cluster import ClusterProcess
+
+pytestmark = pytest.mark.interop
+OPTIONS = ("--group-consumer-heartbeat-interval-ms=100", "--rebalance-delay-ms=0")
+KAFKA = ("group.consumer.heartbeat.interval.ms=100", "group.consumer.min.heartbeat.interval.ms=100")
+
+
+@pytest.fixture(scope="module")
+def standalone(tmp_path_factory):
+    with BrokerProcess.start(tmp_path_factory.mktemp("broker") / "data", *OPTIONS) as process:
+        yield process.address
+    assert "Traceback" not in process.log.read_text()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with ClusterProcess.start(tmp_path_factory.mktemp("cluster"), *OPTIONS) as processes:
+        yield processes
+    assert not any("Traceback" in one.log.read_text() for one in processes.brokers)
+
+
+@pytest.fixture(scope="module")
+def kafka(tmp_path_factory):
+    with running_kafka(tmp_path_factory.mktemp("kafka"), *KAFKA) as address:
+        yield address
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        "standalone",
+        pytest.param("cluster", marks=pytest.mark.extended),
+        pytest.param("kafka", marks=pytest.mark.extended),
+    ],
+)
+def address(request):
+    server = request.getfixturevalue(request.param)
+    return server if isinstance(server, str) else server.address
+
+
+class Group(ExitStack):
+    """Consumers of the topic with the group's name. No partition may ever have two owners."""
+
+    def __init__(self, address, name):
+        super().__init__()
+        self.address, self.name = address, create(address, name, 4)
+        self.admin = AdminClient(client(address))
+        self.members, self.values, self.errors, self.revocations = [], [], [], 0
+
+    def join(self, protocol="consumer", topic=None, **settings):
+        if protocol == "classic":
+            settings["heartbeat_interval_ms"] = 100
+        settings |= {"auto_offset_reset": "earliest", "fetch_wait_max_ms": 20}
+        made = Consumer(
+            client(self.address, group_id=self.name, group_protocol=protocol, **settings)
+        )
+        made.subscribe([topic or self.name], on_revoke=self._revoked)
+        self.members.append(made)
+        self.callback(made.close)
+        return made
+
+    def _revoked(self, *_):
+        self.revocations += 1
+
+    def leave(self, member):
+        self.members.remove(member)
+        member.close()
+
+    def shares(self):
+        owned = [{(p.topic, p.partition) for p in each.assignment()} for each in self.members]
+        assert sum(map(len, owned)) == len(set().union(*owned))
+        return [len(each) for each in owned]
+
+    def until(self, done):
+        deadline = time.monotonic() + SECONDS
+        while not done():
+            assert time.monotonic() < deadline, (self.shares(), self.values, self.errors)
+            for member in self.members:
+                if (message := member.poll(0.01)) is not None and message.error():
+                    self.errors.append(message.error())
+                elif message is not None:
+                    self.values.append(message.value())
+                self.shares()
+
+    def settle(self, *shares):
+        self.until(lambda: self.shares() == list(shares))
+
+    def transfer(self, value):
+        """Write a value to each partition, and check that the group reads nothing else."""
+        writer = Producer(client(self.address))
+        for index in range(4):
+            writer.produce(self.name, value, partition=index)
+        assert writer.flush(SECONDS) == 0
+        self.until(lambda: self.values.count(value) >= 4)
+        assert self.values == [value] * 4
+        self.values.clear()
+
+    def describe(self):
+        return self.admin.describe_consumer_groups([self.name])[self.name].result(SECONDS)
+
+
+def test_members_share_partitions_and_take_over_at_the_committed_offsets(address):
+    with Group(address, "share") as group:
+        first, _ = group.join(), group.join()
+        group.settle(2, 2)
+        group.transfer(b"one")
+        group.until(lambda: group.describe().state == ConsumerGroupState.STABLE)
+        described = group.describe()
+        assert (described.type, described.partition_assignor) == (
+            ConsumerGroupType.CONSUMER,
+            "uniform",
+        )
+        assert [len(each.target_assignment.topic_partitions) for each in described.members] == [
+            2,
+            2,
+        ]
+        listed = group.admin.list_consumer_groups(types={ConsumerGroupType.CONSUMER})
+        assert "share" in [each.group_id for each in listed.result(SECONDS).valid]
+        group.leave(first)
+        group.transfer(b"two")
+        assert group.errors == []
+
+
+def test_a_pattern_follows_created_grown_and_deleted_topics(address):
+    with Group(address, "match") as group:
+        group.join(topic="^match.*", group_remote_assignor="range")
+        group.settle(4)
+        create(address, "match-too", 1)
+        group.settle(5)
+        group.admin.create_partitions([NewPartitions("match-too", 3)])["match-too"].result(SECONDS)
+        group.settle(7)
+        group.admin.delete_topics(["match"])["match"].result(SECONDS)
+        group.settle(3)
+        assert group.describe().partition_assignor == "range"
+
+
+def test_a_static_member_restarts_without_disturbing_the_others(address):
+    with Group(address, "static") as group:
+        group.join()
+        static = group.join(group_instance_id="one")
+        group.settle(2, 2)
+        group.leave(static)
+        revocations = group.revocations
+        group.join(group_instance_id="one")
+        group.settle(2, 2)
+        assert group.revocations == revocations
+        group.join(group_instance_id="one")
+        group.until(lambda: group.errors)
+        assert "instance" in group.errors[0].str()
+
+
+@pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
+def test_a_group_changes_protocol_while_it_runs(address, strategy):
+    # librdkafka's sticky assignor stores user data, which a classic member of either kind may send.
+    with Group(address, f"migrate-{strategy}") as group:
+        old = group.join("classic", partition_assignment_strategy=strategy)
+        group.transfer(b"classic")
+        new = group.join()
+        group.settle(2, 2)
+        group.transfer(b"mixed")
+        group.leave(old)
+        group.transfer(b"consumer")
+        group.join("classic", partition_assignment_strategy=strategy)
+        group.settle(2, 2)
+        group.leave(new)
+        group.transfer(b"classic again")
+        group.until(lambda: group.describe().type == ConsumerGroupType.CLASSIC)
+
+
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_a_transaction_commits_offsets_only_for_a_current_member(address, protocol):
+    with Group(address, f"atomic-{protocol}") as group:
+        member = group.join(protocol, enable_auto_commit=False)
+        group.transfer(b"one")
+        writer, offsets = producer(address, group.name), [TopicPartition(group.name, 0, 1)]
+        writer.begin_transaction()
+        writer.send_offsets_to_transaction(offsets, outdated := member.consumer_group_metadata())
+        asked = [ConsumerGroupTopicPartitions(group.name, [TopicPartition(group.name, 0)])]
+        pending = group.admin.list_consumer_group_offsets(asked)[group.name].result(SECONDS)
+        assert pending.topic_partitions[0].offset < 0
+        writer.commit_transaction()
+        assert member.committed(offsets, SECONDS)[0].offset == 1
+        group.join(protocol)
+        group.settle(2, 2)
+        writer.begin_transaction()
+        with pytest.raises(KafkaException) as refused:
+            writer.send_offsets_to_transaction(offsets, outdated)
+        assert refused.value.args[0].code() == KafkaError.ILLEGAL_GENERATION
+        writer.abort_transaction()
+
+
+@pytest.mark.extended
+def test_members_keep_their_partitions_when_the_coordinator_is_killed(cluster):
+    with Group(cluster.address, "failover") as group:
+        first, _ = group.join(), group.join()
+        group.settle(2, 2)
+        group.transfer(b"before")
+        before, revocations = group.describe(), group.revocations
+        index = [each.address for each in cluster.brokers].index(
+            f"{before.coordinator.host}:{before.coordinator.port}"
+        )
+        cluster.kill(index)
+        group.transfer(b"after")
+        after = group.describe()
+        assert after.coordinator.id != before.coordinator.id
+        assert [m.member_id for m in after.members] == [m.member_id for m in before.members]
+        assert group.revocations == revocations
+        group.leave(first)
+        group.transfer(b"alone")
+        cluster.restart(index)
+
+
+@pytest.mark.extended
+def test_kafkas_tools(standalone):
+    def rows(*arguments):
+        output = tool("consumer.group.ConsumerGroupCommand", standalone, *arguments)
+        return [line.split() for line in output.splitlines() if line.startswith("tool-")]
+
+    names = ["tool-classic", "tool-consumer"]
+    both = [f"--group={name}" for name in names]
+    with Group(standalone, names[0]) as classic, Group(standalone, names[1]) as modern:
+        for group in (classic, modern):
+            member = group.join(group.name.removeprefix("tool-"))
+            group.transfer(b"one")
+            member.commit(asynchronous=False)
+        assert sorted(rows("--list", "--type", "--state")) == [
+            ["tool-classic", "Classic", "Stable"],
+            ["tool-consumer", "Consumer", "Stable"],
+        ]
+        listed = tool("GroupsCommand", standalone, "--list").split()
+        assert [listed[listed.index(name) + 1] for name in names] == ["Classic", "Consumer"]
+        assert [row[3:6] for row in rows("--describe", *both)] == [["1", "1", "0"]] * 8
+        assert [row[-1] for row in rows("--describe", "--members", *both)] == ["4", "4"]
+        states = [row[-3:] for row in rows("--describe", "--state", *both)]
+        assert states == [["range", "Stable", "1"], ["uniform", "Stable", "1"]]
+    reset = rows("--reset-offsets", "--to-earliest", "--all-topics", "--execute", *both)
+    assert [row[-1] for row in reset] == ["0"] * 8
+    for name in names:
+        rows("--delete-offsets", f"--group={name}", f"--topic={name}:0")
+    assert sorted(row[2:4] for row in rows("--describe", *both)) == [[p, "0"] for p in "112233"]
+    rows("--delete", *both)
+    assert not [
+        each
+        for each in classic.admin.list_consumer_groups().result().valid
+        if each.group_id in names
+    ]
+
+    package = "org.apache.kafka.tools.consumer"
+    command = [*java("kafka_2.13", "kafka-tools"), f"{package}.ConsoleConsumer"]
+    command += [f"--bootstrap-server={standalone}", "--topic=__consumer_offsets", "--partition=0"]
+    command += [
+        "--offset=earliest",
+        "--timeout-ms=3000",
+        f"--formatter={package}.OffsetsMessageFormatter",
+    ]
+    output = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
+    records = json.loads(f"[{output.replace('}{', '},{')}]")
+    key = {"group": names[1], "topic": names[1], "partition": 0}
+    values = [each["value"] for each in records if each["key"]["data"] == key]
+    assert [value and value["data"]["offset"] for value in values][-3:] == [1, 0, None]

@@ -1,0 +1,213 @@
+"""`__consumer_offsets` on a standalone broker: its records, migration, snapshots and failures."""
+
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+from broker_harness.nodes import START, Node, decode
+
+from orderwire.broker import internal_topics
+from orderwire.broker.consumer_groups import group_model as model
+from orderwire.broker.consumer_groups.journal import Journal, frame
+from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.flush import Flush
+from orderwire.broker.log import MemoryStorage
+from orderwire.broker.log.faulty import FaultyStorage
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.generated import offset_commit, offset_fetch
+from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
+from orderwire.broker.wire.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
+from orderwire.broker.wire.generated.sync_group import SyncGroupRequest
+from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kernel import NS_PER_MS, NS_PER_S
+
+FIXTURE = Path(__file__).parents[1] / "data" / "consumer-offsets-1.log"
+COMMITTED = model.CommittedOffset(5, 2, "é", START)
+RECORDS = [
+    model.OffsetRecord("g", "t", 1, COMMITTED),
+    model.OffsetRecord("g", "t", 1, model.CommittedOffset(5, -1, "", START, START + NS_PER_S)),
+    model.OffsetDeleted("g", "t", 1),
+    model.GroupDeleted("g"),
+    model.PendingRecord("g", "t", 1, (model.PendingOffset(9, 1, COMMITTED),)),
+    model.ProducerRecord(9, 1, 3, START),
+    model.ConsumerGroupRecord("g", 2, 1, START),
+    model.ConsumerMember("g", "m", topics=frozenset("t"), assigned=frozenset({(bytes(16), 1)})),
+    model.MemberRemoved("g", "m"),
+]
+
+
+def start(flush=Flush.GROUP):
+    """A broker with 1,000 records in `t`, whose offsets topic is on a faulty disk."""
+    node = Node(BrokerSettings(flush=flush), FaultyStorage())
+    node.create("t")
+    node.produce("t", build_batch([Record(b"")] * 1_000))
+    node.commit()
+    topic = internal_topics.standalone_topic(GROUPS_TOPIC, node.broker.cluster_id)
+    disk = node.logs[topic.topic_id, 0] = FaultyStorage()
+    return node, disk
+
+
+def restart(node, power_failure=None):
+    logs = {
+        key: log.after_crash(power_failure) if power_failure and hasattr(log, "disk") else log
+        for key, log in node.logs.items()
+    }
+    return Node(node.broker.settings, node.files, logs, node.now)
+
+
+def commit(node, offset, group="g"):
+    partitions = [offset_commit.OffsetCommitRequestPartition(0, offset, -1, "m")]
+    topics = [offset_commit.OffsetCommitRequestTopic("t", partitions)]
+    done = node.ask(
+        ApiKey.OFFSET_COMMIT, 8, offset_commit.OffsetCommitRequest(group, topics=topics)
+    )
+    return done.topics[0].partitions[0].error_code
+
+
+def fetch(node, group="g", *, stable=False):
+    topics = [offset_fetch.OffsetFetchRequestTopic("t", [0])]
+    request = offset_fetch.OffsetFetchRequest(group, topics, require_stable=stable)
+    (found,) = node.ask(ApiKey.OFFSET_FETCH, 7, request).topics[0].partitions
+    return -found.error_code or found.committed_offset
+
+
+def test_stored_records_decode_and_both_formats_round_trip():
+    assert [decode_record(each) for each in read_records(FIXTURE.read_bytes())] == RECORDS
+    for record in [*RECORDS, model.OffsetRecord("g" * 40_000, "t", 1, COMMITTED)]:
+        assert decode_record(encode_record(record, keyed=True)) == record
+    for record in RECORDS[:4]:
+        assert encode_record(record, keyed=False) == Record(msgspec.msgpack.encode(record))
+
+
+def test_clients_read_kafkas_records_and_cannot_write_any():
+    node, _ = start()
+    commit(node, 7)
+    node.ask(ApiKey.DELETE_GROUPS, 2, DeleteGroupsRequest(["g"]))
+    node.commit()
+    key = b"\0\1\0\1g\0\1t\0\0\0\0"
+    value = b"\0\3" + (7).to_bytes(8) + b"\xff" * 4 + b"\0\1m" + (START // NS_PER_MS).to_bytes(8)
+    stored = [(r.key, r.value) for r in read_records(bytes(node.fetch(GROUPS_TOPIC).records))]
+    assert stored == [(key, value), (key, None), (b"\0\2\0\1g", None)]
+    refused = node.produce(GROUPS_TOPIC, build_batch([Record(value, key)]))
+    assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
+
+
+def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first():
+    node, disk = start()
+    journal = Journal(node.files)
+    journal.replace([frame(model.OffsetRecord("g", "t", 0, COMMITTED))])
+    journal.append(frame(model.OffsetRecord("h", "t", 0, COMMITTED)))
+    disk.disk.room_bytes = 100
+    node = restart(node)
+    assert (fetch(node), journal.exists) == (-ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, True)
+    disk.disk.room_bytes = None
+    node.advance(internal_topics.RELOAD_NS)
+    assert not [name for name in node.files.names() if name.startswith("groups")]
+    node = restart(node, Random(0))
+    assert (fetch(node), fetch(node, "h")) == (5, 5)
+
+
+def test_a_clients_topic_with_the_reserved_name_is_renamed():
+    node, _ = start()
+    topic = Topic(GROUPS_TOPIC, b"\1" * 16, 1)
+    node.broker.topics.take(topic)
+    node.logs[topic.topic_id, 0] = MemoryStorage()
+    node.broker.open_partitions(topic, node.now)
+    node.broker.partition(GROUPS_TOPIC, 0).log.append(build_batch([Record(b"mine")]), 0, 0)
+    node = restart(restart(node))
+    renamed = node.fetch(f"{GROUPS_TOPIC}-{topic.topic_id.hex()}")
+    assert [each.value for each in read_records(bytes(renamed.records))] == [b"mine"]
+    assert (commit(node, 3), fetch(node)) == (ErrorCode.NONE, 3)
+
+
+def test_a_commit_that_does_not_fit_is_refused_and_forgotten():
+    node, disk = start()
+    commit(node, 1)
+    node.commit()
+    disk.disk.room_bytes = 0
+    assert commit(node, 2) == ErrorCode.NOT_COORDINATOR
+    node.advance(internal_topics.RELOAD_NS)
+    assert fetch(node) == 1
+    disk.disk.room_bytes = None
+    assert (commit(node, 3), fetch(node)) == (ErrorCode.NONE, 3)
+
+
+@pytest.mark.parametrize("flush", [Flush.NONE, Flush.GROUP])
+def test_snapshots_trim_the_log_and_survive_power_failures(flush, monkeypatch):
+    monkeypatch.setattr(internal_topics, "SNAPSHOT_FROM_BYTES", 1_500)
+    monkeypatch.setattr(internal_topics, "SNAPSHOT_PART_BYTES", 60)
+    node, _ = start(flush)
+    chance = Random(2)
+    commit(node, 1, "idle")
+    pend(node, 9, 2, "idle")
+    node.broker.partition(GROUPS_TOPIC, 0).log.sync()
+    for offset in range(300):
+        commit(node, offset, f"g{offset % 7}")
+        node.commit()
+        if chance.random() < 0.1:
+            node = restart(node, chance)
+            assert fetch(node, "idle") == 1
+            assert flush is Flush.NONE or fetch(node, f"g{offset % 7}") == offset
+    log = node.broker.partition(GROUPS_TOPIC, 0).log
+    assert log.end_offset - log.start_offset < 60
+    node = restart(node)
+    assert end(node, 9, epoch=0) == ErrorCode.INVALID_PRODUCER_EPOCH
+    assert (end(node, 9), fetch(node, "idle")) == (ErrorCode.NONE, 2)
+
+
+def test_a_late_sync_does_not_reveal_an_assignment_before_it_is_durable():
+    node, _ = start()
+    join = JoinGroupRequest("g", 9_000, 9_000, "", None, "c", [JoinGroupRequestProtocol("p", b"")])
+    tokens = [node.send(ApiKey.JOIN_GROUP, 3, join)[0] for _ in range(2)]
+    node.advance(NS_PER_S)
+    for token in tokens:  # the leader is first
+        joined = decode(ApiKey.JOIN_GROUP, 3, node.late[token])
+        sync, _ = node.send(ApiKey.SYNC_GROUP, 3, SyncGroupRequest("g", 1, joined.member_id))
+        assert decode(ApiKey.SYNC_GROUP, 3, node.late[sync]).error_code == ErrorCode.NONE
+        assert node.late[sync].durable
+
+
+def pend(node, producer_id, offset, group="g"):
+    shard = node.broker.coordinator(group)
+    offsets = {("t", 0): model.CommittedOffset(offset, -1, "", node.now)}
+    shard.apply(shard.groups.commit(group, "", offsets, node.now, (producer_id, 1))[1], node.now)
+
+
+def end(node, producer_id, *, commits=True, epoch=1, coordinator=4):
+    shard = node.broker.coordinator("g")
+    return shard.end_transaction(producer_id, epoch, commits, node.now, coordinator)
+
+
+def test_pending_offsets_wait_for_their_marker_and_the_latest_request_wins():
+    node, _ = start()
+    commit(node, 1)
+    for producer_id in (10, 11, 12, 13):
+        pend(node, producer_id, producer_id)
+    node = restart(node)
+    assert (fetch(node), fetch(node, stable=True)) == (1, -ErrorCode.UNSTABLE_OFFSET_COMMIT)
+    assert [(end(node, each), fetch(node))[1] for each in (10, 12, 11)] == [10, 12, 12]
+    assert end(node, 13, commits=False) == ErrorCode.NONE
+    assert fetch(restart(node), stable=True) == 12
+    pend(node, 13, 20)
+    assert end(node, 13, coordinator=3) == ErrorCode.TRANSACTION_COORDINATOR_FENCED
+    commit(node, 30)
+    end(node, 13)
+    assert fetch(restart(node), stable=True) == 30
+
+
+def test_a_marker_is_reported_once_it_is_on_disk():
+    node, _ = start()
+    commit(node, 1)
+    pend(node, 10, 2)
+    end(node, 10)
+    reported = []
+    node.broker.coordinator("g").when_durable(reported.append, None, node.now)
+    assert reported == []
+    node.commit()
+    assert reported == [node.now]
+    assert fetch(restart(node, Random(0)), stable=True) == 2
