@@ -56,8 +56,8 @@ def test_java_client(class_path: str, broker: BrokerProcess, tmp_path: Path) -> 
     lines = called(class_path, tmp_path, broker.address)
     assert [line.removeprefix("passed ") for line in lines] == [
         *(f"codec {codec}" for codec in ("none", "gzip", "snappy", "lz4", "zstd")),
-        "group",
+        "group classic",
+        "group consumer",
         "resume",
         "admin",
-        "refusal of group.protocol=consumer",
     ]

@@ -76,28 +76,31 @@ public class JavaClient {
         return got;
     }
 
-    static void group(Admin admin) throws Exception {
-        admin.createTopics(List.of(new NewTopic("java-group", 4, (short) 1))).all().get();
-        try (Consumer<String, String> first = consumer("java-g", "classic")) {
-            first.subscribe(List.of("java-group"));
+    static void group(Admin admin, String protocol) throws Exception {
+        String name = "java-" + protocol;
+        admin.createTopics(List.of(new NewTopic(name, 4, (short) 1))).all().get();
+        try (Consumer<String, String> first = consumer(name, protocol)) {
+            first.subscribe(List.of(name));
             until(() -> {
                 first.poll(POLL);
                 return first.assignment().size() == 4;
             }, "all partitions");
-            try (Consumer<String, String> second = consumer("java-g", "classic")) {
-                second.subscribe(List.of("java-group"));
+            try (Consumer<String, String> second = consumer(name, protocol)) {
+                if (protocol.equals("classic")) second.subscribe(List.of(name));
+                else second.subscribe(new SubscriptionPattern("java-cons.*"));
                 until(() -> {
                     first.poll(POLL);
                     second.poll(POLL);
                     return first.assignment().size() == 2 && second.assignment().size() == 2;
                 }, "a fair share");
+                second.commitSync();
             }
             until(() -> {
                 first.poll(POLL);
                 return first.assignment().size() == 4;
             }, "the takeover");
         }
-        System.out.println("passed group");
+        System.out.println("passed group " + protocol);
     }
 
     static void resume() throws Exception {
@@ -153,19 +156,6 @@ public class JavaClient {
         System.out.println("passed admin");
     }
 
-    static void newProtocol() throws Exception {
-        try (Consumer<String, String> consumer = consumer("java-new", "consumer")) {
-            consumer.subscribe(List.of("java-none"));
-            until(() -> {
-                consumer.poll(POLL);
-                return false;
-            }, "the refusal");
-        } catch (org.apache.kafka.common.errors.UnsupportedVersionException refused) {
-            check(refused.getMessage().contains("classic"), refused.getMessage());
-            System.out.println("passed refusal of group.protocol=consumer");
-        }
-    }
-
     public static void main(String[] arguments) throws Exception {
         broker = arguments[0];
         if (arguments.length > 1) {
@@ -174,10 +164,10 @@ public class JavaClient {
         }
         try (Admin admin = Admin.create(Map.<String, Object>of("bootstrap.servers", broker))) {
             for (String codec : List.of("none", "gzip", "snappy", "lz4", "zstd")) codec(codec);
-            group(admin);
+            group(admin, "classic");
+            group(admin, "consumer");
             resume();
             administration(admin);
-            newProtocol();
         }
     }
 }
