@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from orderwire.broker.log import LogConfig, Refused
 from orderwire.broker.log.validation import Recompressor, needs_recompression
 from orderwire.broker.replies import Outcome, Reply, Request
+from orderwire.broker.requests.verification import detached
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.produce import TopicProduceData
 from orderwire.kernel import Instant, RemoteProtocolError
@@ -32,7 +33,7 @@ def recompress(
                 configs[name, data.index] = partition.log.config
     if not configs:
         return False
-    topics = [_copied(topic) for topic in request.body.topic_data]
+    topics = [detached(topic) for topic in request.body.topic_data]
     refusals: dict[tuple[str, int], Refused] = {}
 
     def convert() -> list[TopicProduceData]:
@@ -65,12 +66,3 @@ def recompress(
     broker.parked.expect(request)
     broker.compress_aside(convert, finish, now)
     return True
-
-
-def _copied(topic: TopicProduceData) -> TopicProduceData:
-    """Detach a topic's data from the receive buffer."""
-    partitions = [
-        replace(data, records=memoryview(bytearray(data.records or b"")))
-        for data in topic.partition_data
-    ]
-    return TopicProduceData(topic.name, bytes(topic.topic_id), partitions)
