@@ -59,9 +59,9 @@ def produce(
     broker: BrokerState,
     request: Request,
     now: Instant,
+    unconverted: Refusals | None = None,
     *,
     verified: bool = False,
-    unconverted: Refusals | None = None,
 ) -> Reply | Outcome:
     """Append every batch and tell its offset.
 
@@ -70,6 +70,12 @@ def produce(
     """
     body = request.body
     acks = body.acks
+    by_id = request.version >= BY_ID_FROM
+    if broker.topics.recompresses and unconverted is None and not verified:
+        found = [_topic_name(broker, request, each, now, by_id=by_id) for each in body.topic_data]
+        names = ["" if error else name for name, error in found]
+        if recompress(broker, request, names, produce, now):
+            return Outcome.BUSY
     whole = ErrorCode.NONE
     if acks not in _ACKS:
         whole = ErrorCode.INVALID_REQUIRED_ACKS
@@ -78,14 +84,10 @@ def produce(
             whole = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         elif acks == 0:
             whole = ErrorCode.INVALID_REQUIRED_ACKS
-        elif verifies_produce(broker, request, partial(produce, broker, verified=True), now):
+        elif verifies_produce(
+            broker, request, partial(produce, broker, unconverted=unconverted, verified=True), now
+        ):
             return Outcome.PARKED
-    by_id = request.version >= BY_ID_FROM
-    if broker.topics.recompresses and unconverted is None and not whole:
-        found = [_topic_name(broker, request, each, now, by_id=by_id) for each in body.topic_data]
-        names = ["" if error else name for name, error in found]
-        if recompress(broker, request, names, _converted, now):
-            return Outcome.BUSY
     responses: list[TopicProduceResponse] = []
     waiting = ProduceWaiting(broker, request, responses)
     failed = hasty = appended = False
@@ -131,12 +133,6 @@ def produce(
         return waiting.reply()
     delay_ns = RETRY_DELAY_NS if hasty else 0
     return reply(request, ProduceResponse(responses), durable=appended, delay_ns=delay_ns)
-
-
-def _converted(
-    broker: BrokerState, request: Request, now: Instant, unconverted: Refusals
-) -> Reply | Outcome:
-    return produce(broker, request, now, verified=True, unconverted=unconverted)
 
 
 def _topic_name(

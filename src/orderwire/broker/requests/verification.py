@@ -77,7 +77,7 @@ def verifies_produce(
         return False
     producer = opening[0][1]
     checked = dict.fromkeys(partition for partition, _ in opening)
-    body = replace(request.body, topic_data=[*map(_copied, request.body.topic_data)])
+    body = replace(request.body, topic_data=[*map(detached, request.body.topic_data)])
     request = replace(request, body=body)
 
     def then(refused: Refused | None, later: Instant) -> Reply | Outcome:
@@ -117,7 +117,7 @@ def _transactional(broker: BrokerState, request: Request) -> Iterator[tuple[Part
                     yield partition, (header.producer_id, header.producer_epoch)
 
 
-def _copied(topic: TopicProduceData) -> TopicProduceData:
+def detached(topic: TopicProduceData) -> TopicProduceData:
     """Detach a topic's data from the connection's receive buffer."""
     partitions = [
         replace(data, records=memoryview(bytearray(data.records or b"")))
