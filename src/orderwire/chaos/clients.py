@@ -23,7 +23,7 @@ NOT_TOLD = -2
 """Offset of a message that was acknowledged without one."""
 PADDING = 60
 """Bytes behind each message's name."""
-_QUICK: dict[str, Any] = {
+CLIENT_SETTINGS: dict[str, Any] = {
     "log_level": 0,
     "reconnect.backoff.ms": 20,
     "reconnect.backoff.max.ms": 200,
@@ -125,7 +125,7 @@ class Producing(threading.Thread):
             "retry.backoff.max.ms": 200,
             "message.timeout.ms": 120_000 if self._idempotent else 5_000,
             "request.timeout.ms": 3_000,
-            **_QUICK,
+            **CLIENT_SETTINGS,
         }
         if self._idempotent:
             settings["enable.idempotence"] = True
@@ -232,7 +232,7 @@ class Consuming(threading.Thread):
                 "auto.offset.reset": "error",
                 "fetch.wait.max.ms": 100,
                 "fetch.error.backoff.ms": 50,
-                **_QUICK,
+                **CLIENT_SETTINGS,
             }
         )
         consumer.assign([TopicPartition(self._topic, each, 0) for each in self.positions])

@@ -1,13 +1,14 @@
 """What the brokers leave behind: their files, read without their code, and their notes."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgspec
 
 from orderwire.verify.replicated.invariants import Batch
-from orderwire.verify.replicated.kafka_batches import HEADER, batches_of, names_in
+from orderwire.verify.replicated.kafka_batches import HEADER, batches_of, names_in, records_of
+from orderwire.verify.replicated.visibility import record_name
 
 _SEGMENT = re.compile(r"\d{20}\.log")
 _NOTE = re.compile(r"^(\S+ \S+) \w+ (\S+)-(\d+): (\w+)\((.*)\)$")
@@ -45,7 +46,7 @@ def partition_folder(broker: Path, topic_id: str, partition: int) -> Path:
 
 def segments(folder: Path) -> list[Path]:
     """The main log's files, in order."""
-    return sorted(path for path in folder.iterdir() if _SEGMENT.fullmatch(path.name))
+    return sorted(path for path in folder.glob("*.log") if _SEGMENT.fullmatch(path.name))
 
 
 def find(folder: Path, prefix: str = "") -> Found:
@@ -63,9 +64,19 @@ def find(folder: Path, prefix: str = "") -> Found:
                 damaged = batch.first
             batches.append(batch)
     names = {name for batch in batches for name in batch.messages}
-    for path in folder.iterdir():
+    for path in folder.glob("*"):
         names.update(names_in(path.read_bytes(), prefix))
     return Found(tuple(batches), damaged, frozenset(names), numbered)
+
+
+def stored_records(files: Iterable[bytes], end: int) -> tuple[tuple[int, str], ...]:
+    """Offset and name of each record below `end` in these segments."""
+    return tuple(
+        (offset, record_name(key, value, headers))
+        for data in files
+        for offset, key, value, headers in records_of(data)
+        if offset < end
+    )
 
 
 def notes_of(log: Path, broker: int) -> Iterator[Note]:

@@ -17,6 +17,7 @@ import msgspec
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.chaos.evidence import partition_folder, segments
 from orderwire.chaos.metadata_loss import back_up, recover_once_stopped, replace_data
+from orderwire.chaos.moves import Moves
 from orderwire.chaos.wires import ZOOKEEPER, Wires, wire
 from orderwire.verify.replicated.kafka_batches import batches_of
 
@@ -38,6 +39,9 @@ class Target(msgspec.Struct, frozen=True):
     high_watermarks: Mapping[int, int]
     session_s: float
     draw: Random
+    moves: Moves | None = None
+    coordinators: Sequence[int] = ()
+    """Leaders of the internal partitions that hold groups or transactions."""
 
     @property
     def brokers(self) -> list[int]:
@@ -233,7 +237,7 @@ def full_disk(target: Target) -> Iterator[list[int]]:
     sizes = [
         path.stat().st_size
         for folder in target.data(broker)
-        for path in folder.iterdir()
+        for path in folder.glob("*")
         if path.is_file()
     ]
     process = target.cluster.brokers[broker]
@@ -293,6 +297,8 @@ def torn_tail(target: Target) -> Iterator[list[int]]:
     gone = _kill(target, broker)
     yield gone
     for folder in target.data(broker):
+        if not segments(folder):
+            continue
         path = segments(folder)[-1]
         data = path.read_bytes()
         whole = list(batches_of(data))
@@ -306,6 +312,77 @@ def torn_tail(target: Target) -> Iterator[list[int]]:
     _restart(target, gone)
 
 
+def kill_coordinator(target: Target) -> Iterator[list[int]]:
+    """`kill -9` of a group or transaction coordinator, or of any leader if there is none."""
+    gone = _kill(target, target.draw.choice(target.coordinators or [target.some_original()]))
+    yield gone
+    _last(target, 0, 2 * target.session_s)
+    _restart(target, gone)
+
+
+def move(target: Target) -> Iterator[list[int]]:
+    """A few partitions each move one replica to the spare broker."""
+    moves = target.moves
+    assert moves is not None
+    plan = moves.changed(moves.sample(), remove=1, add=1)
+    moves.start(plan)
+    yield []
+    moves.finish(plan, "moved")
+
+
+def move_and_kill(target: Target) -> Iterator[list[int]]:
+    """A broker is killed during a move, which must still complete."""
+    steps = move(target)
+    next(steps)
+    _last(target, 0, 0.3)
+    gone = _kill(target, target.draw.choice(target.brokers))
+    yield gone
+    _last(target, 0, 2 * target.session_s)
+    _restart(target, gone)
+    next(steps, None)
+
+
+def move_and_cancel(target: Target) -> Iterator[list[int]]:
+    """A move is cancelled while a new replica is cut off, or as it is about to complete."""
+    moves = target.moves
+    assert moves is not None
+    before = moves.sample()
+    plan = moves.changed(before, remove=1, add=1)
+    place = min(plan)
+    (new,) = {*plan[place]} - {*before[place]}
+    if target.draw.random() < 0.7:
+        target.wires.stall(*(wire(new, each) for each in target.brokers if each != new))
+    try:
+        moves.start(plan)
+        yield []
+        _last(target, 0, 0.5)
+        moves.start(dict.fromkeys(plan))
+    finally:
+        target.wires.heal()
+    moves.finish_cancelled(before, plan)
+
+
+def resize(target: Target) -> Iterator[list[int]]:
+    """The replication factor of a few partitions goes up or down by one, and back."""
+    moves = target.moves
+    assert moves is not None
+    grow = target.draw.randrange(2)
+    plan = moves.changed(moves.sample(), remove=1 - grow, add=grow)
+    moves.start(plan)
+    yield []
+    moves.finish(plan, "resized")
+    plan = moves.changed(plan, remove=grow, add=1 - grow)
+    moves.start(plan)
+    moves.finish(plan, "resized")
+
+
+MOVES: Mapping[str, tuple[Fault, int]] = {
+    "move": (move, 3),
+    "move-kill": (move_and_kill, 4),
+    "move-cancel": (move_and_cancel, 2),
+    "resize": (resize, 2),
+}
+"""The faults that need a spare broker."""
 FAULTS: Mapping[str, tuple[Fault, int]] = {
     "kill-original": (kill_original, 6),
     "kill-secondary": (kill_secondary, 3),
@@ -325,6 +402,8 @@ FAULTS: Mapping[str, tuple[Fault, int]] = {
     "torn-tail": (torn_tail, 2),
     "zookeeper-wiped": (zookeeper_wiped, 1),
     "zookeeper-restored": (zookeeper_restored, 1),
+    "kill-coordinator": (kill_coordinator, 3),
+    **MOVES,
 }
 """By name, with how often it is drawn."""
 

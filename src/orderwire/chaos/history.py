@@ -71,11 +71,12 @@ def histories(
     acks_one_lost: bool,
     prefix: str = "",
     written: Mapping[int, Parts] | None = None,
+    replicas: Mapping[int, Sequence[int]] | None = None,
 ) -> dict[int, list[Event]]:
     """Return each partition's history; messages are the names that begin with `prefix`.
 
     With `written`, by partition, what brokers did is what they wrote into a topic; without it, what
-    their logs and files say.
+    their logs and files say. `replicas` is the final assignment; by default, every broker.
     """
     notes = [note for life in lives for note in notes_of(life.log, life.broker)]
     notes.sort(key=lambda note: note.at)
@@ -87,6 +88,7 @@ def histories(
         disks = {
             life.broker: find(partition_folder(life.folder, topic_id, partition), prefix)
             for life in lives
+            if replicas is None or life.broker in replicas[partition]
         }
         found[partition] = _history(
             _with_copies(disks, gave_up, again),

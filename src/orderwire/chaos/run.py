@@ -12,7 +12,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,6 @@ import msgspec
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
-from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
@@ -30,23 +29,38 @@ from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zook
 from orderwire.broker.coordination.layout import BROKERS
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.clients import Consuming, Producing, Sent
-from orderwire.chaos.faults import FAULTS, Target, befalling, drawn, unavailable, usable
-from orderwire.chaos.history import Life, Sample, histories
+from orderwire.chaos.evidence import partition_folder, segments, stored_records
+from orderwire.chaos.faults import FAULTS, MOVES, Target, befalling, drawn, unavailable, usable
+from orderwire.chaos.history import Life, histories
+from orderwire.chaos.moves import Moves
+from orderwire.chaos.status import HEAL_SECONDS_MAX as HEAL_SECONDS_MAX
+from orderwire.chaos.status import ChaosFailed as ChaosFailed
+from orderwire.chaos.status import ClusterStatus, is_quiescent
 from orderwire.chaos.wires import Wires
+from orderwire.chaos.workloads import (
+    COMPACTED,
+    CONFIGS,
+    ENDINGS,
+    PARTITIONS,
+    TRANSACTIONAL,
+    Workloads,
+)
 from orderwire.kernel import OrderwireError, stream
 from orderwire.pipeline.audit.replication_source import read_histories
 from orderwire.trace.errors import TraceError
 from orderwire.verify.replicated.history import Parts, by_partition, parts_from
 from orderwire.verify.replicated.invariants import Committed, Event
+from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visibility
 
 TOPIC = "chaos"
 REPLICAS = 3
-HEAL_SECONDS_MAX = 60.0
-"""So long after a fault everybody has to be in sync; longer is a violation of I8."""
 WRITTEN_SECONDS_MAX = 60.0
 """How long brokers may take to write the last of their history."""
 _LOOK_S = 0.1
+_COORDINATED = ("__consumer_offsets", "__transaction_state")
 _WATCH_S = 0.01
+_WORKLOAD_PAUSE = 5
+"""Keyed and transactional producers pause this many times longer than plain ones."""
 _PORTS = (20_000, 30_000)
 
 
@@ -67,6 +81,10 @@ class ChaosSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Brokers write their history into a topic, which is judged beside their files."""
     seconds_max: float = 3_600.0
     """No round begins later."""
+    compaction: bool = True
+    """Also write to a compacted topic."""
+    transactions: bool = True
+    """Also run transactions, if the mode is active-standby."""
 
 
 class Round(msgspec.Struct, frozen=True):
@@ -91,7 +109,7 @@ class ChaosResult(msgspec.Struct, frozen=True, kw_only=True):
 
     rounds: list[Round]
     histories: Mapping[int, list[Event]]
-    """By partition, with what brokers did from their logs and files."""
+    """By partition, from the brokers' logs and files; I11–I14 under `ALL_PARTITIONS`."""
     written: Mapping[int, list[Event]] | None
     """The same with what they wrote into their topic instead."""
     messages: list[Sent]
@@ -101,10 +119,8 @@ class ChaosResult(msgspec.Struct, frozen=True, kw_only=True):
     odd: list[str]
     """What went wrong beside the histories: brokers that did not start, tracebacks, consumers'
     errors."""
-
-
-class ChaosFailed(OrderwireError):
-    """It cannot begin, or the cluster did not become whole again; the message says why, or how."""
+    exercised: Mapping[str, Mapping[str, int]] = {}
+    """Counts by feature: `compaction`, `transactions` and `reassignment`."""
 
 
 class ChaosRun:
@@ -119,13 +135,11 @@ class ChaosRun:
         self.rounds: list[Round] = []
         self._tell = tell
         self._draw = stream(settings.seed, "chaos/faults")
-        self._samples: list[Sample] = []
-        self._lives: dict[int, int] = {}
         self._gone_at: dict[int, list[float]] = {}
         """When each broker's znode went."""
-        self._topic_id = ""
-        self._silent: dict[int, str] = {}
-        """Brokers that did not say how they are when they were last asked, and why."""
+        self._topic_ids: dict[str, str] = {}
+        self._has_moves = any(each in MOVES for each in settings.faults)
+        self._brokers = REPLICAS + self._has_moves
 
     def run(self) -> ChaosResult:
         """Do it all.  Raises ChaosFailed, OSError, BrokerDidNotStart."""
@@ -142,7 +156,7 @@ class ChaosRun:
         try:
             host, port = split_address(server.address)
             each: list[list[str]] = []
-            for broker in range(REPLICAS):
+            for broker in range(self._brokers):
                 inside = _free_port()
                 outside = wires.to_broker(broker, "127.0.0.1", inside)
                 zookeeper = wires.to_zookeeper(broker, host, port)
@@ -156,7 +170,7 @@ class ChaosRun:
             cluster = ClusterProcess.start(
                 self.folder,
                 *([f"--history-topic={HISTORY_TOPIC}"] if settings.history else []),
-                replicas=REPLICAS,
+                replicas=self._brokers,
                 mode=settings.mode,
                 zookeeper=server.address,
                 session_ms=settings.session_ms,
@@ -179,12 +193,14 @@ class ChaosRun:
 
     def _with_clients(self, cluster: ClusterProcess, wires: Wires) -> ChaosResult:
         settings = self.settings
-        admin = AdminClient({"bootstrap.servers": cluster.bootstrap, "log_level": 0})
-        self._until(lambda: len(admin.list_topics(timeout=10).brokers) == REPLICAS, 30)
-        made = admin.create_topics([NewTopic(TOPIC, settings.partitions, REPLICAS)])
-        made[TOPIC].result(30)
-        described = admin.describe_topics(TopicCollection([TOPIC]))[TOPIC].result(30)
-        self._topic_id = folder_name(described.topic_id)
+        topics = [COMPACTED] * settings.compaction
+        if settings.transactions and settings.mode is Mode.ACTIVE_STANDBY:
+            topics.append(TRANSACTIONAL)
+        status = ClusterStatus(cluster, wires, TOPIC, self.odd.append)
+        self._create_topics(cluster, status, topics)
+        moves = Moves(cluster, status, self._draw)
+        pause_s = _WORKLOAD_PAUSE * settings.pause_ms / 1_000
+        workloads = Workloads(cluster.bootstrap, topics, settings.seed, pause_s)
         producers = [
             Producing(
                 f"p{number}",
@@ -204,58 +220,50 @@ class ChaosRun:
             Consuming(f"c{number}", cluster.bootstrap, TOPIC, settings.partitions)
             for number in range(2)
         ]
-        self._whole(cluster, wires)
+        status.wait()
         for client in [*producers, *consumers]:
             client.start()
-        failed = ""
+        workloads.start()
         began = time.monotonic()
         try:
             for number in range(settings.rounds):
                 if time.monotonic() - began > settings.seconds_max:
                     break
-                self._round(number, cluster, wires, producers)
+                self._round(number, cluster, wires, producers, status, moves)
         except OrderwireError as error:
-            failed = str(error)
-            self.odd.append(failed)
-            self._tell(failed)
+            self.odd.append(str(error))
+            self._tell(str(error))
         for producer in producers:
             producer.stop()
+        workloads.finish()
+        self.odd += workloads.errors
         for producer in producers:
             producer.join(70)
         partitions = range(settings.partitions)
         with contextlib.suppress(ChaosFailed):
-            self._whole(cluster, wires, level=True)
+            status.wait(is_quiescent)
+        ends = {each: _end_of_records(producers, each) for each in partitions}
         self._until(
-            lambda: all(
-                consumer.positions[each] >= _end_of_records(producers, each)
-                for consumer in consumers
-                for each in partitions
-            ),
-            20,
+            lambda: all(one.positions[each] >= ends[each] for one in consumers for each in ends), 20
         )
         for consumer in consumers:
             consumer.stop()
             consumer.join(30)
             self.odd += [f"{consumer.name}: {error}" for error in dict.fromkeys(consumer.errors)]
         # Now, not before: replicas are level, too, while a round of the last messages is under way.
-        status = self._status(cluster)
         with contextlib.suppress(ChaosFailed):
-            status = self._whole(cluster, wires, level=True)
-        isr = {each: _isr(status, each) for each in partitions}
-        high = {
-            broker: {
-                one["partition"]: one["high_watermark"]
-                for one in told["partitions"]
-                if one["topic"] == TOPIC
-            }
-            for broker, told in status.items()
-        }
+            status.wait(is_quiescent)
+        newest = {each: status.newest((TOPIC, each)) for each in partitions}
+        high: dict[int, dict[int, int]] = {broker: {} for broker in range(self._brokers)}
+        for each in partitions:
+            for broker, one in status.partitions[TOPIC, each].items():
+                high[broker][each] = one["high_watermark"]
         written = self._written(cluster, high) if settings.history else None
         for process in cluster.brokers:
             process.ask_to_end()
         for process in cluster.brokers:
             process.stop()
-        for broker in range(REPLICAS):
+        for broker in range(self._brokers):
             log = (self.folder / f"broker-{broker}.log").read_text(errors="replace")
             if "Traceback" in log:
                 at = log.index("Traceback")
@@ -265,33 +273,73 @@ class ChaosRun:
                 broker,
                 self.folder / f"broker-{broker}",
                 self.folder / f"broker-{broker}.log",
-                high.get(broker, {}),
+                high[broker],
             )
-            for broker in range(REPLICAS)
+            for broker in range(self._brokers)
         ]
         found = partial(
             histories,
             TOPIC,
-            self._topic_id,
+            self._topic_ids[TOPIC],
             settings.partitions,
             lives,
-            isr,
+            {each: tuple(sorted(one["isr"])) for each, one in newest.items()},
             [one for producer in producers for one in producer.sent],
             [one for consumer in consumers for one in consumer.moved],
-            self._samples,
+            status.samples,
             acks_one_lost=settings.mode is Mode.ACTIVE_STANDBY,
+            replicas={each: one["replicas"] or list(high) for each, one in newest.items()},
         )
+        history = [*workloads.history, *self._stored(status, topics)]
+        across: dict[int, list[Event]] = {ALL_PARTITIONS: [*history]} if topics else {}
+        exercised: dict[str, Mapping[str, int]] = {}
+        if settings.compaction:
+            removed = Visibility(history).removed
+            exercised["compaction"] = {
+                f"{of}_removed": removed[of] for of in ("values", "tombstones")
+            }
+        if TRANSACTIONAL in topics:
+            exercised["transactions"] = {
+                each: workloads.endings[each] for each in (*ENDINGS, "failed")
+            }
+        if self._has_moves:
+            exercised["reassignment"] = moves.counts
         sent = [one for producer in producers for one in producer.sent]
         return ChaosResult(
             rounds=self.rounds,
-            histories=found(),
-            written=None if written is None else found(written=written),
+            histories=found() | across,
+            written=None if written is None else found(written=written) | across,
             messages=sent,
             sent=len(sent),
             acknowledged=sum(one.offset >= 0 for one in sent),
             consumed=sum(len(one.records) for consumer in consumers for one in consumer.moved),
             odd=self.odd,
+            exercised=exercised,
         )
+
+    def _create_topics(
+        self, cluster: ClusterProcess, status: ClusterStatus, more: Sequence[str]
+    ) -> None:
+        admin = AdminClient({"bootstrap.servers": cluster.bootstrap, "log_level": 0})
+        self._until(lambda: len(admin.list_topics(timeout=10).brokers) == self._brokers, 30)
+        topics = [NewTopic(TOPIC, self.settings.partitions, REPLICAS)]
+        topics += [NewTopic(each, PARTITIONS, REPLICAS, config={**CONFIGS[each]}) for each in more]
+        for topic in topics:
+            name = topic.topic
+            admin.create_topics([topic])[name].result(30)
+            described = admin.describe_topics(TopicCollection([name]))[name].result(30)
+            self._topic_ids[name] = folder_name(described.topic_id)
+            status.partitions |= {(name, each): {} for each in range(topic.num_partitions)}
+
+    def _stored(self, status: ClusterStatus, topics: Sequence[str]) -> Iterator[Stored]:
+        """Read these topics from the files of every replica. The brokers must be stopped."""
+        for (topic, partition), replicas in status.partitions.items():
+            for broker, one in replicas.items() if topic in topics else ():
+                data = self.folder / f"broker-{broker}"
+                files = segments(partition_folder(data, self._topic_ids[topic], partition))
+                end = one["high_watermark"]
+                records = stored_records(map(Path.read_bytes, files), end)
+                yield Stored(broker, f"{topic}-{partition}", end, records)
 
     def _written(
         self, cluster: ClusterProcess, high: Mapping[int, Mapping[int, int]]
@@ -325,27 +373,43 @@ class ChaosRun:
         return parts
 
     def _round(
-        self, number: int, cluster: ClusterProcess, wires: Wires, producers: list[Producing]
+        self,
+        number: int,
+        cluster: ClusterProcess,
+        wires: Wires,
+        producers: list[Producing],
+        status: ClusterStatus,
+        moves: Moves,
     ) -> None:
-        status = self._whole(cluster, wires)
         time.sleep(self.settings.quiet_ms / 1_000)
-        originals = {each: _original(status, each) for each in range(self.settings.partitions)}
+        status.wait()
+        partitions = range(self.settings.partitions)
+        originals = {each: status.newest((TOPIC, each))["original"] for each in partitions}
         target = Target(
             cluster,
             wires,
             self.folder,
-            self._topic_id,
+            self._topic_ids[TOPIC],
             originals,
-            {each: _end(status, each) for each in originals},
+            {
+                each: min(one["high_watermark"] for one in status.partitions[TOPIC, each].values())
+                for each in partitions
+            },
             self.settings.session_ms / 1_000,
             self._draw,
+            moves,
+            [
+                one["original"]
+                for one in map(status.newest, sorted(status.partitions))
+                if one["topic"] in _COORDINATED and one["high_watermark"]
+            ],
         )
         name = drawn(self._draw, usable(self.settings.faults))
         began = time.monotonic()
         with befalling(name, target) as gone:
             pass
         ended = time.monotonic()
-        self._whole(cluster, wires, since=ended)
+        status.wait()
         healed = time.monotonic()
         gaps, waits = self._gaps(began, gone, originals, producers)
         told = Round(
@@ -395,60 +459,6 @@ class ChaosRun:
             gaps.append(end - ended[0] if ended else end - start)
         return gaps, waits
 
-    # -- what the cluster says --------------------------------------------------------------
-
-    def _status(self, cluster: ClusterProcess) -> dict[int, dict[str, Any]]:
-        running = {index: each for index, each in enumerate(cluster.brokers) if each.is_running}
-
-        async def ask() -> list[dict[str, Any] | BaseException]:
-            asked = [ask_status(each.internal) for each in running.values()]
-            return await asyncio.gather(*asked, return_exceptions=True)
-
-        answers = dict(zip(running, asyncio.run(ask()), strict=True))
-        told = {at: one for at, one in answers.items() if not isinstance(one, BaseException)}
-        self._silent = {at: repr(one) for at, one in answers.items() if at not in told}
-        for broker, one in told.items():
-            life = cluster.brokers[broker].pid
-            for each in one["partitions"]:
-                if each["topic"] == TOPIC:
-                    self._samples.append(
-                        Sample(each["partition"], broker, life, each["high_watermark"])
-                    )
-        return told
-
-    def _whole(
-        self, cluster: ClusterProcess, wires: Wires, *, since: float = 0.0, level: bool = False
-    ) -> dict[int, dict[str, Any]]:
-        """Wait until every broker says that every partition has all in sync, and with `level` that
-        all have the same, orphans included."""
-        end = (since or time.monotonic()) + HEAL_SECONDS_MAX
-        status: dict[int, dict[str, Any]] = {}
-        while time.monotonic() < end:
-            status = self._status(cluster)
-            if len(status) == REPLICAS and all(
-                _is_whole(status, each, level) for each in range(self.settings.partitions)
-            ):
-                return status
-            for index, broker in enumerate(cluster.brokers):
-                if not broker.is_running:
-                    self.odd.append(f"broker {index} exited unexpectedly")
-                    cluster.restart(index)
-                    wires.reopen(index)
-            time.sleep(_LOOK_S)
-        told = {
-            broker: [
-                {key: each.get(key) for key in ("partition", "epoch", "original", "isr", "role")}
-                | {"hw": each["high_watermark"], "end": each["end_offset"]}
-                for each in one["partitions"]
-                if each["topic"] == TOPIC
-            ]
-            for broker, one in status.items()
-        }
-        silent = f"; no status from {self._silent}" if self._silent else ""
-        raise ChaosFailed(
-            f"the cluster did not recover within {HEAL_SECONDS_MAX:g} s: {told}{silent}"
-        )
-
     def _until(self, holds: Callable[[], bool], seconds: float) -> None:
         end = time.monotonic() + seconds
         while not holds() and time.monotonic() < end:
@@ -493,49 +503,6 @@ def folder_name(topic_id: Any) -> str:
     word = (1 << 64) - 1
     upper, lower = topic_id.get_most_significant_bits(), topic_id.get_least_significant_bits()
     return f"{upper & word:016x}{lower & word:016x}"
-
-
-def _places(
-    status: Mapping[int, Mapping[str, Any]], partition: int
-) -> dict[int, Mapping[str, Any]]:
-    return {
-        broker: one
-        for broker, told in status.items()
-        for one in told["partitions"]
-        if one["topic"] == TOPIC and one["partition"] == partition
-    }
-
-
-def _is_whole(status: Mapping[int, Mapping[str, Any]], partition: int, level: bool) -> bool:
-    places = _places(status, partition)
-    epochs = {one["epoch"] for one in places.values()}
-    whole = (
-        len(places) == REPLICAS
-        and len(epochs) == 1
-        and all(
-            one["original"] is not None and sorted(one["isr"]) == list(range(REPLICAS))
-            for one in places.values()
-        )
-    )
-    marks = {(one["high_watermark"], one["end_offset"]) for one in places.values()}
-    waiting = any(one.get("orphans") for one in places.values())
-    return whole and not (level and (len(marks) > 1 or waiting))
-
-
-def _original(status: Mapping[int, Mapping[str, Any]], partition: int) -> int:
-    return int(next(iter(_places(status, partition).values()))["original"])
-
-
-def _isr(status: Mapping[int, Mapping[str, Any]], partition: int) -> tuple[int, ...]:
-    places = _places(status, partition)
-    if not places:
-        return ()
-    newest = max(places.values(), key=lambda one: int(one["epoch"]))
-    return tuple(sorted(newest["isr"]))
-
-
-def _end(status: Mapping[int, Mapping[str, Any]], partition: int) -> int:
-    return min((one["high_watermark"] for one in _places(status, partition).values()), default=0)
 
 
 def _end_of_records(producers: list[Producing], partition: int) -> int:

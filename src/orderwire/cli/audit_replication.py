@@ -110,7 +110,7 @@ def print_history(report: HistoryReport) -> None:
             console.print(f"  {check.id} ({check.title}): {example}", style="dim")
     for part in report.partitions:
         for what in part.missing[:MISSING_SHOWN]:
-            place = f"{part.topic}-{part.partition}"
+            place = part.topic if part.partition < 0 else f"{part.topic}-{part.partition}"
             console.print(f"  the history of {place} lacks {what}", style="yellow")
     style = _STYLES[report.verdict]
     console.print(report.verdict.value, style=style)

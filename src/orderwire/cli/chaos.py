@@ -64,6 +64,24 @@ HISTORY = "history.parquet"
     help="Inject only this kind of fault. Repeatable.",
 )
 @click.option(
+    "--compaction/--no-compaction",
+    default=True,
+    show_default=True,
+    help="Also write keys and tombstones to a compacted topic.",
+)
+@click.option(
+    "--transactions/--no-transactions",
+    default=None,
+    help="Also run transactions. On by default in active-standby, the only mode that has them.",
+)
+@click.option(
+    "--pause-ms",
+    default=30,
+    show_default=True,
+    type=click.IntRange(1, 1_000),
+    help="Mean pause between a producer's bursts. Longer pauses keep the history small.",
+)
+@click.option(
     "--seconds",
     default=3_600.0,
     show_default=True,
@@ -102,13 +120,19 @@ def command(
     engine: str,
     master: str,
     as_json: bool,
+    compaction: bool = True,
+    transactions: bool | None = None,
+    pause_ms: int = 30,
 ) -> None:
-    """Inject random faults into a three-broker cluster and audit the result.
+    """Inject random faults into a cluster and audit the result.
 
-    Producers (with and without idempotence, acks=1 and acks=all) and consumers record their
-    responses. The audit checks these and the brokers' logs against the replication guarantees. The
+    The cluster has three brokers, and a spare one if the faults include reassignments. Producers
+    (with and without idempotence, acks=1 and acks=all, keyed, transactional) and consumers record
+    their responses. The audit checks these and the brokers' files against the guarantees. The
     slow-disk fault needs strace. Exit status: 0 if valid, 1 otherwise.
     """
+    if transactions and Mode(mode) is not Mode.ACTIVE_STANDBY:
+        raise click.UsageError(f"{mode} has no transactions; use --mode active-standby")
     settings = ChaosSettings(
         mode=Mode(mode),
         rounds=rounds,
@@ -118,6 +142,9 @@ def command(
         faults=fault or tuple(FAULTS),
         seconds_max=seconds,
         history=history,
+        compaction=compaction,
+        transactions=transactions is not False,
+        pause_ms=pause_ms,
     )
     with ExitStack() as stack:
         folder = data
@@ -186,6 +213,7 @@ def summary(result: ChaosResult, report: HistoryReport, lasted_s: float) -> dict
         "failover_s": _of(gaps),
         "failover_with_session_s": _of(waits),
         "whole_again_s": _of([each.healed_s for each in result.rounds]),
+        "exercised": result.exercised,
         "odd": result.odd,
     }
 
@@ -208,6 +236,9 @@ def lines(told: dict[str, Any]) -> list[str]:
         f"{told['sent']} messages sent, {told['acknowledged']} acknowledged,"
         f" {told['consumed']} consumed",
     ]
+    for feature, counts in told.get("exercised", {}).items():
+        listed = (f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
+        found.append(f"{feature}: {', '.join(listed)}")
     for name, what in (
         ("failover_s", "acknowledgement gap after a failover, excluding session expiry"),
         ("failover_with_session_s", "acknowledgement gap including session expiry"),

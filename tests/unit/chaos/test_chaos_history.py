@@ -9,7 +9,7 @@ from orderwire.broker.wire.records import Record, build_batch
 from orderwire.chaos.clients import Moved, Sent
 from orderwire.chaos.evidence import find, partition_folder
 from orderwire.chaos.history import Life, histories
-from orderwire.chaos.run import _is_whole
+from orderwire.chaos.status import is_healthy, is_quiescent
 from orderwire.verify.replicated.history import Parts
 from orderwire.verify.replicated.invariants import (
     Committed,
@@ -113,14 +113,16 @@ def test_a_cluster_with_orphans_on_their_way_is_not_level() -> None:
         "epoch": 1,
         "original": 0,
         "isr": [0, 1, 2],
+        "replicas": [2, 0, 1],
         "high_watermark": 5,
         "end_offset": 5,
     }
-    status = {broker: {"partitions": [place | {"orphans": 0}]} for broker in range(3)}
-    assert _is_whole(status, 0, level=True)
-    status[1] = {"partitions": [place | {"orphans": 1}]}
-    assert _is_whole(status, 0, level=False)
-    assert not _is_whole(status, 0, level=True)
+    status = {broker: place | {"orphans": 0} for broker in range(3)}
+    assert is_quiescent(("chaos", 0), status)
+    status[1] = place | {"orphans": 1}
+    assert is_healthy(status)
+    assert not is_quiescent(("chaos", 0), status)
+    assert not is_healthy(status | {3: place}), "a removed replica is still open"
 
 
 def test_a_producer_with_one_life_only_needs_no_number_of_it(tmp_path: Path) -> None:

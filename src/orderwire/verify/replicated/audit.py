@@ -1,4 +1,4 @@
-"""The audit of replication histories: I1–I10 for each partition, then together.  [S004:4.5]"""
+"""The audit of replication histories: I1–I10 per partition, I11–I14 across them.  [S004:4.5]"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -7,6 +7,7 @@ import msgspec
 import pyarrow as pa
 
 from orderwire.trace.replication_schema import PARTITION_COLUMNS
+from orderwire.verify.replicated import visibility
 from orderwire.verify.replicated.history import Key, events_from, histories_from
 from orderwire.verify.replicated.invariants import (
     Acknowledged,
@@ -96,6 +97,8 @@ class HistoryReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def judge_partition(key: Key, events: Iterable[Event]) -> list[PartitionFindings]:
     """Judge one partition's history."""
+    if key[2] == visibility.ALL_PARTITIONS:
+        return _check_visibility(key, list(events))
     judge = Judge(breaches_max=BREACHES_MAX)
     examined = dict.fromkeys(TITLES, 0)
     promised = True
@@ -113,6 +116,26 @@ def judge_partition(key: Key, events: Iterable[Event]) -> list[PartitionFindings
             *key, each, examined[each], promised or each != "I4", found[each], missing
         )
         for each in TITLES
+    ]
+
+
+def _check_visibility(key: Key, events: list[Event]) -> list[PartitionFindings]:
+    """Without some of its events, such a history proves no violation either."""
+    holes = [event.what for event in events if isinstance(event, Missing)]
+    found = visibility.Visibility(
+        event for event in events if isinstance(event, visibility.VisibilityEvent)
+    )
+    return [
+        PartitionFindings(
+            *key,
+            each,
+            found.examined[each],
+            True,
+            [] if holes else found.violations[each][:BREACHES_MAX],
+            holes + found.missing[each],
+        )
+        for each in visibility.TITLES
+        if each in found.examined or not found.examined
     ]
 
 
@@ -190,7 +213,10 @@ class Counted(msgspec.Struct, frozen=True):
 def conclude(findings: Sequence[Counted]) -> HistoryReport:
     """Put the findings of all partitions together."""
     checks = []
-    for invariant, title in TITLES.items():
+    present = {each.invariant for each in findings} or TITLES
+    for invariant, title in {**TITLES, **visibility.TITLES}.items():
+        if invariant not in present:
+            continue
         of = [each for each in findings if each.invariant == invariant]
         violations = sum(each.violations for each in of)
         examined = sum(each.examined for each in of)
@@ -225,7 +251,7 @@ def conclude(findings: Sequence[Counted]) -> HistoryReport:
     for key in sorted({(each.run_id, each.topic, each.partition) for each in findings}):
         of = [each for each in findings if (each.run_id, each.topic, each.partition) == key]
         broken = {each.invariant: each.violations for each in of if each.violations}
-        missing = of[0].missing
+        missing = list(dict.fromkeys(what for each in of for what in each.missing))
         partitions.append(
             HistoryPartition(
                 run_id=key[0],

@@ -46,6 +46,14 @@ from orderwire.verify.replicated.invariants import (
     WentBack,
 )
 from orderwire.verify.replicated.merge import Noted, merged
+from orderwire.verify.replicated.visibility import (
+    OffsetFetched,
+    OffsetStaged,
+    Produced,
+    Read,
+    Stored,
+    TransactionStep,
+)
 
 PART_ITEMS_MAX = 4_096
 """Batches or messages in one row; a longer event goes over several."""
@@ -85,6 +93,19 @@ _COLUMNS: Mapping[type, Mapping[str, str]] = {
     },
     Missing: {"what": "who", "rows": "end"},
     Settled: {"in_sync": "members", "replicas": "replicas", "acks_one_lost": "flag"},
+    Produced: {
+        "partition": "log",
+        "message": "who",
+        "key": "key",
+        "tombstone": "flag",
+        "transaction": "transaction",
+        "offset": "start",
+    },
+    OffsetStaged: {"transaction": "transaction", "group": "who", "offset": "start"},
+    TransactionStep: {"transaction": "transaction", "step": "who"},
+    OffsetFetched: {"group": "who", "offset": "start"},
+    Read: {"reader": "who", "partition": "log", "start": "start", "end": "end", "final": "flag"},
+    Stored: {"broker": "broker", "partition": "log", "end": "end"},
 }
 """Which column each field of an event fills; batches, records and message sets are apart."""
 _KINDS: Mapping[str, type] = {kind.__name__: kind for kind in _COLUMNS}
@@ -103,7 +124,7 @@ def rows_of(event: Event) -> Iterator[dict[str, Any]]:
     match event:
         case Committed() | Held():
             yield from _with_batches(row, event.batches)
-        case Delivered():
+        case Delivered() | Read() | Stored():
             yield {
                 **row,
                 "offsets": [offset for offset, _ in event.records],
@@ -306,7 +327,7 @@ def _event(columns: Mapping[str, _Column], rows: Sequence[int]) -> Event:
     fields: dict[str, Any] = {field: columns[column][at] for field, column in _PLAIN[kind]}
     for field, column in _LISTED[kind]:
         fields[field] = tuple(columns[column][at])
-    if kind is Delivered:
+    if kind in (Delivered, Read, Stored):
         offsets, messages = columns["offsets"][at], columns["messages"][at]
         fields["records"] = tuple(zip(offsets, messages, strict=True))
     elif kind is OnDisk:

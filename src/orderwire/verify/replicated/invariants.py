@@ -22,6 +22,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from orderwire.verify.replicated.visibility import VisibilityEvent
+
 
 class Batch(msgspec.Struct, frozen=True, gc=False):
     """One batch as a replica holds it."""
@@ -199,6 +201,7 @@ Event: TypeAlias = (
     | WentBack
     | Settled
     | Missing
+    | VisibilityEvent
 )
 
 

@@ -6,6 +6,7 @@ that; those that cannot be, or that unpack to more than the limit, name no messa
 
 import re
 from collections.abc import Callable, Iterator
+from io import BytesIO
 from struct import Struct
 
 import cramjam
@@ -48,6 +49,37 @@ def batches_of(data: bytes, prefix: str = "") -> Iterator[tuple[int, int, Batch,
         names = () if seal else _names_of(data[at + HEADER.size : end], attributes, prefix)
         yield at, end, Batch(first, first + delta, epoch, crc, names, seal), good
         at = end
+
+
+def records_of(data: bytes) -> Iterator[tuple[int, bytes | None, bytes | None, list[bytes]]]:
+    """Offset, key, value and header values of each data record in the intact batches."""
+    for start, end, batch, good in batches_of(data):
+        if batch.seal or not good:
+            continue
+        _, _, _, _, _, attributes, *_, count = HEADER.unpack_from(data, start)
+        body = BytesIO(_unpacked(data[start + HEADER.size : end], attributes & _CODEC))
+        for _ in range(count):
+            _varint(body)  # length
+            body.read(1)  # attributes
+            _varint(body)  # timestamp delta
+            offset, key, value = batch.first + _varint(body), _field(body), _field(body)
+            headers = [_field(body) or b"" for _ in range(2 * _varint(body))]
+            yield offset, key, value, headers[1::2]
+
+
+def _varint(body: BytesIO) -> int:
+    value = shift = 0
+    while True:
+        (byte,) = body.read(1)
+        value |= (byte & 0x7F) << shift
+        shift += 7
+        if byte < 0x80:
+            return (value >> 1) ^ -(value & 1)
+
+
+def _field(body: BytesIO) -> bytes | None:
+    length = _varint(body)
+    return None if length < 0 else body.read(length)
 
 
 def names_in(data: bytes, prefix: str = "") -> list[str]:

@@ -99,7 +99,7 @@ def merged(
         Committed(run.broker, run.life, run.start, run.end, tuple(run.batches)) for run in runs
     )
     events += _lacking(events, runs)
-    return sorted(events, key=lambda event: _PHASES[type(event)])
+    return sorted(events, key=lambda event: _PHASES.get(type(event), 0))
 
 
 def _before(event: Event, start: int) -> Event | None:

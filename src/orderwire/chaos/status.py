@@ -1,0 +1,125 @@
+"""Polls the brokers of a chaos run for the state of their partitions."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
+
+from orderwire.aio.cluster.status import ask_status
+from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.chaos.history import Sample
+from orderwire.chaos.wires import Wires
+from orderwire.kernel import OrderwireError
+
+HEAL_SECONDS_MAX = 60.0
+"""Every replica must be in the ISR this long after a fault; longer is a violation of I8."""
+_POLL_S = 0.15
+_SHOWN = ("epoch", "original", "replicas", "isr", "role", "high_watermark", "end_offset", "orphans")
+_REOPENINGS_MAX = 100_000
+
+Place: TypeAlias = tuple[str, int]
+"""A topic and a partition."""
+Replicas: TypeAlias = Mapping[int, Mapping[str, Any]]
+"""The status of one partition, by broker."""
+
+
+class ChaosFailed(OrderwireError):
+    """The run cannot start, or the cluster did not recover."""
+
+
+class ClusterStatus:
+    """The latest status of every partition, and the high watermarks seen of one topic."""
+
+    def __init__(
+        self, cluster: ClusterProcess, wires: Wires, topic: str, report: Callable[[str], None]
+    ) -> None:
+        """`report` receives anomalies."""
+        self.partitions: dict[Place, Replicas] = {}
+        self.samples: list[Sample] = []
+        self._cluster = cluster
+        self._wires = wires
+        self._topic = topic
+        self._report = report
+        self._unresponsive: dict[int, str] = {}
+        self._latest: dict[tuple[int, int], Sample] = {}
+        self._removals: Counter[tuple[int, int]] = Counter()
+        """By broker and partition. A replica that is assigned again starts from offset 0."""
+
+    def poll(self) -> None:
+        """Query every broker."""
+        brokers = self._cluster.brokers
+
+        async def ask() -> list[dict[str, Any] | BaseException]:
+            asked = [ask_status(each.internal) for each in brokers]
+            return await asyncio.gather(*asked, return_exceptions=True)
+
+        found: dict[Place, dict[int, Mapping[str, Any]]] = {place: {} for place in self.partitions}
+        self._unresponsive = {}
+        for broker, status in enumerate(asyncio.run(ask())):
+            if isinstance(status, BaseException):
+                self._unresponsive[broker] = repr(status)
+                continue
+            for each in status["partitions"]:
+                found.setdefault((each["topic"], each["partition"]), {})[broker] = each
+            for (topic, partition), replicas in found.items():
+                if topic == self._topic:
+                    self._sample(broker, partition, replicas.get(broker))
+        self.partitions = dict(found)
+
+    def _sample(self, broker: int, partition: int, status: Mapping[str, Any] | None) -> None:
+        key = broker, partition
+        if status is None:
+            self._removals[key] += self._latest.pop(key, None) is not None
+            return
+        life = self._cluster.brokers[broker].pid * _REOPENINGS_MAX + self._removals[key]
+        sample = Sample(partition, broker, life, status["high_watermark"])
+        if sample != self._latest.get(key):
+            self._latest[key] = sample
+            self.samples.append(sample)
+
+    def wait(self, holds: Callable[[Place, Replicas], bool] | None = None) -> None:
+        """Wait until each partition has a leader and a full ISR, and satisfies `holds`.
+
+        Restarts brokers that exit. Raises ChaosFailed.
+        """
+        end = time.monotonic() + HEAL_SECONDS_MAX
+        while True:
+            self.poll()
+            waiting = {
+                place: {at: {key: one.get(key) for key in _SHOWN} for at, one in replicas.items()}
+                for place, replicas in self.partitions.items()
+                if not (is_healthy(replicas) and (holds is None or holds(place, replicas)))
+            }
+            if not (waiting or self._unresponsive):
+                return
+            if time.monotonic() > end:
+                absent = f"; no status from {self._unresponsive}" if self._unresponsive else ""
+                raise ChaosFailed(
+                    f"the cluster did not recover within {HEAL_SECONDS_MAX:g} s: {waiting}{absent}"
+                )
+            for index, broker in enumerate(self._cluster.brokers):
+                if not broker.is_running:
+                    self._report(f"broker {index} exited unexpectedly")
+                    self._cluster.restart(index)
+                    self._wires.reopen(index)
+            time.sleep(_POLL_S)
+
+    def newest(self, place: Place) -> Mapping[str, Any]:
+        """Return a partition's status at the replica with the highest epoch."""
+        absent = {"isr": (), "replicas": (), "original": None}
+        return max(self.partitions[place].values(), key=lambda one: one["epoch"], default=absent)
+
+
+def is_healthy(replicas: Replicas) -> bool:
+    """Exactly the assigned brokers hold it, and they agree on the epoch and a full ISR."""
+    return len({one["epoch"] for one in replicas.values()}) == 1 and all(
+        one["original"] is not None and {*one["isr"]} == {*one["replicas"]} == {*replicas}
+        for one in replicas.values()
+    )
+
+
+def is_quiescent(_: Place, replicas: Replicas) -> bool:
+    """Whether all replicas hold the same records and have no orphan left to publish."""
+    marks = {(one["high_watermark"], one["end_offset"]) for one in replicas.values()}
+    return len(marks) == 1 and not any(one.get("orphans") for one in replicas.values())
