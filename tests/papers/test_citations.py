@@ -8,6 +8,7 @@ import pytest
 
 from orderwire.verify.logs.report import TITLES as LOG_TITLES
 from orderwire.verify.replicated.audit import TITLES as REPLICATION_TITLES
+from orderwire.verify.replicated.visibility import TITLES as VISIBILITY_TITLES
 from orderwire.verify.report import TITLES
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -15,7 +16,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 def test_every_check_id_is_defined_once_under_its_printed_name() -> None:
     page = (DOCS / "reference/guarantees.md").read_text("utf-8")
-    for check, title in {**TITLES, **REPLICATION_TITLES, **LOG_TITLES}.items():
+    for check, title in {**TITLES, **REPLICATION_TITLES, **VISIBILITY_TITLES, **LOG_TITLES}.items():
         assert page.count(f"\n| {check} |") == 1
         assert f"| {check} | {title} |" in page
 

@@ -8,6 +8,7 @@ from random import Random
 
 import pyarrow.parquet as pq
 import pytest
+from broker_harness import visibility_histories
 from broker_harness.replication_crude import CrudeReplica
 from broker_harness.replication_histories import broken, history
 from broker_harness.replication_shapes import drawn_run
@@ -30,6 +31,7 @@ from orderwire.verify.replicated.history import (
     write_history,
 )
 from orderwire.verify.replicated.invariants import Committed, Elected, Event, judge
+from orderwire.verify.replicated.visibility import ALL_PARTITIONS
 from orderwire.verify.verdict import Verdict
 
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(180)]
@@ -70,6 +72,21 @@ def test_spark_says_what_the_judge_says(spark: SparkSession, tmp_path: Path, suf
         key: sorted(each) for key, each in expected.items()
     }
     assert report == audit_table(table_of(told))
+
+
+def test_both_engines_agree_on_transactions_and_compaction(
+    spark: SparkSession, tmp_path: Path
+) -> None:
+    cases = {name: changes for name, (_, changes) in visibility_histories.BROKEN.items()}
+    cases |= {"valid": {}, "incomplete": {"stored": None}}
+    told = {
+        (name, "t", ALL_PARTITIONS): visibility_histories.history(cases[name]) for name in cases
+    }
+    write_history(tmp_path / "h.parquet", told)
+    with history_frame(spark, str(tmp_path)) as frame:
+        report = report_of(findings_of(frame))
+    assert report == audit_table(table_of(told))
+    assert {each.verdict for each in report.partitions} == set(Verdict)
 
 
 def test_a_topic_holds_histories(

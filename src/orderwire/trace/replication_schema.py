@@ -6,16 +6,17 @@ says which event fills which columns.
 
     1   as `verify.replicated.invariants` has its events
     2   + writer, time_ns: several write about one partition, each with positions of its own
+    3   + log, key, transaction: the events of `verify.replicated.visibility`
 """
 
 import pyarrow as pa
 
 from orderwire.trace.errors import TraceError, TraceVersionError
 
-HISTORY_VERSION = "2"
+HISTORY_VERSION = "3"
 """What this release writes."""
-READABLE_HISTORIES = ("1", HISTORY_VERSION)
-_SINCE_2 = ("writer", "time_ns")
+READABLE_HISTORIES = ("1", "2", HISTORY_VERSION)
+_SINCE = {"writer": 2, "time_ns": 2, "log": 3, "key": 3, "transaction": 3}
 HISTORY_KEY = b"orderwire.replication.version"
 PARTITION_COLUMNS = ("run_id", "topic", "partition")
 """Together they name a partition's history: sorted by position, then part, of each writer."""
@@ -54,6 +55,9 @@ _SCHEMA = pa.schema(
         pa.field("writer", pa.string()),
         pa.field("time_ns", pa.int64()),
         *(pa.field(name, pa.list_(kind)) for name, kind in LISTS.items()),
+        pa.field("log", pa.string()),
+        pa.field("key", pa.string()),
+        pa.field("transaction", pa.string()),
     ],
     metadata={HISTORY_KEY: HISTORY_VERSION.encode()},
 )
@@ -86,7 +90,7 @@ def check_history(schema: pa.Schema, origin: str) -> None:
             f"{', '.join(READABLE_HISTORIES)}"
         )
     for field in _SCHEMA:
-        if version == "1" and field.name in _SINCE_2:
+        if int(version) < _SINCE.get(field.name, 1):
             continue
         at = schema.get_field_index(field.name)
         if at < 0 or schema.field(at).type != field.type:
