@@ -6,6 +6,7 @@ have been cut meanwhile.
 """
 
 from typing import Any
+from weakref import ref
 
 import msgspec
 
@@ -58,7 +59,8 @@ class Scrub:
         """The next offset of the first of those; −1: from its start on."""
         self._position = 0
         """Where that stands in its segment."""
-        self._base = -1
+        self._file: ref[LogFile] | None = None
+        """The file of that segment, which compaction may replace."""
         self._size = PIECE_BYTES
         self._piece: Piece | None = None
         self._running = False
@@ -102,8 +104,8 @@ class Scrub:
         if found is None:
             return None
         file, base, end = found
-        if self._at < base or base != self._base:
-            self._at, self._base, self._position = base, base, 0
+        if self._at < base or self._file is None or file is not self._file():
+            self._at, self._file, self._position = base, ref(file), 0
         if self._position >= end:
             return None
         until = min(self._position + self._size, end)
@@ -144,7 +146,7 @@ class Scrub:
         offset = max(found.offset, partition.log.start_offset)
         known = partition.log.damage is not None
         try:
-            partition.log.read(offset, 1)
+            partition.log.copy(offset, 1)
         except LogDamaged as damage:
             self.damaged += not known
             self._broker.damaged(partition, damage)

@@ -1,0 +1,154 @@
+"""Schedules compaction: one partition at a time, with the blocking work in another thread."""
+
+from collections import Counter, deque
+from contextlib import suppress
+from functools import partial
+from typing import Protocol
+
+from orderwire.broker.compaction.job import Compaction, Work
+from orderwire.broker.log import LogDamaged, StorageError
+from orderwire.broker.log.model import UNLIMITED
+from orderwire.broker.partitions import Partition
+from orderwire.broker.ports import ReplicaHost
+from orderwire.broker.replica_manager.replicas import Replicas
+from orderwire.kernel import NS_PER_MS, Instant
+
+_SYNC_POLL_NS = 10 * NS_PER_MS
+_PLANS_PER_WAKE = 100
+
+
+class CleanerHost(ReplicaHost, Protocol):
+    """What the cleaner uses of its broker."""
+
+    @property
+    def replicas(self) -> Replicas | None:
+        """None on a standalone broker."""
+
+    @property
+    def upgraded(self) -> bool:
+        """Whether every broker can read compacted logs."""
+
+
+class Cleaner:
+    """The log cleaner of one broker. Each replica compacts its own log."""
+
+    def __init__(self, broker: CleanerHost, now: Instant) -> None:
+        self._broker = broker
+        self._due: Instant | None = Instant(now + broker.settings.cleaner_interval_ns)
+        """None while the worker is busy."""
+        self._queue: deque[Partition] = deque()
+        self._running: tuple[Partition, Compaction] | None = None
+        self._counts = Counter(passes=0, bytes_read=0, bytes_removed=0, failures=0)
+
+    def status(self) -> dict[str, int]:
+        """Return the totals since the broker started."""
+        return dict(self._counts)
+
+    def next_deadline(self) -> Instant | None:
+        """When `wake` is next due."""
+        return self._due
+
+    def wake(self, now: Instant) -> None:
+        """Start the next step, when it is time."""
+        if self._due is None or now < self._due:
+            return
+        self._due = now
+        if self._running is None:
+            self._choose(now)
+        if self._running is not None:
+            self._step(*self._running, now)
+
+    def _choose(self, now: Instant) -> None:
+        broker = self._broker
+        if not self._queue:
+            self._queue.extend(each for each in broker.all_partitions() if each.log.config.compacts)
+        for _ in range(min(len(self._queue), _PLANS_PER_WAKE)):
+            partition = self._queue.popleft()
+            log = partition.log
+            if not (broker.has(partition) and log.is_usable and not log.damage and broker.upgraded):
+                continue
+            try:
+                job = Compaction(
+                    log,
+                    partition.high_watermark,
+                    now // NS_PER_MS,
+                    keys_max=broker.settings.cleaner_keys_max,
+                    spare_bytes=broker.space.spare_bytes if broker.space else lambda: UNLIMITED,
+                )
+            except StorageError as error:
+                self._failed(partition, error, now)
+                continue
+            if job.is_due and job.is_valid:
+                self._running = partition, job
+                return
+        self._rest(now)
+
+    def _rest(self, now: Instant) -> None:
+        self._due = Instant(now + (0 if self._queue else self._broker.settings.cleaner_interval_ns))
+
+    def _step(self, partition: Partition, job: Compaction, now: Instant) -> None:
+        broker = self._broker
+        if not (broker.has(partition) and job.is_valid):
+            self._end(partition, job, None, now)
+            return
+        if partition.log.synced_offset < job.high_watermark:
+            # A power failure must not take a record whose predecessors are gone.
+            broker.dirty(partition)
+            self._due = Instant(now + _SYNC_POLL_NS)
+            return
+        try:
+            work = job.step(now // NS_PER_MS)
+        except StorageError as error:
+            self._end(partition, job, error, now)
+            return
+        if work is None:
+            self._end(partition, job, None, now)
+            return
+        self._due = None
+        if broker.replicas is not None:  # it must not be reopened while the worker uses its files
+            broker.replicas.lost.syncing(partition)
+        broker.aside(partial(_attempt, work), partial(self._worked, partition, job), now)
+
+    def _worked(
+        self, partition: Partition, job: Compaction, error: Exception | None, now: Instant
+    ) -> None:
+        self._due = now
+        if error is not None:
+            self._end(partition, job, error if job.is_valid else None, now)
+        if self._broker.replicas is not None:
+            self._broker.replicas.lost.synced(partition, now)
+
+    def _end(
+        self, partition: Partition, job: Compaction, error: Exception | None, now: Instant
+    ) -> None:
+        self._running = None
+        self._rest(now)
+        self._counts.update(
+            passes=job.passes, bytes_read=job.read_bytes, bytes_removed=max(job.removed_bytes, 0)
+        )
+        if self._broker.has(partition):
+            with suppress(StorageError):  # the next run or start removes the file
+                job.close()
+            if error is not None:
+                self._failed(partition, error, now)
+
+    def _failed(self, partition: Partition, error: Exception, now: Instant) -> None:
+        self._counts["failures"] += 1
+        if isinstance(error, LogDamaged):
+            with suppress(StorageError):
+                partition.log.found_damaged(str(error))
+            self._broker.damaged(partition, error)
+        else:
+            message = (
+                f"compaction of {partition.topic}-{partition.index} will be retried: {error!r}"
+            )
+            self._broker.warnings.add("compaction", message, now)
+
+
+def _attempt(work: Work) -> Exception | None:
+    """Return what the work raises, so that no partition can stop the cleaner."""
+    try:
+        work()
+    except Exception as error:
+        return error
+    return None

@@ -1,0 +1,236 @@
+"""Compacts one log, in short steps that alternate between the log's thread and a worker."""
+
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from typing import TypeAlias
+
+from orderwire.broker.compaction.rewriting import Pass, SegmentWriter, read_chunks
+from orderwire.broker.log import PartitionLog
+from orderwire.broker.log.compaction_state import COMPACTING
+from orderwire.broker.log.cutting import keep_producers
+from orderwire.broker.log.epochs import EpochHistory
+from orderwire.broker.log.index import SparseIndex
+from orderwire.broker.log.model import UNLIMITED
+from orderwire.broker.log.segment import Segment
+
+KEYS_MAX = 1_000_000
+"""The default size of the offset map."""
+_GROUP_SEGMENTS_MAX = 256
+_EXPIRY_STEPS = 16
+"""Passes within this fraction of `delete.retention.ms` share one expiry time."""
+
+Work: TypeAlias = Callable[[], object]
+"""Blocks, and may run in another thread. Raises StorageError."""
+
+
+class Compaction:
+    """One run of the cleaner over one log: as many passes as the size of the map requires."""
+
+    def __init__(
+        self,
+        log: PartitionLog,
+        high_watermark: int,
+        now_ms: int,
+        *,
+        keys_max: int = KEYS_MAX,
+        spare_bytes: Callable[[], int] = lambda: UNLIMITED,
+    ) -> None:
+        """Plan the run. It may start once the log is synced up to `high_watermark`."""
+        self.high_watermark = high_watermark
+        self.passes = self.read_bytes = self.removed_bytes = 0
+        self._log = log
+        self._cuts = log.cuts
+        self._now_ms = now_ms
+        self._keys_max = keys_max
+        self._spare_bytes = spare_bytes
+        self._limit, dirty = self._plan()
+        self.is_due = dirty or self._expired() > 0 or log.compaction.state.swap is not None
+        self._steps = self._run()
+
+    def _plan(self) -> tuple[int, bool]:
+        """Return the end of the compactable segments, and whether enough of them is dirty."""
+        log, now_ms = self._log, self._now_ms
+        config, cleaned = log.config, log.compaction.state.cleaned
+        stable = log.last_stable_offset(self.high_watermark)
+        log.roll_if_older(now_ms - config.max_compaction_lag_ms)
+        limit = total = dirty = 0
+        overdue = False
+        for segment in log.closed_segments:
+            if segment.next_offset > cleaned:
+                age_ms = now_ms - segment.retained_from_ms(now_ms + config.timestamp_after_max_ms)
+                young = config.min_compaction_lag_ms > max(age_ms, 0)
+                if young or segment.next_offset > stable:
+                    break
+                dirty += segment.size
+                overdue |= now_ms - segment.began_ms >= config.max_compaction_lag_ms
+            total += segment.size
+            limit = segment.next_offset
+        return limit, overdue or dirty > total * config.min_cleanable_dirty_ratio
+
+    def _expired(self) -> int:
+        """Return the end of the last recorded pass that is `delete.retention.ms` old, or 0."""
+        before_ms = self._now_ms - self._log.config.delete_retention_ms
+        passes = self._log.compaction.state.passes
+        return max((end for time_ms, end in passes if time_ms <= before_ms), default=0)
+
+    @property
+    def is_valid(self) -> bool:
+        """False once the log is truncated, closed or no longer to be compacted."""
+        log = self._log
+        wanted = log.config.compacts or log.compaction.state.swap is not None
+        return wanted and log.is_usable and log.cuts == self._cuts
+
+    def step(self, now_ms: int) -> Work | None:
+        """Return the next work, or None at the end. The previous work must have succeeded.
+
+        Raises StorageError.
+        """
+        self._now_ms = now_ms
+        return next(self._steps, None) if self.is_valid else None
+
+    def close(self) -> None:
+        """Delete unfinished output. No work may be running. Raises StorageError."""
+        self._steps.close()
+        log = self._log
+        if log.is_usable and log.compaction.state.swap is None:
+            log.compaction.save()  # the file must not name a swap whose segment is gone
+            log.storage.remove(COMPACTING)
+
+    def _run(self) -> Generator[Work, None, None]:
+        log, file = self._log, self._log.compaction
+        yield from self._swap()
+        while True:
+            expired = max(file.state.expired, self._expired())
+            current = Pass(log, self._limit, self._keys_max, expired)
+            while not current.full and (segments := self._segments(current.end, self._limit)):
+                yield from self._read(segments[0], current.map, until=current)
+            # Ascending, so that a tombstone never disappears before the values that it deletes.
+            at = 0
+            while segments := self._segments(at, current.end):
+                group = self._group(segments)
+                end = group[-1].next_offset
+                del segments
+                if (yield from self._rewrite(group, current, expired)):
+                    at = end
+            self._record(current, expired)
+            yield file.save
+            self.passes += 1
+            if not current.full:
+                return
+
+    def _segments(self, start: int, end: int) -> list[Segment]:
+        """Return the compactable segments that overlap these offsets."""
+        return [
+            each
+            for each in self._log.closed_segments
+            if start < each.next_offset <= self._limit and each.base_offset < end
+        ]
+
+    def _group(self, segments: list[Segment]) -> list[Segment]:
+        """Choose the leading segments that become one."""
+        config = self._log.config
+        # Retention deletes whole segments, so merging must not keep old records alive for long.
+        span_ms = UNLIMITED if config.retention_ms < 0 else config.retention_ms // 4
+        first = segments[0]
+        group, size = [first], first.size
+        for segment in segments[1:_GROUP_SEGMENTS_MAX]:
+            size += segment.size
+            if size > config.segment_bytes or segment.began_ms - first.began_ms > span_ms:
+                break
+            group.append(segment)
+        return group
+
+    def _read(
+        self, segment: Segment, use: Callable[[bytes], None], until: Pass | None = None
+    ) -> Iterator[Work]:
+        """Pass a segment to `use` in chunks, stopping early when the map of `until` is full."""
+        chunks = read_chunks(segment, EpochHistory(self._log.epochs.entries))
+        more = True
+
+        def work() -> None:
+            nonlocal more
+            chunk = next(chunks, b"")
+            self.read_bytes += len(chunk)
+            use(chunk)
+            more = bool(chunk) and not (until and until.full)
+
+        while more:
+            yield work
+
+    def _rewrite(
+        self, group: list[Segment], current: Pass, expired: int
+    ) -> Generator[Work, None, bool]:
+        """Replace a group of segments. Return False if retention took a part of it meanwhile."""
+        log, storage = self._log, self._log.storage
+        base, end = group[0].base_offset, group[-1].next_offset
+        new = Segment(
+            storage,
+            base,
+            storage.create(COMPACTING),
+            next_offset=base,
+            index=SparseIndex(),
+            began_ms=group[0].began_ms,
+        )
+        new.written_ms = group[-1].written_ms
+        writer = SegmentWriter(new, log.config.index_interval_bytes, self._spare_bytes())
+        purge_markers = False
+
+        def keep_snapshot() -> None:
+            # Without a marker, only the next snapshot shows recovery that its transaction ended.
+            nonlocal purge_markers
+            purge_markers = keep_producers(storage, end)
+
+        def finish() -> None:
+            writer.close_gap()
+            writer.flush()
+            assert new.next_offset == end
+            new.file.sync()
+            storage.sync_directory()
+
+        if base < expired:
+            yield keep_snapshot
+        changes = current.changes
+        for segment in group:
+            copy = partial(current.copy, writer=writer, purge_markers=purge_markers)
+            yield from self._read(segment, copy)
+        if len(group) == 1 and current.changes == changes:
+            return True
+        yield finish
+        if not log.begin_swap(group, new, mapped=current.end, purged=current.purged):
+            return False
+        self.removed_bytes += sum(each.size for each in group) - new.size
+        del segment
+        yield from self._swap()
+        yield group.clear  # closing a deleted file frees its blocks, which takes time
+        return True
+
+    def _swap(self) -> Iterator[Work]:
+        """Perform `PartitionLog.finish_swap` with the syncs in the worker."""
+        log = self._log
+        if log.compaction.state.swap is not None:
+            yield log.compaction.save
+            log.install_swap()
+            yield log.storage.sync_directory
+            log.end_swap()
+        yield log.compaction.save
+
+    def _record(self, current: Pass, expired: int) -> None:
+        """Advance the cleaned offset, and start the clock of the tombstones that were kept."""
+        file, now_ms = self._log.compaction, self._now_ms
+        passes = [each for each in file.state.passes if each[1] > expired]
+        if current.last_expiring >= (passes[-1][1] if passes else expired):
+            step_ms = max(self._log.config.delete_retention_ms // _EXPIRY_STEPS, 1)
+            if passes and passes[-1][0] // step_ms == now_ms // step_ms:
+                passes.pop()
+            passes.append((now_ms, current.end))
+        file.update(cleaned=current.end, passes=tuple(passes), expired=expired)
+
+
+def compact(log: PartitionLog, high_watermark: int, now_ms: int, keys_max: int = KEYS_MAX) -> bool:
+    """Compact a log in this thread, if it is due; return whether it was. Raises StorageError."""
+    job = Compaction(log, min(high_watermark, log.synced_offset), now_ms, keys_max=keys_max)
+    if job.is_due:
+        while work := job.step(now_ms):
+            work()
+        job.close()
+    return job.is_due

@@ -1,0 +1,292 @@
+"""The blocking part of a compaction pass: map keys to offsets, then copy what survives.
+
+This code runs in a worker thread. It reads closed segments and changes nothing that a log uses.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from hashlib import blake2b
+from threading import Event
+
+import msgspec
+
+from orderwire.broker.log import PartitionLog
+from orderwire.broker.log.checking import checked
+from orderwire.broker.log.empty import SPAN_MAX, empty_batch
+from orderwire.broker.log.epochs import EpochHistory
+from orderwire.broker.log.segment import LOG, Segment, segment_name
+from orderwire.broker.log.storage import LogDamaged, StorageFull
+from orderwire.broker.log.transactions import Aborted
+from orderwire.broker.log.validation import stored_max_timestamp
+from orderwire.broker.wire.batch import (
+    COMPRESSION_MASK,
+    CONTROL,
+    HEADER_BYTES,
+    LOG_APPEND_TIME,
+    TRANSACTIONAL,
+    BatchHeader,
+    pack_batch,
+    read_header,
+    walk,
+)
+from orderwire.broker.wire.compression import Compression, compress, decompress
+from orderwire.broker.wire.record_scan import NO_TIMESTAMP
+from orderwire.kernel.errors import RemoteProtocolError
+
+CHUNK_BYTES = 256 << 10
+"""Read in one step, unless a single batch is larger."""
+_SYNC_BYTES = 32 << 20
+"""The output is synced this often, so that no long sync delays a group commit."""
+_KEY_BYTES_MAX = 32
+"""A longer key is mapped by a digest, which is longer than this and so equals no short key."""
+_RECORDS_PER_PAUSE = 200
+_PAUSE_S = 0.00005
+"""Lets the event loop take the interpreter lock without waiting for a forced switch."""
+
+_Record = tuple[int, bytes | None, bool, int, bytes]
+"""Offset, key in the map, whether it is a tombstone, timestamp, and the encoded record."""
+
+
+def read_chunks(segment: Segment, epochs: EpochHistory) -> Iterator[bytes]:
+    """Yield a closed segment as runs of whole, verified batches. Raises LogDamaged."""
+    file, size = segment.file, segment.size
+    name = segment_name(segment.base_offset, LOG)
+    position, offset, wanted = 0, segment.base_offset, CHUNK_BYTES
+    while position < size:
+        end = min(position + wanted, size)
+        found = checked(file, position, end, offset, epochs)
+        if found.fault is not None:
+            raise LogDamaged(f"{name} {found.fault}")
+        if found.position > position:
+            length = found.position - position
+            yield found.data[:length] if found.data else file.read(position, length)
+            position, offset, wanted = found.position, found.offset, CHUNK_BYTES
+        elif end == size:
+            break
+        else:
+            wanted *= 2
+    if offset != segment.next_offset:
+        raise LogDamaged(f"{name} ends at offset {offset}, expected {segment.next_offset}")
+
+
+class SegmentWriter:
+    """Appends batches to a new segment, and covers the offsets between them with fillers."""
+
+    def __init__(self, segment: Segment, interval_bytes: int, bytes_max: int) -> None:
+        self._segment = segment
+        self._interval_bytes = interval_bytes
+        self._bytes_max = bytes_max
+        self._buffer = bytearray()
+        self._synced_bytes = 0
+        self._gap: tuple[int, int, int] | None = None
+        """First offset, last offset and leader epoch of the filler to come."""
+
+    def skip(self, header: BatchHeader) -> None:
+        """Leave a batch out. A filler never spans two leader epochs."""
+        gap, last = self._gap, header.last_offset
+        if gap is not None and gap[2] == header.leader_epoch and last - gap[0] < SPAN_MAX:
+            self._gap = gap[0], last, gap[2]
+        else:
+            self.close_gap()
+            self._gap = header.base_offset, last, header.leader_epoch
+
+    def close_gap(self) -> None:
+        """Add the filler for the batches that were left out."""
+        gap, self._gap = self._gap, None
+        if gap is not None:
+            self.add(empty_batch(*gap))
+
+    def add(self, batch: bytes) -> None:
+        """Add the next batch."""
+        self.close_gap()
+        segment, header = self._segment, read_header(batch)
+        newest = header.max_timestamp
+        if newest < max(header.base_timestamp, 0):
+            newest = stored_max_timestamp(batch)
+        position = segment.size + len(self._buffer)
+        segment.note(header.base_offset, position, newest, self._interval_bytes)
+        segment.next_offset = header.last_offset + 1
+        self._buffer += batch
+
+    def flush(self) -> None:
+        """Write what was added. Raises StorageError."""
+        file = self._segment.file
+        if file.size + len(self._buffer) > self._bytes_max:
+            raise StorageFull(f"the compacted segment needs more than {self._bytes_max} free bytes")
+        file.append(self._buffer)
+        self._buffer = bytearray()
+        if file.size - self._synced_bytes >= _SYNC_BYTES:
+            file.sync()
+            self._synced_bytes = file.size
+
+
+class Pass:
+    """Decides which records survive one pass over a log."""
+
+    def __init__(self, log: PartitionLog, limit: int, keys_max: int, expired: int) -> None:
+        """Copy what the pass needs to know of the log, in the log's thread."""
+        self.end = log.compaction.state.cleaned
+        """The map covers the dirty records below. Later records are not touched."""
+        self.full = False
+        self.purged = 0
+        """The offset after the last tombstone or marker that was removed for its age."""
+        self.last_expiring = -1
+        """The last tombstone or marker that was kept."""
+        self.changes = 0
+        """Batches that were rewritten or left out."""
+        self._latest: dict[bytes, int] = {}
+        self._keys_max = keys_max
+        self._producer_batches = log.producers.latest_batches()
+        fencing = {(key, each.epoch) for key, each in log.producers.transactions.producers.items()}
+        self._fencing = fencing - {row[:2] for row in log.producers.describe()}
+        """Producer ids with an epoch that only markers record."""
+        self._expired = expired
+        self._aborted: dict[int, list[Aborted]] = {}
+        for each in log.aborted_transactions(0, limit):
+            self._aborted.setdefault(each.producer_id, []).append(each)
+        self._until_pause = _RECORDS_PER_PAUSE
+
+    def map(self, chunk: bytes) -> None:
+        """Note the last offset of each key, until the map is full."""
+        for at, header in walk(chunk):
+            if header.last_offset < self.end:
+                continue
+            if not header.attributes & CONTROL and not self._is_aborted(header):
+                self._map_batch(header, chunk[at + HEADER_BYTES : at + header.size_bytes])
+                if self.full:
+                    return
+            self.end = header.last_offset + 1
+
+    def _map_batch(self, header: BatchHeader, packed: bytes) -> None:
+        latest = self._latest
+        found: dict[bytes, int] = {}
+        room = self._keys_max - len(latest)
+        stop = None
+        try:
+            for offset, key, _, _, _ in self._records(header, packed):
+                if key is None or offset < self.end or stop is not None:
+                    continue
+                room -= key not in latest and key not in found
+                if room < 0:
+                    stop = offset
+                else:
+                    found[key] = offset
+        except RemoteProtocolError:
+            return  # no consumer can read it, so it supersedes nothing
+        latest.update(found)
+        if stop is not None:
+            self.end, self.full = stop, True
+
+    def copy(self, chunk: bytes, writer: SegmentWriter, *, purge_markers: bool) -> None:
+        """Write what survives of these batches."""
+        for at, header in walk(chunk):
+            batch = chunk[at : at + header.size_bytes]
+            kept: bytes | None = batch
+            if header.base_offset >= self.end:
+                pass
+            elif not header.attributes & CONTROL:
+                kept = self._filter(header, batch)
+            elif header.attributes & TRANSACTIONAL:
+                fences = (header.producer_id, header.producer_epoch) in self._fencing
+                if self._expires(header.base_offset, needed=fences or not purge_markers):
+                    kept = None
+            if kept is None:
+                writer.skip(header)
+                self.changes += header.count > 0 or header.producer_id >= 0
+            else:
+                writer.add(kept)
+                self.changes += kept != batch
+        writer.flush()
+
+    def _expires(self, offset: int, *, needed: bool = False) -> bool:
+        """Whether the tombstone or marker at this offset is removed now."""
+        if offset < self._expired and not needed:
+            self.purged = max(self.purged, offset + 1)
+            return True
+        self.last_expiring = max(self.last_expiring, offset)
+        return False
+
+    def _filter(self, header: BatchHeader, batch: bytes) -> bytes | None:
+        """Return a data batch without its obsolete records; None if nothing of it is needed."""
+        packed = batch[HEADER_BYTES:]
+        body = bytearray()
+        count, newest = 0, NO_TIMESTAMP
+        latest, end = self._latest.get, self.end
+        try:
+            records = () if self._is_aborted(header) else self._records(header, packed)
+            for offset, key, tombstone, timestamp, record in records:
+                if offset < end and (
+                    key is None or latest(key, -1) > offset or (tombstone and self._expires(offset))
+                ):
+                    continue
+                body += record
+                count += 1
+                newest = max(newest, timestamp)
+        except RemoteProtocolError:
+            return batch  # stored by a release that did not validate records
+        if count == 0:
+            if header.base_offset not in self._producer_batches:
+                return None
+            producer = header.producer_id, header.producer_epoch, header.base_sequence
+            return empty_batch(
+                header.base_offset, header.last_offset, header.leader_epoch, producer
+            )
+        if count < header.count:
+            packed = compress(Compression(header.attributes & COMPRESSION_MASK), bytes(body))
+            if header.attributes & LOG_APPEND_TIME:
+                newest = header.max_timestamp
+            header = msgspec.structs.replace(header, count=count, max_timestamp=newest)
+        elif not header.attributes & TRANSACTIONAL:
+            return batch
+        # The batch is committed. Without the flag, it no longer depends on its marker.
+        attributes = header.attributes & ~TRANSACTIONAL
+        return pack_batch(msgspec.structs.replace(header, attributes=attributes), packed)
+
+    def _is_aborted(self, header: BatchHeader) -> bool:
+        if not header.attributes & TRANSACTIONAL:
+            return False
+        aborted = self._aborted.get(header.producer_id, [])
+        at = bisect_right(aborted, header.base_offset, key=lambda each: each.marker_offset)
+        return at < len(aborted) and aborted[at].first_offset <= header.base_offset
+
+    def _records(self, header: BatchHeader, packed: bytes) -> Iterator[_Record]:
+        """Raises RemoteProtocolError if the batch is malformed."""
+        data = bytes(decompress(header.attributes, packed))
+        start = 0
+        for _ in range(header.count):
+            try:
+                size, at = _varint(data, start)
+                end = at + size
+                time_delta, at = _varint(data, at + 1)
+                delta, at = _varint(data, at)
+                key_size, key_at = _varint(data, at)
+                value_size, at = _varint(data, key_at + max(key_size, 0))
+            except IndexError:
+                raise RemoteProtocolError("a record is truncated") from None
+            if not (at < end <= len(data) and 0 <= delta <= header.last_offset_delta):
+                raise RemoteProtocolError("a record has an invalid length or offset")
+            key = None if key_size < 0 else data[key_at : key_at + key_size]
+            if key is not None and key_size > _KEY_BYTES_MAX:
+                key = blake2b(key, digest_size=_KEY_BYTES_MAX + 1).digest()
+            timestamp = header.base_timestamp + time_delta
+            yield header.base_offset + delta, key, value_size < 0, timestamp, data[start:end]
+            start = end
+            self._until_pause -= 1
+            if not self._until_pause:
+                self._until_pause = _RECORDS_PER_PAUSE
+                Event().wait(_PAUSE_S)
+        if start != len(data):
+            raise RemoteProtocolError("bytes follow the last record")
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return a zigzag varint and the position after it."""
+    value = data[at]
+    if value >= 0x80:
+        value &= 0x7F
+        for shift in range(7, 70, 7):
+            at += 1
+            value |= (data[at] & 0x7F) << shift
+            if data[at] < 0x80:
+                break
+    return (value >> 1) ^ -(value & 1), at + 1

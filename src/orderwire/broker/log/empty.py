@@ -1,0 +1,43 @@
+"""Empty batches: they cover the offsets whose records compaction removed.
+
+A log has no offset gaps, so recovery and replication treat a compacted log like any other. An
+empty batch with a producer id keeps that producer's sequence numbers, and its original bounds.
+One without is a *filler*: it may span many former batches, and can be split at any offset.
+"""
+
+from orderwire.broker.wire.batch import CONTROL, HEADER_BYTES, NO_PRODUCER, BatchHeader, pack_batch
+from orderwire.broker.wire.record_scan import NO_TIMESTAMP
+
+SPAN_MAX = (1 << 31) - 1
+"""The most offsets that one batch covers."""
+
+
+def empty_batch(
+    first: int, last: int, epoch: int, producer: tuple[int, int, int] = (NO_PRODUCER, -1, -1)
+) -> bytes:
+    """Build a batch without records. `producer` is an id, its epoch and the base sequence."""
+    times = NO_TIMESTAMP, NO_TIMESTAMP
+    return pack_batch(
+        BatchHeader(first, 0, epoch, 0, 0, 0, last - first, *times, *producer, 0), b""
+    )
+
+
+def is_empty(header: BatchHeader) -> bool:
+    """Whether the batch has no records. Two fields must agree, as no checksum is verified."""
+    return header.count == 0 and header.size_bytes == HEADER_BYTES
+
+
+def is_filler(header: BatchHeader) -> bool:
+    """Whether the batch is empty and belongs to no producer."""
+    return is_empty(header) and header.producer_id < 0
+
+
+def is_compacted(header: BatchHeader) -> bool:
+    """Whether compaction removed records from the batch."""
+    return header.count <= header.last_offset_delta and not header.attributes & CONTROL
+
+
+def clip_filler(header: BatchHeader, start: int, end: int) -> bytes:
+    """Return the part of a filler from `start` up to `end`."""
+    last = min(header.last_offset, end - 1)
+    return empty_batch(max(header.base_offset, start), last, header.leader_epoch)
