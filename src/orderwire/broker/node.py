@@ -106,6 +106,7 @@ class Broker(BrokerState):
         of_scrub = self.scrub.next_deadline()
         if of_scrub is not None:
             due = min(due, of_scrub)
+        due = min(due, self.cleaner.next_deadline() or due)
         of_parked = self.parked.next_deadline()
         if of_parked is not None:
             due = min(due, of_parked)
@@ -124,6 +125,7 @@ class Broker(BrokerState):
             self.replicas.wake(now)
         self.parked.wake(now)
         self.scrub.wake(now)
+        self.cleaner.wake(now)
         for shards in self.internal.values():
             shards.wake(now)
         if self._next_retention <= now:

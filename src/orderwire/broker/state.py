@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.broker.compaction.cleaner import Cleaner
 from orderwire.broker.consumer_groups.group_model import GroupEffects
 from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.consumer_groups.responses import group_response
@@ -25,6 +26,7 @@ from orderwire.broker.log import (
 )
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
+from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, Cluster
 from orderwire.broker.metadata.dynamic_config import DynamicConfig
 from orderwire.broker.metadata.producer_ids import ProducerIds
@@ -130,6 +132,7 @@ class BrokerState:
         self._next_checkpoint = Instant(now + settings.checkpoint_ns)
         self.scrub = Scrub(self, now)
         """Looks for bits that have flipped."""
+        self.cleaner = Cleaner(self, now)
         for warning in free_reserved_names(self.topics, self._cluster_id):
             self.warnings.add(warning, warning, now)
         for topic in self.topics:
@@ -298,7 +301,11 @@ class BrokerState:
         """
         if partition not in self._told_damage:
             self._told_damage.add(partition)
-            self._damages.append((partition, str(damage)))
+            if isinstance(damage, LogOutdated):
+                name = f"{partition.topic}-{partition.index}"
+                self.warnings.pending[name] = f"copying {name} again from its leader: {damage}"
+            else:
+                self._damages.append((partition, str(damage)))
             if self.replicas is not None:
                 self.replicas.lost.give_up(partition, damage)
         if self.replicas is None:
@@ -402,6 +409,8 @@ def log_config(topics: TopicStore, topic: Topic) -> LogConfig:
         return int(topics.config(topic, name))
 
     policy = {each.strip() for each in topics.config(topic, "cleanup.policy").split(",")}
+    if topic.name in INTERNAL_TOPICS:  # their coordinators trim them
+        policy = {"delete"}
     interval = min(max(number("index.interval.bytes"), 1), _INDEX_INTERVAL_BYTES_MAX)
     index_entries = max(number("segment.index.bytes") // 8, 1)
     codec = topics.config(topic, "compression.type")

@@ -98,6 +98,20 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
     help="Read rate of the background scan for corruption; 0 disables it.",
 )
 @click.option(
+    "--cleaner-interval-ms",
+    default=BrokerSettings().cleaner_interval_ns // 1_000_000,
+    show_default=True,
+    type=click.IntRange(1, 86_400_000),
+    help="How often the log cleaner looks for partitions to compact.",
+)
+@click.option(
+    "--cleaner-keys",
+    default=BrokerSettings().cleaner_keys_max,
+    show_default=True,
+    type=click.IntRange(1),
+    help="Distinct keys in one compaction pass; each takes up to 150 bytes of memory.",
+)
+@click.option(
     "--partitions",
     default=1,
     show_default=True,
@@ -198,6 +212,8 @@ def command(
     node_id: int,
     flush: str,
     scrub_bytes_per_s: int,
+    cleaner_interval_ms: int,
+    cleaner_keys: int,
     partitions: int,
     replication: int,
     preferred_after_s: int,
@@ -254,6 +270,8 @@ def command(
         rack=rack,
         flush=Flush(flush),
         scrub_bytes_per_s=scrub_bytes_per_s,
+        cleaner_interval_ns=cleaner_interval_ms * 1_000_000,
+        cleaner_keys_max=cleaner_keys,
         topics=TopicSettings(
             auto_create=auto_create, default_partitions=partitions, configs=defaults
         ),

@@ -110,15 +110,17 @@ def note_epoch(storage: Storage, epoch: int, offset: int) -> LogFile:
     return file
 
 
-def keep_producers(storage: Storage, base: int) -> None:
+def keep_producers(storage: Storage, base: int) -> bool:
     """Make durable what producers had written before this segment: what says so is about to go.
 
-    Raises StorageError.
+    Returns False if the snapshot is missing or torn.  Raises StorageError.
     """
     name = segment_name(base, PRODUCERS)
     snapshot = storage.read_file(name)
-    if snapshot is not None:
-        storage.replace_file(name, snapshot)
+    if snapshot is None or ProducerTable.from_bytes(snapshot, base) is None:
+        return False
+    storage.replace_file(name, snapshot)
+    return True
 
 
 def producers_of(

@@ -8,10 +8,12 @@ the log refuses everything until it is opened again.
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.admission import Admitted, admit
 from orderwire.broker.log.checking import IN_MEMORY_BYTES, PIECE_BYTES, check_newest, checked
+from orderwire.broker.log.compaction_state import CompactionFile
 from orderwire.broker.log.cutting import (
     CUT,
     START,
@@ -22,6 +24,7 @@ from orderwire.broker.log.cutting import (
     note_epoch,
     producers_of,
 )
+from orderwire.broker.log.empty import clip_filler, is_empty, is_filler
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import (
@@ -55,6 +58,7 @@ from orderwire.broker.wire.parts import Buffer, FileSlice, Part
 from orderwire.kernel.errors import LocalProtocolError
 
 _place = PLACE.pack_into
+_SKIPPED_BATCHES_MAX = 1_000
 
 
 class PartitionLog:
@@ -74,6 +78,9 @@ class PartitionLog:
         self.epochs: EpochHistory = opened.epochs
         self._epoch = self.epochs.latest
         self.producers: ProducerTable = opened.producers
+        self.compaction = opened.compaction or CompactionFile(storage)
+        self._swap: tuple[list[Segment], Segment] | None = None
+        """Segments and their compacted replacement, until that is installed."""
         self._storage = storage
         self._segments = opened.segments
         self._bases = [segment.base_offset for segment in self._segments]
@@ -160,6 +167,7 @@ class PartitionLog:
         for base, position, length, _ in admitted.batches:
             _place(records, position, base, length, leader_epoch)
         if leader_epoch != self._epoch:
+            self.compaction.truncating(first)  # an unclean election may end a partial copy
             self._begin_epoch(leader_epoch)
         self._write(self._segment_for(len(records), now_ms), records, admitted, now_ms)
         return Appended(first, admitted.next_offset - 1)
@@ -257,11 +265,14 @@ class PartitionLog:
 
         Empty when there is nothing below `upper` yet.  Never crosses a segment's end.  The last
         batch may be cut off, but the first is whole even when it is larger than `max_bytes`.
+        Leading empty batches are skipped, because some clients do not advance past them.
         Raises LogDamaged.
         """
-        return self._read(offset, max_bytes, upper, IN_MEMORY_BYTES)
+        return self._read(offset, max_bytes, upper, for_replica=False)
 
-    def _read(self, offset: int, max_bytes: int, upper: int | None, few: int) -> Part | Refused:
+    def _read(
+        self, offset: int, max_bytes: int, upper: int | None, *, for_replica: bool
+    ) -> Part | Refused:
         self._check_usable()
         limit = self.end_offset if upper is None else min(upper, self.end_offset)
         if not self.start_offset <= offset <= self.end_offset:
@@ -272,7 +283,7 @@ class PartitionLog:
         if offset >= limit:
             return b""
         try:
-            return self._extent(offset, max_bytes, limit, few)
+            return self._extent(offset, max_bytes, limit, for_replica)
         except LogDamaged as error:
             self.found_damaged(str(error))
             raise
@@ -284,13 +295,12 @@ class PartitionLog:
 
     def aborted_transactions(self, start: int, end: int) -> list[Aborted]:
         """Return the aborted transactions that overlap `start` up to `end`, in marker order."""
+        start = max(start, self.compaction.state.purged)  # their records and markers may be gone
         return list(self.producers.transactions.aborted(start, end))
 
     def read_end(self, offset: int, size: int) -> int:
         """Return an upper bound for the offsets in `size` bytes that were read from `offset`."""
-        segment = self._segment_of(offset)
-        index = segment.index(self.epochs, self.config.index_interval_bytes)
-        position, _ = segment.find(offset, index.before_offset(offset), self.epochs)
+        segment, index, position, _ = self._locate(offset, skip_below=self.end_offset)
         after = bisect_right(index.positions, position + size - 1)
         return index.offsets[after] if after < len(index.offsets) else segment.next_offset
 
@@ -324,7 +334,7 @@ class PartitionLog:
         At most `max_bytes`, but at least one batch; empty when there is none below `upper`.  Raises
         LogDamaged: nothing that fails its checksum goes to a peer.
         """
-        part = self._read(offset, max_bytes, upper, PIECE_BYTES)
+        part = self._read(offset, max_bytes, upper, for_replica=True)
         if isinstance(part, Refused):
             return part
         data = part.read() if isinstance(part, FileSlice) else bytes(part)
@@ -334,7 +344,7 @@ class PartitionLog:
     def batches(self, start: int, end: int | None = None) -> Iterator[BatchHeader]:
         """Walk the headers, checked, from the batch that holds `start` to the last below `end`.
 
-        Read them before the log changes.  Raises LogDamaged.
+        Fillers are clipped to the range.  Read them before the log changes.  Raises LogDamaged.
         """
         self._check_usable()
         limit = self.end_offset if end is None else min(end, self.end_offset)
@@ -344,14 +354,34 @@ class PartitionLog:
             for _, header in segment.headers(offset, self.epochs, self.config.index_interval_bytes):
                 if header.base_offset >= limit:
                     return
-                yield header
+                yield (
+                    read_header(clip_filler(header, offset, limit)) if is_filler(header) else header
+                )
             offset = segment.next_offset
 
-    def _extent(self, offset: int, max_bytes: int, limit: int, few: int) -> Part:
+    def _locate(
+        self, offset: int, skip_below: int
+    ) -> tuple[Segment, SparseIndex, int, BatchHeader]:
+        """Find the batch at an offset; if it is empty, the next with records below `skip_below`."""
         segment = self._segment_of(offset)
         index = segment.index(self.epochs, self.config.index_interval_bytes)
         position, header = segment.find(offset, index.before_offset(offset), self.epochs)
-        if limit >= segment.next_offset:
+        if not header.count and offset < skip_below:
+            for later in islice(self.batches(offset, skip_below), _SKIPPED_BATCHES_MAX):
+                if not is_empty(later):
+                    return self._locate(later.base_offset, 0)
+        return segment, index, position, header
+
+    def _extent(self, offset: int, max_bytes: int, limit: int, for_replica: bool) -> Part:
+        segment, index, position, header = self._locate(offset, 0 if for_replica else limit)
+        clips = (
+            not header.count
+            and is_filler(header)
+            and (header.base_offset < offset or header.last_offset >= limit)
+        )
+        if clips:
+            end = position + header.size_bytes
+        elif limit >= segment.next_offset:
             end = segment.size
         else:
             end, _ = segment.find(limit, index.before_offset(limit), self.epochs)
@@ -364,6 +394,9 @@ class PartitionLog:
         found = checked(segment.file, position, end, header.base_offset, self.epochs)
         if found.fault is not None:
             raise LogDamaged(f"{segment_name(segment.base_offset, LOG)} {found.fault}")
+        if clips:
+            return clip_filler(header, offset, limit)
+        few = PIECE_BYTES if for_replica else IN_MEMORY_BYTES
         if found.data is not None and len(found.data) <= few:
             return found.data
         return segment.file.part(position, end - position)
@@ -439,6 +472,7 @@ class PartitionLog:
                 self._cuts,
                 self.epochs.at(self.end_offset - 1),
                 SUMMARY_VERSION,
+                self.compaction.state.swaps,
             )
         )
 
@@ -479,24 +513,31 @@ class PartitionLog:
             return self.end_offset
         if offset < self.start_offset:
             raise LocalProtocolError(f"offset {offset}: the log begins at {self.start_offset}")
-        interval = self.config.index_interval_bytes
-        segment = self._segment_of(offset)
-        position, header = next(segment.headers(offset, self.epochs, interval))
-        end = header.base_offset
-        if end < self.start_offset:  # the start lies inside the batch that goes
+        self.finish_swap()
+        segment, _, position, header = self._locate(offset, 0)
+        self.compaction.truncating(header.base_offset)
+        if header.base_offset < self.start_offset:  # the start lies inside the batch that goes
             self.reset(self.start_offset, now_ms)
-            return self.end_offset
+        else:
+            self._cut_at(segment, position, header.base_offset, now_ms)
+        if is_filler(header) and self.end_offset < offset:
+            self.append_placed(clip_filler(header, self.end_offset, offset), now_ms)
+            self.sync()
+        return self.end_offset
+
+    def _cut_at(self, segment: Segment, position: int, end: int, now_ms: int) -> None:
+        interval = self.config.index_interval_bytes
         keep = self._bases.index(segment.base_offset)
         file = self._carry_out(end, segment.base_offset, position, anew=False)
         segments = [*self._segments[:keep], segment.cut(file, end, self.epochs, interval)]
         self.epochs.cut(end)
         producers = producers_of(self._storage, segments, self.epochs, interval, now_ms)
         self._become(segments, producers)
-        return end
 
     def reset(self, offset: int, now_ms: int) -> None:
         """Forget everything and begin anew at this offset; durable on return."""
         self._check_usable()
+        self.finish_swap()
         file = self._carry_out(offset, offset, 0, anew=True)
         self.epochs = EpochHistory()
         self.start_offset = offset
@@ -509,6 +550,7 @@ class PartitionLog:
             began_ms=now_ms,
         )
         self._become([segment], ProducerTable())
+        self.compaction.clear()
 
     def _carry_out(self, end: int, base: int, size: int, *, anew: bool) -> LogFile:
         """Cut the files; when that fails half way, the log is out of use."""
@@ -585,8 +627,87 @@ class PartitionLog:
             self._advance_start(start, now_ms)
         return before - len(self._segments)
 
+    # -- compaction -------------------------------------------------------------------------
+
+    @property
+    def storage(self) -> Storage:
+        """The log's directory."""
+        return self._storage
+
+    @property
+    def closed_segments(self) -> list[Segment]:
+        """All segments except the active one."""
+        return self._segments[:-1]
+
+    @property
+    def cuts(self) -> int:
+        """The number of truncations and resets so far."""
+        return self._cuts
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the log is neither closed nor offline after an error."""
+        return not self._closed and self._broken is None
+
+    def roll_if_older(self, time_ms: int) -> None:
+        """Close the active segment if its first batch was appended by this time."""
+        if self._active.size and self._active.began_ms <= time_ms:
+            self._roll()
+
+    def accept_copy(self, position: int, compacted: int, purged: int) -> None:
+        """Call before appending another replica's batches. Raises LogOutdated, StorageError."""
+        empty = self.end_offset == self._bases[0]
+        self.compaction.accept_copy(position, compacted, purged, empty=empty)
+
+    def begin_swap(self, old: list[Segment], new: Segment, *, mapped: int, purged: int) -> bool:
+        """Decide to replace closed segments by a synced one, unless retention has taken some."""
+        if self._segment_of(new.base_offset) is not old[0]:
+            return False
+        state = self.compaction.state
+        self._swap = old, new
+        self.compaction.update(
+            swap=(new.base_offset, new.next_offset),
+            mapped=max(state.mapped, mapped),
+            purged=max(state.purged, purged),
+        )
+        return True
+
+    def install_swap(self) -> None:
+        """Switch to the compacted segment, once the decision is durable. Raises StorageError."""
+        if self._swap is None:
+            return
+        (old, new), self._swap = self._swap, None
+        try:
+            self.compaction.move_files()
+            new.file = self._storage.open(segment_name(new.base_offset, LOG))
+        except StorageError as error:
+            self._broken = error
+            raise
+        new.save_index()
+        first = self._bases.index(new.base_offset)
+        self._segments[first : first + len(old)] = [new]
+        del self._bases[first + 1 : first + len(old)]
+        self.producers.transactions.forget_before(self.compaction.state.purged)
+
+    def end_swap(self) -> None:
+        """Note that the installed segment's name is durable."""
+        state = self.compaction.state
+        if state.swap is not None:
+            self.compaction.update(swap=None, swaps=state.swaps + 1)
+            self._checkpoint_base = -1
+
+    def finish_swap(self) -> None:
+        """Complete a swap in progress, before segments are removed. Raises StorageError."""
+        if self.compaction.state.swap is not None:
+            self.compaction.save()
+            self.install_swap()
+            self._storage.sync_directory()
+            self.end_swap()
+        self.compaction.save()
+
     def close(self) -> None:
         """Make everything durable and mark the log as closed properly."""
+        self.compaction.close()
         if self._closed or self._broken is not None:
             return
         self.sync(checkpoint=False)  # a job that is under way may be writing one
@@ -644,7 +765,13 @@ class PartitionLog:
 
     def _advance_start(self, offset: int, now_ms: int) -> None:
         """Move the start, durably, and let go of whole segments before it."""
-        keep_producers(self._storage, self._segment_of(offset).base_offset)
+        self.finish_swap()
+        base = self._segment_of(offset).base_offset
+        if not keep_producers(self._storage, base) and base > self._bases[0]:
+            before = self._segments[: self._bases.index(base)]
+            interval = self.config.index_interval_bytes
+            table = producers_of(self._storage, before, self.epochs, interval, now_ms)
+            self._storage.replace_file(segment_name(base, PRODUCERS), table.to_bytes(base))
         self._storage.replace_file(START, seal(StartFile(offset)))
         self.start_offset = offset
         while len(self._segments) > 1 and self._segments[0].next_offset <= offset:

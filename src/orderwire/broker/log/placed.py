@@ -67,7 +67,7 @@ def admit_placed(view: memoryview, offset: int, epoch: int) -> list[Run] | Refus
         end = at + length + LENGTH_OVERHEAD
         if magic != MAGIC or length < _LEAST_LENGTH or end > size:
             return _torn(at, size)
-        if count < 1 or delta < 0:
+        if count < 0 or delta < 0:
             return Refused(
                 ErrorCode.INVALID_RECORD,
                 f"a batch of {count} records with last offset delta {delta}",

@@ -83,6 +83,10 @@ class ProducerTable:
             last = known.batches[-1].last_sequence if known.batches else -1
             yield producer_id, known.epoch, last, known.seen_ms
 
+    def latest_batches(self) -> set[int]:
+        """Return the base offsets of each producer's remembered batches."""
+        return {b.base_offset for each in self._producers.values() for b in each.batches}
+
     def adopt(self, producer_id: int, other: "ProducerTable") -> None:
         """Begin with what another table knows of this producer."""
         known = other._producers.get(producer_id)

@@ -3,6 +3,7 @@
 import msgspec
 
 from orderwire.broker.log.checking import good_behind
+from orderwire.broker.log.compaction_state import COMPACTING, CompactionFile, CompactionState
 from orderwire.broker.log.cutting import EPOCHS, START, StartFile, finish_cut
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.file import DiskFile
@@ -64,6 +65,8 @@ class Checkpoint(msgspec.Struct, array_like=True):
     epoch: int = -1
     """Of the last batch."""
     version: int = 0
+    swaps: int = 0
+    """After a later segment swap, `segments` is out of date."""
 
 
 class CleanStop(msgspec.Struct, array_like=True):
@@ -84,16 +87,18 @@ class Opened(msgspec.Struct):
     recovery: Recovery
     cuts: int = 0
     """The number of the last cut."""
+    compaction: CompactionFile | None = None
 
 
 def open_segments(
     storage: Storage, config: LogConfig, now_ms: int, *, cuts_damage: bool = True
 ) -> Opened:
     """Open what is there, or begin an empty log.  Raises LogDamaged, StorageError."""
+    compaction = CompactionFile(storage)
     cuts = finish_cut(storage)
     names = storage.names()
     for name in names:
-        if name.endswith((DELETED, _NEW)):
+        if name.endswith((DELETED, _NEW, COMPACTING)):
             storage.remove(name)
     bases = sorted(int(name[: -len(LOG)]) for name in names if name.endswith(LOG))
     start_data = storage.read_file(START)
@@ -117,9 +122,20 @@ def open_segments(
         storage.sync_directory()
     if opened is None:
         opened = _recover(
-            storage, config, bases, start, now_ms, cuts, cuts_damage, knows_start=knows_start
+            storage,
+            config,
+            bases,
+            start,
+            now_ms,
+            cuts,
+            cuts_damage,
+            knows_start=knows_start,
+            compacted=compaction.state,
         )
     opened.cuts = cuts
+    opened.compaction = compaction
+    if opened.segments[-1].next_offset < max(compaction.state.cleaned, compaction.state.mapped):
+        compaction.truncating(opened.segments[-1].next_offset)
     opened.start_offset = max(start, opened.segments[0].base_offset)
     if opened.start_offset > opened.segments[-1].next_offset:
         # The tail was lost behind a start that is durable: begin anew at the start.
@@ -202,12 +218,15 @@ def _recover(
     cuts_damage: bool,
     *,
     knows_start: bool,
+    compacted: CompactionState,
 ) -> Opened:
     """Scan what no checkpoint vouches for; cut at the first bad batch; make the rest durable."""
     checkpoint = unseal(storage.read_file(CHECKPOINT), Checkpoint)
     if checkpoint is not None and checkpoint.cuts != cuts:
         checkpoint = None
-    durable_below = checkpoint.synced_base if checkpoint is not None else 0
+    durable_below = max(checkpoint.synced_base if checkpoint is not None else 0, compacted.mapped)
+    if checkpoint is not None and checkpoint.swaps != compacted.swaps:
+        checkpoint = None
     epochs, whole = EpochHistory.read(storage.read_file(EPOCHS)) or (EpochHistory(), False)
     if checkpoint is not None and epochs.latest < checkpoint.epoch:
         checkpoint = None  # which epochs what was durable had is not known any more
@@ -248,7 +267,8 @@ def _recover(
         else:
             if base == durable.end:  # even when what stood before is deleted
                 producers = durable.producers
-            producers = _noted(storage, base) or producers
+            if (noted := _noted(storage, base)) is not None:
+                producers = noted
         found = segment.scan(
             epochs,
             producers,

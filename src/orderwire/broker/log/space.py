@@ -65,6 +65,11 @@ class DiskSpace:
         needed = minimum + count * PARTITION_BYTES
         return _no_space(free, needed) if free < needed else None
 
+    def spare_bytes(self) -> int:
+        """Return the space for a temporary file: the excess over the minimum, else half."""
+        free, minimum, _ = self._measure()
+        return free // 2 if self.full is not None else max(free - minimum, 0)
+
     @property
     def exhausted(self) -> bool:
         """Whether the remaining space is needed for deleting data and restarting."""

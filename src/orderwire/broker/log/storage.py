@@ -26,6 +26,10 @@ class BesideDamaged(LogDamaged):
     """Not the log, but what waits beside it: whoever opens it again leaves out what is damaged."""
 
 
+class LogOutdated(LogDamaged):
+    """An intact replica that cannot catch up with a compacted log: copy the whole log again."""
+
+
 class LogFile(Protocol):
     """One append-only file.  It closes when nobody refers to it any more."""
 

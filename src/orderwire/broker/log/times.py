@@ -41,7 +41,8 @@ def newest_from(
     if header.base_offset < start_offset:
         data = segment.file.read(position, header.size_bytes)
         try:
-            newest = max(r.timestamp for r in records_of_batch(data) if r.offset >= start_offset)
+            times = (r.timestamp for r in records_of_batch(data) if r.offset >= start_offset)
+            newest = max(times, default=-1)
         except RemoteProtocolError:
             newest = segment.max_timestamp(position, header)
     else:

@@ -5,6 +5,7 @@ from struct import pack_into
 from crc32c import crc32c
 
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.log.empty import is_compacted
 from orderwire.broker.log.model import UNLIMITED, LogConfig, Refused
 from orderwire.broker.wire.batch import (
     COMPRESSION_MASK,
@@ -41,7 +42,7 @@ _UNPACKS_TOO_LARGE = Refused(
 class Validator:
     """Validates the batches of one append, which share a limit on decompressed bytes."""
 
-    __slots__ = ("_append_ms", "_earliest", "_latest", "_unpacked_left")
+    __slots__ = ("_append_ms", "_earliest", "_keyed", "_latest", "_unpacked_left")
 
     def __init__(self, config: LogConfig, now_ms: int) -> None:
         latest = now_ms + config.timestamp_after_max_ms
@@ -49,6 +50,7 @@ class Validator:
         self._earliest = now_ms - config.timestamp_before_max_ms
         self._unpacked_left = UNPACKED_BYTES_MAX
         self._append_ms = now_ms + config.clock_offset_ms if config.log_append_time else None
+        self._keyed = config.cleanup_policy != "delete"
 
     def check(self, body: bytes, attributes: int, count: int, base_timestamp: int) -> int | Refused:
         """Check the bytes after a batch's header, and return the header's maxTimestamp."""
@@ -60,7 +62,7 @@ class Validator:
             if attributes & COMPRESSION_MASK:
                 body = bytes(decompress(attributes, body, self._unpacked_left))
                 self._unpacked_left -= len(body)
-            oldest, newest = timestamp_range(body, count, base_timestamp)
+            oldest, newest = timestamp_range(body, count, base_timestamp, self._keyed)
         except UnpackedTooLarge:
             return _UNPACKS_TOO_LARGE
         except RemoteProtocolError as error:
@@ -150,6 +152,8 @@ def stored_max_timestamp(batch: Buffer) -> int:
     that replicas stay identical.
     """
     header = read_header(batch)
+    if is_compacted(header):
+        return header.max_timestamp
     try:
         body = bytes(decompress(header.attributes, batch[HEADER_BYTES:]))
         return min(timestamp_range(body, header.count, header.base_timestamp)[1], UNLIMITED)

@@ -87,6 +87,15 @@ def place(
     PLACE.pack_into(data, at, base_offset, batch_length, leader_epoch)
 
 
+def pack_batch(header: BatchHeader, records: bytes) -> bytes:
+    """Join a header and encoded records. Length, magic and checksum are computed."""
+    fields = msgspec.structs.astuple(header)[5:]
+    covered = BATCH_HEADER.pack(0, 0, 0, 0, 0, *fields)[CRC_FROM:] + records
+    length = CRC_FROM + len(covered) - LENGTH_OVERHEAD
+    start = header.base_offset, length, header.leader_epoch, MAGIC, crc32c(covered)
+    return BATCH_HEADER.pack(*start, *fields)[:CRC_FROM] + covered
+
+
 def crc_matches(data: Buffer, at: int, size_bytes: int, crc: int) -> bool:
     """Whether the batch's checksum is the one in its header."""
     with memoryview(data) as view:

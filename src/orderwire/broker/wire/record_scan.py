@@ -24,12 +24,14 @@ _DELTA_COLUMNS = {
 """`_DELTA_COLUMNS[width][k][n]` is byte k of offset delta n as a varint of that width."""
 
 
-def timestamp_range(data: bytes, count: int, base_timestamp: int) -> tuple[int, int]:
+def timestamp_range(
+    data: bytes, count: int, base_timestamp: int, keyed: bool = False
+) -> tuple[int, int]:
     """Return the smallest and largest timestamp of `count` uncompressed records.
 
     Records without a timestamp are ignored; if none has one, both results are NO_TIMESTAMP.
     Raises RemoteProtocolError unless `data` is exactly that many well-formed records whose offset
-    deltas count up from 0.
+    deltas count up from 0, each with a key if `keyed`.
     """
     oldest = newest = NO_TIMESTAMP
     previous_time = previous_size = -1
@@ -78,6 +80,8 @@ def timestamp_range(data: bytes, count: int, base_timestamp: int) -> tuple[int, 
                 raise ValueError(f"has offset delta {(delta >> 1) ^ -(delta & 1)}")
 
             key = data[key_at]
+            if keyed and key & 1:
+                raise ValueError("has no key, which a compacted topic requires")
             if key == 1:
                 value_at = key_at + 1
             elif key & 0x81:

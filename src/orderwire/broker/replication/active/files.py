@@ -245,7 +245,7 @@ class ReplicaFiles:
         found: list[BatchHeader] = []
         if log.end_offset > offset:
             for header in list(log.batches(offset)):
-                if header.base_offset < offset or header.attributes & CONTROL:
+                if header.base_offset < offset or header.attributes & CONTROL or not header.count:
                     continue
                 batch = log.copy(header.base_offset, header.size_bytes, header.last_offset + 1)
                 assert isinstance(batch, bytes)

@@ -168,6 +168,9 @@ class CommittedLog(_Message, frozen=True, tag="log"):
     been committed and acknowledged before."""
     log_start: int
     records: bytes
+    compacted: int = 0
+    """With `purged`, the marks of the leader's log."""
+    purged: int = 0
 
 
 class InSync(_Message, frozen=True, tag="insync"):

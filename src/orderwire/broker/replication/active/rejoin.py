@@ -3,6 +3,7 @@ aside, and asks to be let in.  [R8, G13]
 """
 
 from orderwire.broker.log import LogDamaged
+from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler
 from orderwire.broker.replication.active.files import ReplicaFiles
 from orderwire.broker.replication.active.member import Member
 from orderwire.broker.replication.active.messages import (
@@ -16,7 +17,7 @@ from orderwire.broker.replication.links import Links
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
-from orderwire.broker.wire.batch import BatchHeader, walk
+from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header, walk
 from orderwire.kernel import Instant
 
 
@@ -96,8 +97,14 @@ class Rejoining:
         self._asked_at = now
         if message.log_start > self._at:
             self._begin_anew(message, now)
+        if message.records:
+            self.files.log.accept_copy(self._at, message.compacted, message.purged)
         for at, header in walk(message.records):
-            self._compare(header, message.records[at : at + header.size_bytes], now)
+            batch = message.records[at : at + header.size_bytes]
+            while self._at <= header.last_offset:  # a filler may span many of our batches
+                if is_filler(header):
+                    batch = clip_filler(header, self._at, header.last_offset + 1)
+                self._compare(read_header(batch), batch, now)
         self._advance(min(self._at, message.committed), now)
         self.files.follow_start(message.log_start, now)
         if self._at < message.settled:
@@ -129,14 +136,12 @@ class Rejoining:
         """The same batch stays; what differs, and all behind it, is set aside."""
         log = self.files.log
         assert self._at is not None
-        if header.last_offset < self._at:
-            return
         if header.base_offset < self._at and log.start_offset == log.end_offset:
             self.files.begin_anew(header.base_offset, now)  # the start lies inside what we lost
         elif header.base_offset < log.end_offset:
             mine = next(log.batches(self._at, self._at + 1))
-            if mine == header:
-                self._at = header.last_offset + 1
+            if mine == header or _differ_by_compaction(mine, header):
+                self._at = min(mine.last_offset, header.last_offset) + 1
                 return
             self._set_aside(header.base_offset, now)
             if log.end_offset != header.base_offset:  # the log's start lay inside
@@ -144,7 +149,11 @@ class Rejoining:
         else:
             pending = self.files.pending
             if not self.files.has(header):
-                others = list(pending.overlapping(header.base_offset, header.last_offset))
+                others = [
+                    each
+                    for each in pending.overlapping(header.base_offset, header.last_offset)
+                    if not _differ_by_compaction(each, header)
+                ]
                 self._orphan(self.files.set_aside(others))
         refused = self.files.settle(batch, now)
         if refused is not None:
@@ -175,3 +184,12 @@ class Rejoining:
     def _orphan(self, headers: list[BatchHeader]) -> None:
         for header in headers:
             self.out.note(Orphaned(header.base_offset, header.leader_epoch, header.count))
+
+
+def _differ_by_compaction(one: BatchHeader, other: BatchHeader) -> bool:
+    """Whether overlapping batches had the same records: an epoch assigns each offset once."""
+    return (
+        one.leader_epoch == other.leader_epoch
+        and not (one.attributes | other.attributes) & CONTROL
+        and (is_compacted(one) or is_compacted(other))
+    )

@@ -132,6 +132,8 @@ class Republisher:
 
     def _asked(self) -> BrokerId | None:
         """Who could be asked now."""
+        if self.files.log.config.compacts:
+            return None  # at a new offset, an orphan would override later values of its keys
         original = self.office.original
         if not self.office.in_sync or original is None or self._offered is not None:
             return None

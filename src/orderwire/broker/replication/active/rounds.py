@@ -577,7 +577,9 @@ class Rounds:
             records = found
         start = min(log.start_offset, self.files.committed)
         committed, settled = self.files.committed, self.settled
-        self.out.tell(to, CommittedLog(self.epoch, offset, committed, settled, start, records))
+        marks = log.compaction.marks
+        message = CommittedLog(self.epoch, offset, committed, settled, start, records, *marks)
+        self.out.tell(to, message)
 
     def caught_up(self, source: BrokerId, message: CaughtUp, now: Instant) -> None:
         """An outsider has all that was committed when it asked."""

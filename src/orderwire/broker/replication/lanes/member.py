@@ -291,7 +291,16 @@ class LaneMember:
             if original is not None:
                 cut = original.cut
                 original.fetched(source)
-        part = LaneLog(epoch, offset, data, record, cut, replica.high_watermark, log.start_offset)
+        part = LaneLog(
+            epoch,
+            offset,
+            data,
+            record,
+            cut,
+            replica.high_watermark,
+            log.start_offset,
+            *log.compaction.marks,
+        )
         return [*effects, Tell(source, part)]
 
     def _reaches_end(self, offset: int, data: bytes) -> bool:
@@ -338,6 +347,7 @@ class LaneMember:
                 return effects  # asked for twice: what follows is on its way, once is enough
             return effects + self.fetch(source, now)
         if message.data:
+            store.log.accept_copy(message.offset, message.compacted, message.purged)
             store.copy_in(message.data, now_ms)
         record = message.record
         if record is None:

@@ -130,6 +130,9 @@ class LaneLog(msgspec.Struct, frozen=True, tag=True):
     """The same as it was proposed, should I know."""
     committed: int
     log_start: int
+    compacted: int = 0
+    """With `purged`, the marks of the sender's log."""
+    purged: int = 0
 
 
 class LaneData(msgspec.Struct, frozen=True, tag=True):

@@ -124,6 +124,7 @@ class Following:
     def _take(self, source: BrokerId, message: Records, now: Instant) -> Effects:
         own, log = self._own, self._own.log
         if message.records:
+            log.accept_copy(log.end_offset, message.compacted, message.purged)
             done = log.append_placed(message.records, now // NS_PER_MS)
             if isinstance(done, Refused):
                 raise RemoteProtocolError(f"rejected records from broker {source}: {done.message}")

@@ -64,6 +64,9 @@ class Records(_Message, frozen=True, tag="records"):
     end: int
     """Of the original's log."""
     records: bytes
+    compacted: int = 0
+    """With `purged`, the marks of the leader's log."""
+    purged: int = 0
 
 
 class Stored(_Message, frozen=True, tag="stored"):

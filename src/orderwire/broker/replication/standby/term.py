@@ -254,6 +254,7 @@ class Term:
                 log.start_offset,
                 log.end_offset,
                 records,
+                *log.compaction.marks,
             ),
         )
 
