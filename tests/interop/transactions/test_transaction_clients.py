@@ -1,16 +1,22 @@
 """Clients' transactions have the same outcomes on Orderwire and on Apache Kafka."""
 
 import asyncio
+import subprocess
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka import TopicPartition as AioPartition
 from aiokafka.errors import ProducerFenced
+from apache_kafka import java
 from broker_harness.cluster_client import until
 from broker_harness.transactional import SECONDS, begin, client, create, producer, read
+from click.testing import CliRunner
 from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
+
+from orderwire.cli.main import main
 
 pytestmark = pytest.mark.interop
 
@@ -48,6 +54,8 @@ def test_readers_see_committed_transactions_only(address):
     everything = [b"committed", b"aborted", b"open", b"blocked"]
     assert read(address, topic, isolation="read_uncommitted") == [everything] * 3
     assert latest(address, topic, IsolationLevel.READ_COMMITTED) == 4
+    printed = CliRunner().invoke(main, ["topic", "read", topic, "--bootstrap", address])
+    assert (printed.exit_code, printed.stdout_bytes) == (0, b"committed" * 3)
     first.commit_transaction(SECONDS)
     eventually_reads(address, topic, [b"committed", b"open", b"blocked"])
 
@@ -122,3 +130,12 @@ def test_aiokafka(address):
             assert [(await consumer.getone()).value for _ in range(2)] == [b"first", b"last"]
 
     asyncio.run(asyncio.wait_for(run(), SECONDS))
+
+
+@pytest.mark.extended
+def test_java(address):
+    source = Path(__file__).parents[1] / "clients" / "JavaTransactions.java"
+    command = [*java("kafka-clients"), source, address, create(address, "java-transactions", 1)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    expected = ["ProducerFencedException", "offset 1", "0 committed", "6 last"]
+    assert done.stdout.splitlines() == expected, done.stderr

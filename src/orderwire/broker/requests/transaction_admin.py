@@ -96,13 +96,13 @@ def describe_producers(broker: BrokerState, request: Request, now: Instant) -> R
 
 
 def _producers(broker: BrokerState, partition: Partition) -> Iterator[producers.ProducerState]:
-    table = partition.log.producers
+    transactional = broker.transactions.producers(partition)
     sequences = {}
-    for producer_id, epoch, sequence, seen_ms in table.describe():
+    for producer_id, epoch, sequence, seen_ms in partition.log.producers.describe():
         sequences[producer_id, epoch] = sequence
-        if producer_id not in table.transactions.producers:
+        if producer_id not in transactional:
             yield producers.ProducerState(producer_id, epoch, sequence, seen_ms, -1, -1)
-    for producer_id, known in table.transactions.producers.items():
+    for producer_id, known in transactional.items():
         yield producers.ProducerState(
             producer_id,
             known.epoch,
@@ -155,12 +155,12 @@ def _abort(
         return Refusal(ErrorCode.NOT_LEADER_OR_FOLLOWER, "")
     if asked.transaction_result:
         return Refusal(ErrorCode.INVALID_REQUEST, "only a coordinator may commit")
-    epoch = dict(broker.transactions.open_transactions(partition)).get(asked.producer_id)
-    if epoch is None:
+    known = broker.transactions.producers(partition).get(asked.producer_id)
+    if known is None or known.first_offset < 0:
         return None
-    if epoch != asked.producer_epoch:
+    if known.epoch != asked.producer_epoch:
         return Refusal(ErrorCode.INVALID_PRODUCER_EPOCH, "")
-    marker = Marker(asked.producer_id, epoch, False, asked.coordinator_epoch)
+    marker = Marker(asked.producer_id, known.epoch, False, asked.coordinator_epoch)
 
     def begin(done: Done) -> None:
         def written(result: int | Refused) -> None:

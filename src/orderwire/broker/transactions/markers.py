@@ -27,7 +27,7 @@ class TransactionHost(ShardHost, Protocol):
     shards: Shards
 
 
-class Guard(msgspec.Struct, eq=False):
+class PendingWrite(msgspec.Struct, eq=False):
     """A write that waits for verification. A marker that overtakes it makes the result stale."""
 
     partitions: frozenset[TopicPartition]
@@ -49,7 +49,7 @@ class MarkerWriter:
 
     def __init__(self, broker: TransactionHost) -> None:
         self._broker = broker
-        self.guards: dict[int, list[Guard]] = {}
+        self.pending: dict[int, list[PendingWrite]] = {}
         """By producer id."""
         self._unsynced: deque[tuple[Partition, int, Told]] = deque()
         """Markers of a standalone broker, with their offsets."""
@@ -93,8 +93,8 @@ class MarkerWriter:
         if partition is None:
             done(NOT_LEADER)
             return
-        for guard in self.guards.get(marker.producer_id, ()):
-            guard.overtaken |= (partition.topic, partition.index) in guard.partitions
+        for write in self.pending.get(marker.producer_id, ()):
+            write.overtaken |= (partition.topic, partition.index) in write.partitions
         if partition.topic == GROUPS_TOPIC:
             self._end_offsets(marker, partition.index, done, now)
             return

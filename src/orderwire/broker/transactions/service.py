@@ -1,17 +1,22 @@
 """One broker's part in transactions: its coordinators, and its requests to other brokers."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import StateShards
 from orderwire.broker.log import Refused
-from orderwire.broker.log.transactions import UNVERIFIED
-from orderwire.broker.metadata.cluster import Question, Told
+from orderwire.broker.log.transactions import UNVERIFIED, TransactionalProducer
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.transactions.calls import Calls
-from orderwire.broker.transactions.markers import NOT_LEADER, Guard, MarkerWriter, TransactionHost
+from orderwire.broker.transactions.markers import (
+    NOT_LEADER,
+    MarkerWriter,
+    PendingWrite,
+    TransactionHost,
+)
 from orderwire.broker.transactions.model import (
     TRANSACTIONS_TOPIC,
     Producer,
@@ -20,7 +25,7 @@ from orderwire.broker.transactions.model import (
 )
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.broker.wire.marker import Marker
-from orderwire.kernel import Instant
+from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.parsing import UNREADABLE
 
 _RETRY = Refused(
@@ -82,17 +87,17 @@ class Transactions(StateShards[TransactionShard]):
         The result holds only while `then` runs. A refusal that may be retried has the error
         COORDINATOR_LOAD_IN_PROGRESS.
         """
-        guard, guards = Guard(frozenset(partitions)), self.markers.guards
-        guards.setdefault(producer[0], []).append(guard)
+        write, pending = PendingWrite(frozenset(partitions)), self.markers.pending
+        pending.setdefault(producer[0], []).append(write)
         leadership = self._leadership(partitions)
 
         def answered(result: int | Refused, later: Instant) -> None:
-            guards[producer[0]].remove(guard)
-            if not guards[producer[0]]:
-                del guards[producer[0]]
+            pending[producer[0]].remove(write)
+            if not pending[producer[0]]:
+                del pending[producer[0]]
             if isinstance(result, Refused):
                 then(_REFUSALS.get(result.error, _RETRY), later)
-            elif guard.overtaken or leadership != self._leadership(partitions):
+            elif write.overtaken or leadership != self._leadership(partitions):
                 then(_RETRY, later)
             else:
                 then(None, later)
@@ -150,10 +155,18 @@ class Transactions(StateShards[TransactionShard]):
         else:  # a delayed marker must not end a later transaction
             done(NOT_LEADER)
 
-    def open_transactions(self, partition: Partition) -> list[Producer]:
-        """Return the producers that have an open transaction in a local partition."""
-        index = partition.log.producers.transactions
-        return [(each, index.producers[each].epoch) for each in index.open]
+    def producers(self, partition: Partition) -> Mapping[int, TransactionalProducer]:
+        """Return the transactional producers of a local partition, by producer id."""
+        if partition.topic != GROUPS_TOPIC:
+            return partition.log.producers.transactions.producers
+        shard = self._host.shards.at(partition.index)
+        start = partition.log.start_offset  # pending offsets have no position in the log
+        return {
+            each.producer_id: TransactionalProducer(
+                each.epoch, each.since // NS_PER_MS, start, each.coordinator_epoch
+            )
+            for each in (() if isinstance(shard, ErrorCode) else shard.open_transactions())
+        }
 
     def abort_orphans(self, now: Instant) -> None:
         """At a standalone start, abort open transactions that the coordinator has no record of.
@@ -171,9 +184,10 @@ class Transactions(StateShards[TransactionShard]):
             for target in known.partitions
         }
         for partition in broker.all_partitions():
-            for producer_id, epoch in self.open_transactions(partition):
-                if (producer_id, (partition.topic, partition.index)) not in covered:
-                    marker = Marker(producer_id, epoch, False, LEADER_EPOCH)
+            target = partition.topic, partition.index
+            for producer_id, known in list(self.producers(partition).items()):
+                if known.first_offset >= 0 and (producer_id, target) not in covered:
+                    marker = Marker(producer_id, known.epoch, False, LEADER_EPOCH)
                     self.markers.write(marker, partition, lambda _: None, now)
                     message = (
                         f"aborted a transaction of producer {producer_id} in"

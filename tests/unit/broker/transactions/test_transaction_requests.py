@@ -1,0 +1,287 @@
+"""Transactions at a standalone broker without sockets: races, power failures and ACLs."""
+
+from pathlib import Path
+from random import Random
+from zipfile import ZipFile
+
+import pytest
+from broker_harness.nodes import Node, decode, fetch_request
+from msgspec.structs import replace
+
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.flush import Flush
+from orderwire.broker.log import MemoryStorage
+from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
+from orderwire.broker.replies import Reply
+from orderwire.broker.security.acls import (
+    Binding,
+    Operation,
+    PatternType,
+    Permission,
+    ResourceType,
+)
+from orderwire.broker.security.guard import Guard, SecuritySettings
+from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.batch import TRANSACTIONAL
+from orderwire.broker.wire.generated import add_partitions_to_txn as adding
+from orderwire.broker.wire.generated import describe_producers, produce, write_txn_markers
+from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
+from orderwire.broker.wire.generated.describe_transactions import DescribeTransactionsRequest
+from orderwire.broker.wire.generated.end_txn import EndTxnRequest
+from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
+from orderwire.broker.wire.generated.list_transactions import ListTransactionsRequest
+from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kernel import NS_PER_MS, NS_PER_S
+
+
+class Disks(dict):
+    """Gives every partition a disk that can lose unsynced data."""
+
+    def setdefault(self, key, default):
+        return super().setdefault(key, FaultyStorage())
+
+
+class Session:
+    """The producer with the transactional id x, and the topic t with two partitions."""
+
+    def __init__(self, flush=Flush.GROUP):
+        self.settings = BrokerSettings(flush=flush)
+        self.node = Node(self.settings, logs=Disks())
+        self.node.create("t", 2)
+        self.steps_left = -1
+        answer = self.init()
+        self.producer = answer.producer_id, answer.producer_epoch
+
+    def settle(self):
+        for _ in range(4):
+            for step in (lambda: self.node.advance(0), self.node.commit):
+                self.steps_left -= 1
+                if self.steps_left == 0:
+                    raise PowerFailure
+                step()
+
+    def ask(self, key, version, body):
+        token, done = self.node.send(key, version, body)
+        self.settle()
+        return decode(key, version, done if isinstance(done, Reply) else self.node.late.pop(token))
+
+    def restart(self, seed):
+        node, rng = self.node, Random(seed)
+        logs = Disks({key: disk.after_crash(rng) for key, disk in node.logs.items()})
+        self.node, self.steps_left = Node(self.settings, node.files, logs, node.now), -1
+        self.settle()
+
+    def init(self):
+        return self.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("x", 10_000))
+
+    def add(self, *indexes, topic="t"):
+        topics = [adding.AddPartitionsToTxnTopic(topic, indexes)]
+        body = adding.AddPartitionsToTxnRequest("x", *self.producer, topics)
+        (result,) = self.ask(ApiKey.ADD_PARTITIONS_TO_TXN, 3, body).results_by_topic_v3_and_below
+        return [each.partition_error_code for each in result.results_by_partition]
+
+    def write_request(self, index, sequence=0, transactional_id="x"):
+        batch = build_batch(
+            [Record(b"v", timestamp=self.node.now // NS_PER_MS)],
+            attributes=TRANSACTIONAL,
+            producer_id=self.producer[0],
+            producer_epoch=self.producer[1],
+            base_sequence=sequence,
+        )
+        data = produce.TopicProduceData("t", b"", [produce.PartitionProduceData(index, batch)])
+        return produce.ProduceRequest(transactional_id, -1, 1_000, [data])
+
+    def write(self, *arguments):
+        answer = self.ask(ApiKey.PRODUCE, 9, self.write_request(*arguments))
+        return answer.responses[0].partition_responses[0].error_code
+
+    def end(self, commit, version=3):
+        body = EndTxnRequest("x", *self.producer, commit)
+        return self.ask(ApiKey.END_TXN, version, body).error_code
+
+    def abort_by_marker(self, epoch=0, commit=False):
+        topics = [write_txn_markers.WritableTxnMarkerTopic("t", [0])]
+        marker = write_txn_markers.WritableTxnMarker(self.producer[0], epoch, commit, topics, 0)
+        body = write_txn_markers.WriteTxnMarkersRequest([marker])
+        (result,) = self.ask(ApiKey.WRITE_TXN_MARKERS, 1, body).markers
+        return result.topics[0].partitions[0].error_code
+
+    def outcome(self, index):
+        """What a read_committed consumer learns of the partition's only transaction."""
+        body = replace(fetch_request("t", [(index, 0)]), isolation_level=1)
+        (found,) = self.node.ask(ApiKey.FETCH, 12, body).responses[0].partitions
+        if found.last_stable_offset < found.high_watermark:
+            assert not found.records
+            return "open"
+        return "aborted" if found.aborted_transactions else "committed"
+
+
+def opened(flush=Flush.GROUP):
+    session = Session(flush)
+    assert session.add(0, 1) == [session.write(0), session.write(1)] == [0, 0]
+    return session
+
+
+def test_a_write_outside_the_transaction_is_refused():
+    session = Session()
+    assert session.write(0) == ErrorCode.INVALID_TXN_STATE
+    session.add(0)
+    assert session.write(1) == session.write(0, 0, None) == ErrorCode.INVALID_TXN_STATE
+    assert session.write(0, 0, "other") == ErrorCode.INVALID_PRODUCER_ID_MAPPING
+    assert session.write(0) == session.write(0) == session.end(commit=True) == ErrorCode.NONE
+    assert session.write(0, 1) == ErrorCode.INVALID_TXN_STATE
+    assert session.node.broker.partition("t", 0).log.end_offset == 2
+
+
+def test_a_marker_that_overtakes_a_verification_cancels_the_write(monkeypatch):
+    session = Session()
+    session.add(0)
+    calls, delayed = session.node.broker.transactions.calls, []
+    expect = calls.expect
+
+    def delay(then, now):
+        done = expect(then, now)
+        return lambda result: delayed.append(lambda: done(result))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, "expect", delay)
+        token, _ = session.node.send(ApiKey.PRODUCE, 9, session.write_request(0))
+    assert session.end(commit=False) == ErrorCode.NONE
+    delayed.pop()()
+    session.settle()
+    answer = decode(ApiKey.PRODUCE, 9, session.node.late[token])
+    assert answer.responses[0].partition_responses[0].error_code == ErrorCode.KAFKA_STORAGE_ERROR
+    assert session.outcome(0) != "open"
+
+
+def test_partitions_are_added_all_or_none():
+    session = Session()
+    assert session.add(0, 9) == [
+        ErrorCode.OPERATION_NOT_ATTEMPTED,
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    ]
+    assert session.add(0, topic="__transaction_state") == [ErrorCode.TOPIC_AUTHORIZATION_FAILED]
+    assert session.end(commit=True) == ErrorCode.INVALID_TXN_STATE
+
+
+def test_a_timeout_aborts_and_fences():
+    session = opened()
+    session.node.advance(10 * NS_PER_S)
+    session.settle()
+    assert [session.outcome(0), session.outcome(1)] == ["aborted"] * 2
+    assert session.write(0, 1) == session.end(True, version=1) == ErrorCode.INVALID_PRODUCER_EPOCH
+    assert session.end(commit=True) == ErrorCode.PRODUCER_FENCED
+    counters = session.node.broker.transactions.counters
+    assert (counters.timed_out, counters.aborted, counters.committed) == (1, 1, 0)
+
+
+def test_a_power_failure_during_a_commit_leaves_all_or_nothing():
+    seen = set()
+    for seed in range(40):
+        session = opened()
+        session.steps_left = 1 + seed % 8
+        with pytest.raises(PowerFailure):
+            session.end(commit=True)
+        answered = bool(session.node.late)
+        session.restart(seed)
+        (outcome,) = {session.outcome(0), session.outcome(1)}
+        assert outcome == "committed" or not answered
+        seen.add(outcome)
+        assert session.end(commit=True) == ErrorCode.NONE
+        assert [session.outcome(0), session.outcome(1)] == ["committed"] * 2
+    assert seen == {"open", "committed"}
+
+
+def test_a_transaction_whose_record_was_lost_is_aborted_at_startup():
+    session = opened(Flush.NONE)
+    for index in range(2):
+        session.node.broker.partition("t", index).log.sync()
+    del session.node.logs[session.node.broker.topics.get("__transaction_state").topic_id, 0]
+    session.restart(0)
+    assert [session.outcome(0), session.outcome(1)] == ["aborted"] * 2
+
+
+def test_stored_transactions_of_version_1_can_be_continued():
+    """The fixture has an aborted transaction in both partitions, then an open one in the first."""
+    session, files, logs = Session(), MemoryStorage(), Disks()
+    with ZipFile(Path(__file__).with_name("standalone-v1.zip")) as archive:
+        for path in archive.namelist():
+            folder, name = path.split("/")
+            topic_id, _, index = folder.partition("-")
+            disk = logs.setdefault((bytes.fromhex(topic_id), int(index)), None) if index else files
+            disk.replace_file(name, archive.read(path))
+    session.node = Node(session.settings, files, logs)
+    log = session.node.broker.partition("t", 0).log
+    assert (log.recovery.clean, log.last_stable_offset(3), session.outcome(1)) == (
+        True,
+        2,
+        "aborted",
+    )
+    assert session.end(commit=True) == ErrorCode.NONE
+    assert log.last_stable_offset(4) == 4
+
+
+def test_a_deleted_topic_does_not_block_a_commit():
+    session = opened()
+    broker = session.node.broker
+    broker.topic_gone(broker.topics.get("t").topic_id, session.node.now)
+    assert session.end(commit=True) == ErrorCode.NONE
+    assert broker.transactions.open_count == 0
+
+
+def test_an_operator_can_only_abort_and_only_in_the_current_epoch():
+    session = opened()
+    assert session.abort_by_marker(commit=True) == ErrorCode.INVALID_REQUEST
+    assert session.abort_by_marker(epoch=5) == ErrorCode.INVALID_PRODUCER_EPOCH
+    assert session.abort_by_marker() == ErrorCode.NONE
+    assert [session.outcome(0), session.outcome(1)] == ["aborted", "open"]
+
+
+def test_transactions_are_listed_by_state_producer_and_duration():
+    session = opened()
+    session.node.advance(2 * NS_PER_S)
+
+    def listed(*filters):
+        answer = session.ask(ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest(*filters))
+        return [each.transactional_id for each in answer.transaction_states]
+
+    assert listed() == listed(["Ongoing"], [session.producer[0]], 1_000) == ["x"]
+    assert listed(["Empty"]) == listed([], [99]) == listed([], [], 3_000) == []
+
+
+def test_every_request_checks_its_acl():
+    session = opened()
+    guard = session.node.broker.guard = Guard(SecuritySettings(authorize=True), b"", Random(0))
+    denied = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+
+    def allow(kind, name):
+        rule = PatternType.LITERAL, "User:*", "*", Operation.WRITE, Permission.ALLOW
+        guard.told_rules([Binding(kind, name, *rule)])
+
+    def add_offsets():
+        body = AddOffsetsToTxnRequest("x", *session.producer, "g")
+        return session.ask(ApiKey.ADD_OFFSETS_TO_TXN, 3, body).error_code
+
+    def describe():
+        body = DescribeTransactionsRequest(["x"])
+        return session.ask(ApiKey.DESCRIBE_TRANSACTIONS, 0, body).transaction_states[0]
+
+    allow(ResourceType.TOPIC, "t")
+    found = session.ask(ApiKey.FIND_COORDINATOR, 3, FindCoordinatorRequest("x", 1))
+    assert found.error_code == session.init().error_code == describe().error_code == denied
+    assert session.add(0) == [denied]
+    assert session.write(0, 1) == add_offsets() == session.end(commit=True) == denied
+    listed = session.ask(ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest())
+    assert not listed.transaction_states
+    assert session.abort_by_marker() == ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+
+    allow(ResourceType.TRANSACTIONAL_ID, "x")
+    assert session.add(0) == [session.write(0, 1)] == [ErrorCode.TOPIC_AUTHORIZATION_FAILED]
+    assert add_offsets() == ErrorCode.GROUP_AUTHORIZATION_FAILED
+    assert (describe().transaction_state, describe().topics) == ("Ongoing", [])
+    body = describe_producers.DescribeProducersRequest([describe_producers.TopicRequest("t", [0])])
+    (topic,) = session.ask(ApiKey.DESCRIBE_PRODUCERS, 0, body).topics
+    assert topic.partitions[0].error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    assert session.end(commit=True) == ErrorCode.NONE
