@@ -551,15 +551,15 @@ async def test_replay_has_the_agreed_order_across_views(orderwire_broker, name, 
 
 @pytest.mark.extended
 @asynchronous
-async def test_transaction_markers_and_aborted_records_are_skipped(apache_kafka, name):
-    producer = Producer({"bootstrap.servers": apache_kafka, "transactional.id": name})
+async def test_transaction_markers_and_aborted_records_are_skipped(brokers, name):
+    producer = Producer({"bootstrap.servers": brokers, "transactional.id": name})
     producer.init_transactions(WAIT_S)
     for n in range(4):
         producer.begin_transaction()
         producer.produce(name, b"%d" % n)
         producer.flush(WAIT_S)
         (producer.abort_transaction if n % 2 else producer.commit_transaction)(WAIT_S)
-    async with Participant("ana", brokers=apache_kafka) as ana:
+    async with Participant("ana", brokers=brokers) as ana:
         reader = ana.reader(persistent(name), start="earliest")
         await reader.wait_replayed(WAIT_S)
         ana.writer(persistent(name)).write(b"live")

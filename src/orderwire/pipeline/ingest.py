@@ -85,9 +85,14 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         shown = msgspec.structs.asdict(self) | {"client": dict.fromkeys(self.client, "***")}
         return f"TopicSource({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
 
+    def _settings(self) -> dict[str, str]:
+        """A table keeps its rows permanently, so aborted records are left out by default."""
+        given = any(name.lower() == "isolation.level" for name in self.client)
+        return {**({} if given else {"isolation.level": "read_committed"}), **self.client}
+
     def native_settings(self) -> dict[str, str]:
         """Return the client's settings as librdkafka takes them. Raises OptionError."""
-        client = {name.lower(): value for name, value in self.client.items()}
+        client = {name.lower(): value for name, value in self._settings().items()}
         return translate({"bootstrap.servers": self.bootstrap, **client})
 
     def _given(self, topic: str) -> dict[str, str]:
@@ -96,7 +101,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             "subscribe": topic,
             "startingOffsets": self.starting,
         }
-        return given | {CLIENT_PREFIX + name: value for name, value in self.client.items()}
+        return given | {CLIENT_PREFIX + name: value for name, value in self._settings().items()}
 
     def _format(self, spark: SparkSession) -> str:
         own = source_format(spark)  # tasks need this package whichever source reads the topic
@@ -118,7 +123,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def probe(self, spark: SparkSession, topic: str) -> TopicProbe:
         """Connect the driver to a topic, with the client library that the format uses."""
         if self.format == "kafka":
-            settings = {"bootstrap.servers": self.bootstrap, **self.client}
+            settings = {"bootstrap.servers": self.bootstrap, **self._settings()}
             return JavaProbe(spark._jvm, topic, settings)
         return NativeProbe(topic, self.native_settings())
 

@@ -14,6 +14,7 @@ def test_java_settings_are_translated_and_not_printed():
     source = TopicSource(bootstrap="127.0.0.1:1", client={"sasl.jaas.config": JAAS})
     assert source.native_settings() == {
         "bootstrap.servers": "127.0.0.1:1",
+        "isolation.level": "read_committed",
         "sasl.username": "ann",
         "sasl.password": "hunter2",
     }
