@@ -17,7 +17,7 @@ IMMUTABLE = ("orderwire.mode", "orderwire.coordination")
 RECORD_FORMAT = ("cleanup.policy", "compression.type", "message.timestamp.type")
 """Settings that change stored records. A 0.1.0 broker knows only their defaults."""
 _INTEGER = re.compile(r"[+-]?[0-9]{1,30}")
-_DECIMAL = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?")
+_DECIMAL = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _REPLICA = re.compile(r"[0-9]{1,10}:[0-9]{1,10}")
 
 
@@ -70,73 +70,81 @@ class ConfigKey(msgspec.Struct, frozen=True):
     kind: ConfigType
     default: str
     documentation: str
-    parse: Callable[[str], str]
-    """Returns the canonical form of a trimmed value. Raises ValueError."""
+    refuse: Callable[[str], str | None]
+    """Returns why a trimmed value is refused, or None."""
     synonym: str | None = None
     """The broker setting that supplies the default."""
     support: Support = Support.HONOURED
 
 
-def between(lowest: int, highest: int = INT64_MAX) -> Callable[[str], str]:
-    """Return a parser of integers in an inclusive range."""
+def between(lowest: int, highest: int = INT64_MAX) -> Callable[[str], str | None]:
+    """Return a check for integers in an inclusive range."""
 
-    def parse(value: str) -> str:
+    def refuse(value: str) -> str | None:
         if not _INTEGER.fullmatch(value):
-            raise ValueError(f"{value!r} is not an integer")
-        if not lowest <= int(value) <= highest:
-            raise ValueError(f"{value} is outside {lowest} … {highest}")
-        return str(int(value))
+            return f"{value!r} is not an integer"
+        if lowest <= int(value) <= highest:
+            return None
+        return f"{value} is outside {lowest} … {highest}"
 
-    return parse
+    return refuse
 
 
 def list_items(value: str) -> list[str]:
     """Split the value of a list setting."""
-    return [item.strip() for item in value.split(",")] if value.strip() else []
+    return [item for part in value.split(",") if (item := part.strip())]
 
 
-def _one_of(*allowed: str) -> Callable[[str], str]:
-    def parse(value: str) -> str:
-        if value not in allowed:
-            raise ValueError(f"{value!r} is not supported; supported: {', '.join(allowed)}")
-        return value
+def _one_of(*allowed: str) -> Callable[[str], str | None]:
+    def refuse(value: str) -> str | None:
+        if value in allowed:
+            return None
+        return f"{value!r} is not supported; supported: {', '.join(allowed)}"
 
-    return parse
+    return refuse
 
 
-def _boolean(value: str) -> str:
+def _boolean(value: str) -> str | None:
     return _one_of("true", "false")(value.lower())
 
 
-def _ratio(value: str) -> str:
+def _ratio(value: str) -> str | None:
     if not _DECIMAL.fullmatch(value):
-        raise ValueError(f"{value!r} is not a number")
-    if not 0 <= float(value) <= 1:
-        raise ValueError(f"{value} is outside 0 … 1")
-    return str(float(value))
+        return f"{value!r} is not a number"
+    return None if 0 <= float(value) <= 1 else f"{value} is outside 0 … 1"
 
 
-def _cleanup_policy(value: str) -> str:
-    return ",".join(map(_one_of("delete", "compact"), list_items(value) or [value]))
+def _cleanup_policy(value: str) -> str | None:
+    if {item.strip() for item in value.split(",")} <= {"delete", "compact"}:
+        return None
+    return f"{value!r} is not supported; supported: delete, compact, or both with a comma"
 
 
-def _gzip_level(value: str) -> str:
-    return value if value == "-1" else between(1, 9)(value)
+def _gzip_level(value: str) -> str | None:
+    return None if value == "-1" else between(1, 9)(value)
 
 
-def _replicas(value: str) -> str:
-    items = [item for item in list_items(value) if item]
-    if items != ["*"] and not all(map(_REPLICA.fullmatch, items)):
-        raise ValueError(f"{value!r} is neither * nor a list of PARTITION:BROKER pairs")
-    return ",".join(items)
+def _replicas(value: str) -> str | None:
+    items = list_items(value)
+    if items == ["*"] or all(map(_REPLICA.fullmatch, items)):
+        return None
+    return f"{value!r} is neither * nor a list of PARTITION:BROKER pairs"
 
 
-def _no_tiered_storage(value: str) -> str:
-    if _boolean(value) == "true":
-        raise ValueError("tiered storage is not supported; limit disk use with retention.bytes")
-    return "false"
+def _no_tiered_storage(value: str) -> str | None:
+    if value.lower() == "true":
+        return "tiered storage is not supported; limit disk use with retention.bytes"
+    return _boolean(value)
 
 
+_CANONICAL: Mapping[ConfigType, Callable[[str], object]] = {
+    ConfigType.BOOLEAN: str.lower,
+    ConfigType.STRING: str,
+    ConfigType.INT: int,
+    ConfigType.LONG: int,
+    ConfigType.DOUBLE: float,
+    ConfigType.LIST: lambda value: ",".join(list_items(value)),
+}
 _TIERED_ONLY = "Applies only to tiered storage, which cannot be enabled."
 
 TOPIC_KEYS: Mapping[str, ConfigKey] = {
@@ -186,7 +194,7 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "delete.retention.ms",
             ConfigType.LONG,
             "86400000",
-            "How long compaction keeps a tombstone, in milliseconds.",
+            "How long a tombstone or transaction marker stays after it is first compacted.",
             between(0),
             "log.cleaner.delete.retention.ms",
         ),
@@ -495,12 +503,12 @@ def parse_configs(
     for name, value in configs.items():
         if name not in keys:
             return Refusal(ErrorCode.INVALID_CONFIG, f"unknown topic config name: {name[:200]}")
-        try:
-            if len(value) > VALUE_CHARACTERS_MAX:
-                raise ValueError(f"{len(value)} characters; at most {VALUE_CHARACTERS_MAX}")
-            parsed[name] = keys[name].parse(value.strip())
-        except ValueError as error:
-            return Refusal(ErrorCode.INVALID_CONFIG, f"invalid value for {name}: {error}"[:1_000])
+        key, trimmed = keys[name], value.strip()
+        too_long = f"{len(value)} characters; at most {VALUE_CHARACTERS_MAX}"
+        why = too_long if len(value) > VALUE_CHARACTERS_MAX else key.refuse(trimmed)
+        if why is not None:
+            return Refusal(ErrorCode.INVALID_CONFIG, f"invalid value for {name}: {why}"[:1_000])
+        parsed[name] = str(_CANONICAL[key.kind](trimmed))
     return parsed
 
 

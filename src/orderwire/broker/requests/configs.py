@@ -1,5 +1,6 @@
 """Describe, list and alter the settings of topics, brokers and broker loggers."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from functools import partial
@@ -163,14 +164,13 @@ def _topic(broker: BrokerState, name: str) -> Topic:
     return topic
 
 
-def alter_configs(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+def incremental_alter_configs(
+    broker: BrokerState, request: Request, now: Instant
+) -> Reply | Outcome:
     """Serve IncrementalAlterConfigs, and AlterConfigs, which resets every key that it omits."""
     asked = request.body.resources
     replaces = request.api.key == ApiKey.ALTER_CONFIGS
-    seen: dict[tuple[int, str], int] = {}
-    for ask in asked:
-        key = ask.resource_type, ask.resource_name
-        seen[key] = seen.get(key, 0) + 1
+    seen = Counter((ask.resource_type, ask.resource_name) for ask in asked)
     parts: list[Part] = []
     for ask in asked:
         kind, name = ask.resource_type, ask.resource_name
@@ -263,7 +263,11 @@ def _alter_topic(
     )
     if isinstance(configs, Refusal):
         return configs
-    refusal = conflict(configs) or (None if broker.upgraded else upgrade_refusal(configs))
+    changes = {k: configs.get(k) for k, _ in configs.items() ^ topic.configs.items()}
+    changed = broker.topics.configure(topic, changes, dry_run=True)
+    if isinstance(changed, Refusal):
+        return changed
+    refusal = None if broker.upgraded else upgrade_refusal(configs)
     if broker.replicas is not None:
         for key in IMMUTABLE:
             default = TOPIC_KEYS[key].default
@@ -272,7 +276,6 @@ def _alter_topic(
                 refusal = Refusal(ErrorCode.INVALID_CONFIG, message)
     if refusal is not None or dry_run:
         return refusal
-    changed = msgspec.structs.replace(topic, configs=configs)
     if broker.replicas is not None:
         return partial(broker.replicas.cluster.change, changed)
     try:

@@ -1,6 +1,5 @@
 """DescribeClientQuotas and AlterClientQuotas."""
 
-import math
 from collections import Counter
 from collections.abc import Sequence
 
@@ -23,6 +22,7 @@ _EXACT, _DEFAULT, _ANY = range(3)
 """How a filter matches an entity's name."""
 _IP = "ip"
 _NAME_CHARACTERS_MAX = 1_000
+_LIMIT_MIN = 1e-6
 _FORBIDDEN = Refusal(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, "not authorized to access quotas")
 
 _Entity = frozenset[tuple[str, str | None]]
@@ -128,8 +128,8 @@ def _entry_refusal(entry: alter.EntryData, count: int) -> Refusal | None:
             continue
         if op.key not in QUOTA_KEYS:
             return _invalid(f"quota {op.key!r} is not supported; use {', '.join(QUOTA_KEYS)}")
-        if not (math.isfinite(op.value) and 0 < op.value <= INT64_MAX):
-            return _invalid(f"{op.key} is {op.value}; expected a positive number below 2^63")
+        if not _LIMIT_MIN <= op.value <= INT64_MAX:
+            return _invalid(f"{op.key} is {op.value}; expected {_LIMIT_MIN} to {INT64_MAX}")
         if op.key != REQUEST and op.value % 1:
             return _invalid(f"{op.key} is {op.value}; expected a whole number of bytes per second")
     return None
