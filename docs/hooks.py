@@ -10,11 +10,23 @@ from typing import Any
 
 import orderwire
 from orderwire.aio.server.server import BrokerLimits
-from orderwire.broker.metadata.topic_config import TOPIC_KEYS
+from orderwire.broker.metadata.dynamic_config import BROKER_KEYS
+from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigKey, Support
+from orderwire.broker.quotas import QUOTA_KEYS, REFUSED_QUOTA_KEYS
+from orderwire.broker.requests.admin.entries import static_entries
+from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import API_BY_KEY
 from orderwire.cli.main import COMMANDS, module_of
 
 DOCS = Path(__file__).parent
+UNSUPPORTED_APIS = {
+    "Delegation tokens; use SCRAM users": (38, 39, 40, 41),
+    "KRaft quorum and feature versions; ZooKeeper holds the metadata": (55, 57, 80, 81),
+    "UnregisterBroker; use `orderwire cluster decommission`": (64,),
+    "Client telemetry": (71, 72),
+    "Share groups (queues)": (76, 77, 78, 79, 83, 84, 85, 86, 87, 90, 91, 92),
+    "The Streams rebalance protocol; Streams uses classic groups by default": (88, 89),
+}
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
@@ -40,11 +52,40 @@ def _exports() -> str:
     return "\n\n".join(f"::: orderwire.{name}" for name in first + rest)
 
 
+def _code(text: str | None) -> str:
+    return f"`{text}`" if text else ""
+
+
+def _setting(key: ConfigKey) -> tuple[str, ...]:
+    return _code(key.name), _code(key.default), key.support.value, key.documentation
+
+
 def _topic_settings() -> str:
-    rows = [
-        (f"`{name}`", f"`{key.default}`", key.documentation) for name, key in TOPIC_KEYS.items()
-    ]
-    return _table(("Setting", "Default", "Meaning"), sorted(rows))
+    rows = [(*_setting(key), _code(key.synonym)) for key in TOPIC_KEYS.values()]
+    return _table(("Setting", "Default", "Support", "Meaning", "Broker setting"), sorted(rows))
+
+
+def _dynamic_settings() -> str:
+    synonyms = {key.synonym for key in TOPIC_KEYS.values()}
+    rows = [_setting(key) for name, key in BROKER_KEYS.items() if name not in synonyms]
+    return _table(("Setting", "Default", "Support", "Meaning"), rows)
+
+
+def _static_settings() -> str:
+    entries = static_entries(BrokerSettings(), standalone=False)
+    return _table(("Setting", "Meaning"), [(_code(e.name), e.documentation) for e in entries])
+
+
+def _quotas() -> str:
+    groups = {Support.HONOURED: QUOTA_KEYS, Support.REFUSED: REFUSED_QUOTA_KEYS}
+    rows = [(_code(k), kind.value, v) for kind, keys in groups.items() for k, v in keys.items()]
+    return _table(("Quota", "Support", "Meaning"), rows)
+
+
+def _unsupported_apis() -> str:
+    assert not any(key in API_BY_KEY for keys in UNSUPPORTED_APIS.values() for key in keys)
+    rows = [(", ".join(map(str, keys)), feature) for feature, keys in UNSUPPORTED_APIS.items()]
+    return _table(("Keys", "Feature"), rows)
 
 
 def _broker_limits() -> str:
@@ -67,6 +108,10 @@ _GENERATORS = {
     "commands": _commands,
     "exports": _exports,
     "topic_settings": _topic_settings,
+    "dynamic_settings": _dynamic_settings,
+    "static_settings": _static_settings,
+    "quotas": _quotas,
+    "unsupported_apis": _unsupported_apis,
     "broker_limits": _broker_limits,
     "kafka_apis": _kafka_apis,
 }

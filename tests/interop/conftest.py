@@ -23,6 +23,7 @@ IN_A_CLUSTER = {
     "test_kafka_python",
     "test_kafkajs",
     "test_kcat",
+    "test_topic_settings",
 }
 """Modules whose tests hold for a cluster as well."""
 

@@ -251,6 +251,19 @@ class TopicStore:
             self._put(grown)
         return grown
 
+    def configure(
+        self, topic: Topic, changes: Mapping[str, str | None], *, dry_run: bool = False
+    ) -> Topic | Refusal:
+        """Set keys, or give them back to the broker's default (None)."""
+        parsed = parse_configs({k: v for k, v in changes.items() if v is not None})
+        if isinstance(parsed, Refusal):
+            return parsed
+        configs = {k: v for k, v in topic.configs.items() if k not in changes} | parsed
+        changed = conflict(configs) or msgspec.structs.replace(topic, configs=configs)
+        if isinstance(changed, Topic) and not dry_run:
+            self._put(changed)
+        return changed
+
     def _partitions_error(self, count: int, more: int) -> Refusal | None:
         if not 1 <= count <= self._settings.partitions_max:
             message = f"{count} partitions: expected 1 … {self._settings.partitions_max}"

@@ -258,13 +258,13 @@ def refused_single(
 
 
 def produced(
-    partition: Partition, result: Appended | Refused, asked_at: Instant
+    partition: Partition, result: Appended | Refused, asked_at: Instant | None = None
 ) -> PartitionProduceResponse:
     """A partition's part of a response."""
     if isinstance(result, Refused):
         return refusal(partition.index, result)
     log, offset, append_ms = partition.log, result.base_offset, -1
-    if log.config.log_append_time:
+    if log.config.log_append_time and asked_at is not None:
         append_ms = asked_at // NS_PER_MS + log.config.clock_offset_ms
         if offset >= log.start_offset and not log.is_closed:
             with suppress(
