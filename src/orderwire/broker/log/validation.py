@@ -152,6 +152,8 @@ def stored_max_timestamp(batch: Buffer) -> int:
     that replicas stay identical.
     """
     header = read_header(batch)
+    if header.attributes & LOG_APPEND_TIME:
+        return header.max_timestamp
     if is_compacted(header):
         return header.max_timestamp
     try:

@@ -6,7 +6,7 @@ import pytest
 from broker_harness.nodes import START, Node, decode, fetch_request
 
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.log import MemoryStorage
+from orderwire.broker.log import MemoryStorage, TimedOffset
 from orderwire.broker.metadata.dynamic_config import DynamicConfigDamaged
 from orderwire.broker.metadata.topic_config import ConfigSource, Refusal, parse_configs
 from orderwire.broker.metadata.topics import TopicSettings
@@ -198,6 +198,18 @@ def test_a_retry_gets_the_append_time_of_its_first_attempt(node):
         answer = produce(node, batch(producer_id=7, producer_epoch=0, base_sequence=0))
         assert (answer.base_offset, answer.log_append_time_ms) == (0, NOW_MS + 60_000)
         node.advance(5 * NS_PER_MS)
+
+
+@pytest.mark.parametrize("skew_ms", [-10_000_000, 10_000_000])
+def test_lookup_by_time_uses_the_append_time_also_after_recovery(node, skew_ms):
+    alter(node, {"message.timestamp.type": "LogAppendTime"})
+    for _ in range(2):
+        produce(node, build_batch([Record(b"x", timestamp=NOW_MS + skew_ms)]))
+        node.advance(5 * NS_PER_MS)
+    for each in (node, Node(node.broker.settings, node.files, node.logs)):
+        log = each.broker.partition("t", 0).log
+        assert log.offset_for_time(NOW_MS + 1) == log.newest_record() == TimedOffset(NOW_MS + 5, 1)
+        assert log.offset_for_time(NOW_MS + 6) is None
 
 
 def test_jitter_spreads_the_rolls_of_partitions(node):
