@@ -24,7 +24,7 @@ from orderwire.aio.zookeeper.folder import ZnodeFolder
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.security.acls import AclsDamaged
-from orderwire.broker.security.guard import SECRET_BYTES, Change, Done, Guard, SecuritySettings
+from orderwire.broker.security.guard import SECRET_BYTES, Change, Done, Guard
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -59,7 +59,7 @@ class ClusterSecurity:
             await self._config.put(_SECRET, secrets.token_bytes(SECRET_BYTES), None)
         except ZnodeExists:
             await self._config.read(_SECRET)
-        in_use = guard.settings != SecuritySettings() or self._users.znodes
+        in_use = not guard.dormant or self._users.znodes
         if in_use and await self._config.scope.client.is_public(self._users.path):
             _LOG.warning(
                 "any client of ZooKeeper can read the SCRAM credentials and change users and ACLs;"

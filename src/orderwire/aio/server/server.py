@@ -222,6 +222,7 @@ class BrokerServer:
             )
             if security is None:  # users can be prepared before SASL is enabled
                 server.broker.users = cls._guarded(data, None, alone=cluster is None)
+                server.broker.users.dormant = True
             await server._listen(host, port, listeners)
         except BaseException:
             for listening in () if server is None else server._servers:

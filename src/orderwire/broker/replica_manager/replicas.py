@@ -423,7 +423,11 @@ class Replicas:
             return
         self.carry_out(partition, effects, now)
         newest = self._broker.topics.by_id(topic.topic_id)
-        if newest is not None and newest is not topic:
+        if newest is not None and (
+            newest is not topic
+            or (of.log, of.settings)
+            != (self._broker.log_config(topic), self._settings(topic, index))
+        ):
             self._broker.reconfigure(newest, now)
         view = self.cluster.view(partition.of, index)
         if view is not None:

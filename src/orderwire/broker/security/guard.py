@@ -69,6 +69,8 @@ class Guard:
         self.accounts = Accounts(secret)
         self.acls = Acls(settings.super_users, allow_without_rules=settings.allow_without_acl)
         self.store: SecurityStore | None = None
+        self.dormant = False
+        """Whether it only stores users, on a broker without security."""
         self.damaged = 0
         """Stored credentials that did not read."""
         self._chance = chance

@@ -13,6 +13,7 @@ from orderwire.broker.wire.batch import (
     CRC_FROM,
     HEADER_BYTES,
     LENGTH_OVERHEAD,
+    LOG_APPEND_TIME,
     MAGIC,
     NO_PRODUCER,
     BatchHeader,
@@ -140,7 +141,9 @@ def _read_record(data: memoryview, at: int, header: BatchHeader) -> tuple[Record
     record = Record(
         value=value,
         key=key,
-        timestamp=header.base_timestamp + timestamp_delta,
+        timestamp=header.max_timestamp
+        if header.attributes & LOG_APPEND_TIME
+        else header.base_timestamp + timestamp_delta,
         headers=tuple(headers),
         offset=header.base_offset + offset_delta,
     )
