@@ -172,9 +172,9 @@ def test_a_static_member_restarts_without_disturbing_the_others(address):
         assert "instance" in group.errors[0].str()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
 def test_a_group_changes_protocol_while_it_runs(address, strategy):
-    # librdkafka's sticky assignor stores user data, which a classic member of either kind may send.
     with Group(address, f"migrate-{strategy}") as group:
         old = group.join("classic", partition_assignment_strategy=strategy)
         group.transfer(b"classic")
@@ -222,7 +222,7 @@ def test_members_keep_their_partitions_when_the_coordinator_is_killed(cluster):
         index = [each.address for each in cluster.brokers].index(
             f"{before.coordinator.host}:{before.coordinator.port}"
         )
-        cluster.kill(index)
+        cluster.brokers[index].kill()
         group.transfer(b"after")
         after = group.describe()
         assert after.coordinator.id != before.coordinator.id
