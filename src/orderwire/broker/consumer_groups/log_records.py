@@ -71,8 +71,12 @@ def decode_record(record: Record) -> DurableRecord:
     header = _VALUE_V1 if value[1] == 1 else _VALUE_V3
     _, offset, *epoch = header.unpack_from(value)
     metadata, at = read_string(value, header.size)
-    times = [Instant(ms * NS_PER_MS) for (ms,) in _INT64.iter_unpack(value[at:])]
-    committed = CommittedOffset(offset, epoch[0] if epoch else -1, metadata, *times)
+    committed_at, *expires_at = (
+        Instant(ms * NS_PER_MS) for (ms,) in _INT64.iter_unpack(value[at:])
+    )
+    committed = CommittedOffset(
+        offset, epoch[0] if epoch else -1, metadata, committed_at, *expires_at[:1]
+    )
     return OffsetRecord(group_id, topic, partition, committed)
 
 

@@ -9,6 +9,8 @@ from orderwire.broker.metadata.topics import TopicStore
 
 PATTERN_CHARACTERS_MAX = 8_192
 _INSTRUCTIONS_MAX = 10_000
+_UNICODE_CLASSES_MAX = 4
+"""Each of them is slow to parse."""
 _PATTERNS_MAX = 10_000
 """Patterns whose matches are cached."""
 _STEPS_PER_CALL = 4_000_000
@@ -16,6 +18,7 @@ _STEPS_PER_CALL = 4_000_000
 _STEPS_PER_NAME = 500
 
 _OPTIONS = re2.Options()
+_OPTIONS.encoding = re2.Options.Encoding.LATIN1  # topic names are ASCII
 _OPTIONS.max_mem = 1 << 20
 _OPTIONS.log_errors = False
 _OPTIONS.never_capture = True
@@ -25,17 +28,22 @@ def pattern_error(pattern: str) -> str | None:
     """Return why a pattern is refused, or None."""
     if len(pattern) > PATTERN_CHARACTERS_MAX:
         return f"the pattern has {len(pattern)} characters; the limit is {PATTERN_CHARACTERS_MAX}"
+    if pattern.lower().count("\\p") > _UNICODE_CLASSES_MAX:
+        return (
+            f"the pattern has more than {_UNICODE_CLASSES_MAX} \\p classes; topic names are ASCII"
+        )
     try:
         size = _compiled(pattern).programsize
     except re2.error as error:
-        return f"{pattern[:200]!r} is not a valid RE2 pattern: {str(error)[:200]}"
+        reason = error.args[0][:200].decode(errors="replace")
+        return f"{pattern[:200]!r} is not a valid RE2 pattern: {reason}"
     if size > _INSTRUCTIONS_MAX:
         return f"{pattern[:200]!r} needs {size} instructions; the limit is {_INSTRUCTIONS_MAX}"
     return None
 
 
 def _compiled(pattern: str) -> Any:
-    return re2.compile(pattern, _OPTIONS)
+    return re2.compile(pattern.encode(), _OPTIONS)
 
 
 class _Scan:
@@ -76,7 +84,7 @@ class PatternMatcher:
                 name = scan.names[scan.position]
                 scan.position += 1
                 steps += _STEPS_PER_NAME + size * len(name)
-                if regex.fullmatch(name):
+                if regex.fullmatch(name.encode()):
                     scan.found.append(name)
             scan.result, scan.found = frozenset(scan.found), []
         return scan.result

@@ -12,7 +12,7 @@ from orderwire.broker.consumer_groups.patterns import pattern_error
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.metadata.topic_config import needs_upgrade
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
-from orderwire.broker.requests.groups import coordinator_for, warn_of_limit
+from orderwire.broker.requests.groups import coordinator_for, group_operations, warn_of_limit
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated import consumer_group_describe as describe
@@ -178,4 +178,5 @@ def _described(
         assignment_epoch=group.assignment_epoch,
         assignor_name=group.assignor,
         members=members,
+        authorized_operations=group_operations(broker, request, group_id),
     )

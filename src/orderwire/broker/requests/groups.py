@@ -23,6 +23,7 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, re
 from orderwire.broker.requests.permission import (
     Operation,
     ResourceType,
+    authorized_operations,
     may,
     may_cluster,
     may_group,
@@ -418,6 +419,7 @@ def describe_groups(broker: BrokerState, request: Request, now: Instant) -> Repl
                 group_state=group.state,
                 protocol_type=group.protocol_type,
                 protocol_data=group.protocol_data,
+                authorized_operations=group_operations(broker, request, group.group_id),
                 members=[
                     DescribedGroupMember(
                         member_id=member.member_id,
@@ -434,6 +436,13 @@ def describe_groups(broker: BrokerState, request: Request, now: Instant) -> Repl
         ]
     )
     return reply(request, response)
+
+
+def group_operations(broker: BrokerState, request: Request, group_id: str) -> int:
+    """Return the client's permitted operations on a group, if a describe request asks for them."""
+    if not request.body.include_authorized_operations:
+        return DescribedGroup().authorized_operations
+    return authorized_operations(broker, request, ResourceType.GROUP, group_id)
 
 
 def _description(

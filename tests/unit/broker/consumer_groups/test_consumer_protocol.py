@@ -50,7 +50,7 @@ class World:
         self.node.broker.chance.seed(node.broker.chance.random())  # other member ids
 
     def describe(self):
-        request = ConsumerGroupDescribeRequest(["g"])
+        request = ConsumerGroupDescribeRequest(["g"], include_authorized_operations=True)
         return self.ask(ApiKey.CONSUMER_GROUP_DESCRIBE, 1, request).groups[0]
 
     def listed(self, **filters):
@@ -277,7 +277,8 @@ def test_an_expensive_pattern_is_matched_over_several_heartbeats(world):
         ({"server_assignor": "mine"}, ErrorCode.UNSUPPORTED_ASSIGNOR, "uniform or range"),
         ({"subscribed_topic_regex": "(t"}, ErrorCode.INVALID_REGULAR_EXPRESSION, "missing )"),
         ({"subscribed_topic_regex": "t" * 9_000}, ErrorCode.INVALID_REGULAR_EXPRESSION, "8192"),
-        ({"subscribed_topic_regex": ".{999}" * 3}, ErrorCode.INVALID_REGULAR_EXPRESSION, "10000"),
+        ({"subscribed_topic_regex": ".{999}" * 9}, ErrorCode.INVALID_REGULAR_EXPRESSION, "10000"),
+        ({"subscribed_topic_regex": r"\pL" * 5}, ErrorCode.INVALID_REGULAR_EXPRESSION, "than 4"),
         ({"subscribed_topic_names": None}, ErrorCode.INVALID_REQUEST, "a subscription"),
         ({"member_id": ""}, ErrorCode.INVALID_REQUEST, "member id"),
         ({"member_epoch": -2}, ErrorCode.INVALID_REQUEST, "epoch -2"),
@@ -315,6 +316,10 @@ def test_acls(world):
     assert world.describe().error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     assert settle(a) == [4]
     assert (secret, 0) not in a.owned
+    classic = world.ask(ApiKey.DESCRIBE_GROUPS, 5, DescribeGroupsRequest(["g"], True)).groups[0]
+    for described in (classic, world.describe()):
+        permitted = {each for each in Operation if described.authorized_operations >> each & 1}
+        assert permitted & {Operation.READ, Operation.DELETE} == {Operation.READ}
     refused = a.send(subscribed_topic_names=["t-secret"])
     assert refused.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     assert world.delete_offset() == ErrorCode.GROUP_AUTHORIZATION_FAILED

@@ -6,7 +6,9 @@ from random import Random
 import msgspec
 import pytest
 from broker_harness.nodes import START, Node, decode
+from released import unpack
 
+from orderwire.aio.cluster.recovery_files import StoppedDirectory
 from orderwire.broker import internal_topics
 from orderwire.broker.consumer_groups import group_model as model
 from orderwire.broker.consumer_groups.journal import Journal, frame
@@ -15,9 +17,10 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.log.faulty import FaultyStorage
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.transactions.service import Transactions
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated import offset_commit, offset_fetch
 from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
@@ -39,6 +42,12 @@ RECORDS = [
     model.ConsumerMember("g", "m", topics=frozenset("t"), assigned=frozenset({(bytes(16), 1)})),
     model.MemberRemoved("g", "m"),
 ]
+
+
+@pytest.fixture(autouse=True)
+def markers_come_from_the_test(monkeypatch):
+    """Otherwise a restart aborts pending offsets that the transaction coordinator does not know."""
+    monkeypatch.setattr(Transactions, "abort_orphans", lambda *_: None)
 
 
 def start(flush=Flush.GROUP):
@@ -110,6 +119,18 @@ def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first()
     assert not [name for name in node.files.names() if name.startswith("groups")]
     node = restart(node, Random(0))
     assert (fetch(node), fetch(node, "h")) == (5, 5)
+
+
+def test_cluster_recover_converts_a_released_journal(tmp_path):
+    (journal,) = unpack("standalone", tmp_path).rglob("groups-0.journal")
+    directory = StoppedDirectory(journal.parent, None, 3)
+    directory.prepare()
+    topics = directory.summary.record.topics
+    key = next(key for key, topic in topics.items() if topic.name == GROUPS_TOPIC)
+    index = group_partition("billing", topics[key].partitions)
+    (segment,) = (journal.parent / "topics" / key / str(index)).glob("*.log")
+    stored = map(decode_record, read_records(segment.read_bytes()))
+    assert {each.partition: each.committed.offset for each in stored} == {0: 7, 1: 31}
 
 
 def test_a_clients_topic_with_the_reserved_name_is_renamed():
