@@ -86,7 +86,7 @@ from orderwire.broker.wire.generated.sync_group import (
     SyncGroupRequest,
     SyncGroupRequestAssignment,
 )
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import Record, build_batch, read_records
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, ms
 
 
@@ -951,6 +951,19 @@ def test_offsets_of_several_shards_are_told_when_all_of_them_keep_them() -> None
     groups = decode(ApiKey.OFFSET_FETCH, 8, world.late[token]).groups
     told = [one.topics[0].partitions[0].committed_offset for one in groups]
     assert told == [5, 6]
+
+
+def test_offsets_keep_the_released_format_until_every_broker_is_upgraded() -> None:
+    world = Groups()
+    for upgraded, group in ((False, "old"), (True, "new")):
+        world.cluster.upgraded = upgraded
+        world.commit(7, group)
+        world.keep()
+    old, new = read_records(b"".join(world.kept))
+    assert (old.key, msgspec.msgpack.decode(old.value)["type"]) == (None, "offset")
+    assert new.key.startswith(b"\0\1\0\3new")
+    world.take_over()
+    assert world.known("old", "new") == [7, 7]
 
 
 NAMES = [f"group{number}" for number in range(5)]

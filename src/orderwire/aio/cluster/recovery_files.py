@@ -18,7 +18,7 @@ from orderwire.aio.storage.files import (
     read_record,
     write_record,
 )
-from orderwire.broker.consumer_groups.group_model import DurableRecord
+from orderwire.broker.consumer_groups.group_model import DurableRecord, GroupDeleted, OffsetDeleted
 from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
 from orderwire.broker.coordination.directory import RECORD_VERSION, DirectoryRecord, PartitionState
@@ -195,6 +195,7 @@ def _holds_group_records(partition: Path) -> bool:
             contextlib.suppress(RemoteProtocolError, *UNREADABLE, *MALFORMED),
         ):
             for record in read_records(file.read(_SAMPLE_BYTES)):
-                decode_record(record)
-                return True
+                # Another topic's key could resemble that of a tombstone.
+                if not isinstance(decode_record(record), GroupDeleted | OffsetDeleted):
+                    return True
     return False

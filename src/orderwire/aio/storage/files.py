@@ -1,6 +1,6 @@
 """A broker's data directory: one owner at a time, its own files, one directory per partition.
 
-DIR/lock  broker.json  topics.json  groups.snapshot  groups-N.journal  cluster.json
+DIR/lock  broker.json  topics.json  cluster.json
 DIR/topics/<topic id>/<partition>/…
 """
 
