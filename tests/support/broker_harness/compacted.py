@@ -1,9 +1,13 @@
 """Keyed batches, and a reader that sees a compacted log as a read_committed consumer does."""
 
-from broker_harness.logs import NOW_MS, content
+from itertools import islice
 
+from broker_harness.logs import NOW_MS, content, open_log
+
+from orderwire.broker.compaction.job import compact
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
-from orderwire.broker.wire.marker import read_marker
+from orderwire.broker.wire.compression import Compression
+from orderwire.broker.wire.marker import Marker, build_marker, read_marker
 from orderwire.broker.wire.records import Record, build_batch, records_of_batch
 
 
@@ -52,3 +56,32 @@ def table(records):
         if equals:
             state[key] = offset, value
     return state
+
+
+def leave_compacted_log(storage, values, now_ms):
+    """Write 20 values among obsolete records, so that every kind of compacted batch results."""
+    log = open_log(storage, now_ms, cleanup_policy="compact", segment_bytes=50_000)
+
+    def write(*pairs, **options):
+        log.producers.transactions.verdict = options.get("producer", (-1, -1))[:2]
+        log.append(keyed(*pairs, at_ms=now_ms, **options), 0, now_ms)
+
+    obsolete = "obsolete=" + "x" * 30_000
+    for _ in range(3):  # whole segments become fillers
+        write(obsolete)
+    texts = iter(value.decode() for value in values)
+    for codec in Compression:  # long keys, so that the survivors span several compression blocks
+        kept = [f"{text * 5_000}={text}" for text in islice(texts, 3)]
+        write(obsolete, kept[0], obsolete, *kept[1:], obsolete, compression=codec)
+        write(obsolete, producer=(codec, 0, 0))  # stays as an empty batch
+        write(obsolete)
+    for sequence, commit in enumerate([False, True]):
+        text = next(texts) if commit else "aborted"
+        write(f"{text}={text}", producer=(9, 0, sequence), attributes=TRANSACTIONAL)
+        log.append(build_marker(Marker(9, 0, commit, 0), now_ms), 0, now_ms, internal=True)
+    write(f"obsolete={next(texts)}")
+    log.roll_if_older(now_ms)
+    write(*(f"{text}={text}" for text in texts))
+    log.sync()
+    assert compact(log, log.end_offset, now_ms)
+    log.close()

@@ -1,0 +1,141 @@
+"""Replicas catch up from a compacted log, in every replication mode."""
+
+import pytest
+from broker_harness.compacted import keyed, table, visible
+from broker_harness.logs import batch
+from broker_harness.replica_group import ReplicaGroup
+from broker_harness.replication_cores import CORES
+
+from orderwire.broker.compaction.job import compact
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.log import Appended, LogConfig, MemoryStorage
+from orderwire.broker.log.storage import LogOutdated
+from orderwire.broker.replication.damage import open_or_set_aside
+from orderwire.broker.replication.effects import Orphaned, Republished
+from orderwire.broker.replication.settings import Mode
+from orderwire.kernel import NS_PER_MS
+
+CONFIG = LogConfig(
+    cleanup_policy="compact",
+    retention_ms=-1,
+    min_cleanable_dirty_ratio=0,
+    max_compaction_lag_ms=0,
+    delete_retention_ms=60_000,
+)
+every_mode = pytest.mark.parametrize("mode", list(Mode))
+
+
+class Group(ReplicaGroup):
+    def __init__(self, mode):
+        def make(me, storage, _, settings, now):
+            replica, _ = open_or_set_aside(
+                storage, lambda: CORES[mode](me, storage, settings, now), 1 << 20, self.outdated
+            )
+            replica.log.config = CONFIG
+            return replica
+
+        self.outdated = None
+        super().__init__(make=make, message_bytes_max=200)
+
+    def send(self, records):
+        self._token += 1
+        leader = self.original
+        self._do(leader, self.at(leader).produce(self._token, 1, records, -1, self.now))
+        self.pass_time(3_000)
+        return self.answers[self._token]
+
+    def write(self, *batches):
+        for pairs in batches:
+            assert isinstance(self.send(keyed(*pairs.split())), Appended)
+
+    def compact(self, *brokers):
+        for each in brokers or self.replicas:
+            replica = self.at(each)
+            replica.log.sync()
+            compact(replica.log, replica.high_watermark, self.now // NS_PER_MS)
+
+    def rejoin(self, broker):
+        self.start(broker)
+        self.pass_time(5_000)
+        assert broker in self.znodes.view().isr
+        assert len(set(self.watermarks())) == 1
+        assert not self.noted(Orphaned)
+        return table(visible(self.at(broker).log))
+
+
+@every_mode
+def test_a_record_without_a_key_is_refused(mode):
+    assert Group(mode).send(batch(b"v")).error == ErrorCode.INVALID_RECORD
+
+
+@every_mode
+@pytest.mark.parametrize("state", ["behind", "compacted", "empty"])
+def test_a_follower_whose_end_lies_inside_a_filler_catches_up(mode, state):
+    group = Group(mode)
+    follower = group.others[0]
+    group.write("kept=1 a=1", "a=2", "b=1", "a=3")
+    if state == "compacted":
+        group.compact(follower)
+    group.files[follower].remove("replica-notes")  # it does not know what is committed
+    group.crash(follower)
+    if state == "empty":
+        group.files[follower] = MemoryStorage()
+    group.write("a=4", "a=5", "b", "a=6 a=7")
+    group.compact()
+    assert list(visible(group.at(group.original).log)) == [0, 7, 9]
+    assert group.rejoin(follower) == {"kept": (0, "1"), "a": (9, "7")}
+    group.write("b=2")
+    group.compact()
+    assert visible(group.at(follower).log) == {0: "kept=1", 9: "a=7", 10: "b=2"}
+
+
+@every_mode
+def test_a_follower_that_missed_an_expired_tombstone_copies_the_whole_log(mode):
+    group = Group(mode)
+    follower = group.others[0]
+    group.write("kept=1 deleted=1")
+    group.crash(follower)
+    group.write("deleted", *(f"k{n}=1" for n in range(8)))
+    group.compact()
+    group.pass_time(61_000)
+    group.compact()
+    with pytest.raises(LogOutdated, match="tombstones up to 2 have expired") as raised:
+        group.rejoin(follower)
+    group.crash(follower)
+    group.outdated = str(raised.value)
+    assert group.rejoin(follower).keys() == {"kept", *(f"k{n}" for n in range(8))}
+
+
+@every_mode
+def test_a_former_leader_does_not_bring_back_its_uncommitted_value(mode):
+    group = Group(mode)
+    leader = group.original
+    group.write("a=1", "b=1")
+    group.held.update((leader, other) for other in group.others)
+    group._do(
+        leader, group.at(leader).produce(999, 1, keyed("a=1", producer=(7, 0, 0)), -1, group.now)
+    )
+    group.run()
+    group.crash(leader)
+    group.held.clear()
+    group.pass_time(10_000)
+    for sequence, pair in enumerate(["a=1", "a", *["b=2"] * 6]):  # a retry, then a deletion
+        assert isinstance(group.send(keyed(pair, producer=(7, 0, sequence))), Appended)
+    group.compact()
+    group.start(leader)
+    group.pass_time(5_000)
+    assert leader in group.znodes.view().isr
+    assert not group.noted(Republished)
+    for replica in group.replicas.values():
+        assert [value for _, value in table(visible(replica.log)).values()] == ["2"]
+
+
+def test_an_idle_partition_releases_a_producer_from_a_dead_lane():
+    group = Group(Mode.ACTIVE_ACTIVE_LANES)
+    owner = group.others[0]
+    first = keyed("a=1", producer=(7, 0, 0))
+    group._do(owner, group.at(owner).produce(999, 1, first, -1, group.now))
+    group.pass_time(100)
+    group.crash(owner)
+    group.pass_time(3_000)
+    assert group.send(keyed("a=2", producer=(7, 0, 1))) == Appended(1, 1)
