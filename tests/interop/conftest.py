@@ -56,10 +56,12 @@ def broker(
         assert "Traceback" not in one.log.read_text()
 
 
-@pytest.fixture(scope="session")
-def sealed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
-    """A broker with a topic that has seals in the middle and at the end."""
+@pytest.fixture(scope="session", params=["seals", "compacted"])
+def sealed(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[BrokerProcess]:
+    """A broker with a topic that has seals in the middle and at the end, or is compacted."""
     folder = tmp_path_factory.mktemp("sealed") / "data"
-    leave_sealed_topic(folder)
+    leave_sealed_topic(folder, compacted=request.param == "compacted")
     with BrokerProcess.start(folder) as process:
         yield process

@@ -301,10 +301,7 @@ class BrokerState:
         """
         if partition not in self._told_damage:
             self._told_damage.add(partition)
-            if isinstance(damage, LogOutdated):
-                name = f"{partition.topic}-{partition.index}"
-                self.warnings.pending[name] = f"copying {name} again from its leader: {damage}"
-            else:
+            if not isinstance(damage, LogOutdated):
                 self._damages.append((partition, str(damage)))
             if self.replicas is not None:
                 self.replicas.lost.give_up(partition, damage)

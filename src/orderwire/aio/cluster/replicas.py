@@ -6,6 +6,7 @@ from typing import Any
 
 from orderwire.aio.cluster.frames import FrameKind
 from orderwire.broker.log import PartitionLog, Storage
+from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.replica_manager.replicas import ReplicaOf
 from orderwire.broker.replication.active import messages as active_active_messages
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
@@ -37,7 +38,9 @@ def open_replica(of: ReplicaOf, storage: Storage, me: BrokerId, now: Instant) ->
     replica, damage = open_or_set_aside(
         storage, lambda: _open(of, storage, me, now), of.log.recovery_bytes, of.damage
     )
-    if damage is not None:
+    if damage is not None and damage.startswith(LogOutdated.PREFIX):
+        _LOG.warning("copying %s-%d again from its leader: %s", of.topic.name, of.index, damage)
+    elif damage is not None:
         _LOG.error(
             "%s-%d: quarantined the corrupt log; resynchronising from another replica: %s",
             of.topic.name,

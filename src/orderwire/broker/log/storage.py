@@ -29,6 +29,12 @@ class BesideDamaged(LogDamaged):
 class LogOutdated(LogDamaged):
     """An intact replica that cannot catch up with a compacted log: copy the whole log again."""
 
+    PREFIX = "the replica is outdated: "
+    """Begins the message, which is all that the `damaged` file keeps."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(self.PREFIX + reason)
+
 
 class LogFile(Protocol):
     """One append-only file.  It closes when nobody refers to it any more."""
