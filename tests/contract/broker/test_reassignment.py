@@ -1,17 +1,23 @@
 """Partition reassignment between broker processes, with a real ZooKeeper and Kafka clients."""
 
+import json
 import threading
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
-from broker_harness.cluster_client import Acked, make, read_all, until
+from apache_kafka import tool
+from broker_harness.cluster_client import QUIET, Acked, make, read_all, until
 from broker_harness.reassigning import Reassigning
+from click.testing import CliRunner
+from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import NewTopic
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replication.settings import Mode
+from orderwire.cli.cluster import command
 
 pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(240)]
 every_mode = pytest.mark.parametrize("mode", [mode.value for mode in Mode])
@@ -121,3 +127,90 @@ def test_invalid_targets_are_refused_and_change_nothing(cluster):
     assert cluster.alter(topic, [0], resize=False) == ErrorCode.INVALID_REPLICATION_FACTOR
     assert cluster.listed(topic) == []
     assert list(cluster.partition(topic).replica_nodes) == [0, 1]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_catching_up_is_throttled_in_every_mode_and_producers_are_not(cluster, role):
+    throttled = {f"{role}.replication.throttled.replicas": "*"}
+    topics = [create(cluster, f"{role}-{m.value}", [0, 1], m.value, **throttled) for m in Mode]
+    cluster.set_rate(role, 1_000)
+    for topic in topics:
+        cluster.fill(topic, 2_000_000)
+        assert cluster.alter(topic, [0, 2]) == ErrorCode.NONE
+    started = time.monotonic()
+    cluster.set_rate(role, 1_500_000)
+    for topic in topics:
+        cluster.wait_for(topic, [0, 2])
+    assert time.monotonic() - started > 2.5  # 6 MB take 4 s, less the last messages.
+    cluster.set_rate(role, None)
+
+
+def test_committed_offsets_move_with_the_internal_topic(cluster):
+    place = TopicPartition(create(cluster, "consumed", [0]), 0, 7)
+
+    def consumer():
+        return closing(Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "g", **QUIET}))
+
+    with consumer() as first:
+        assert first.committed([place], 60)[0].offset < 0
+        first.commit(offsets=[place], asynchronous=False)
+    for target in ([0, 1], [2, 3]):
+        indexes = range(len(cluster.topic("__consumer_offsets").partitions))
+        for index in indexes:
+            assert cluster.alter("__consumer_offsets", target, index) == ErrorCode.NONE
+        for index in indexes:
+            cluster.wait_for("__consumer_offsets", target, index)
+    with consumer() as second:
+        assert second.committed([place], 60)[0].offset == 7
+
+
+def test_kafkas_tool_generates_throttles_lists_cancels_and_verifies(cluster, tmp_path):
+    topic = create(cluster, "tool", [0, 1])
+    cluster.fill(topic, 3_000_000)
+
+    def run(*arguments):
+        return tool("reassign.ReassignPartitionsCommand", cluster.bootstrap, *arguments)
+
+    topics, plan = tmp_path / "topics.json", tmp_path / "plan.json"
+    topics.write_text(json.dumps({"version": 1, "topics": [{"topic": topic}]}))
+    proposal = run("--generate", "--topics-to-move-json-file", topics, "--broker-list", "2,3")
+    plan.write_text(proposal.split()[-1])
+    target = json.loads(plan.read_text())["partitions"][0]["replicas"]
+    with_plan = ("--reassignment-json-file", plan)
+    assert "Successfully started" in run("--execute", *with_plan, "--throttle", 1_000)
+    assert "adding: 2,3. removing: 0,1" in run("--list")
+    assert "Successfully cancelled" in run("--cancel", *with_plan)
+    cluster.wait_for(topic, [0, 1])
+    run("--execute", *with_plan, "--throttle", 50_000_000)
+    cluster.wait_for(topic, target)
+    verified = run("--verify", *with_plan)
+    assert "tool-0 is completed" in verified
+    assert "Clearing topic-level throttles" in verified
+
+
+def test_a_move_survives_the_loss_of_its_leaders_session(cluster):
+    topics = [create(cluster, f"session-{mode.value}", [3, 1], mode.value) for mode in Mode]
+    with ExitStack() as stack:
+        for topic in topics:
+            stack.enter_context(traffic(cluster, topic))
+        with cluster.frozen(3):
+            for topic in topics:
+                assert cluster.alter(topic, [2, 3]) == ErrorCode.NONE
+            until(lambda: len(cluster.metadata().brokers) == 3, "the session has not expired")
+        for topic in topics:
+            cluster.wait_for(topic, [2, 3])
+
+
+def test_many_new_partitions_start_with_their_preferred_leaders_and_move_together(cluster):
+    make(cluster.bootstrap, NewTopic("many", 300, 3))
+
+    def partitions():
+        return cluster.topic("many").partitions
+
+    until(lambda: all(each.leader_id >= 0 for each in partitions()), "leaders are missing", 120)
+    assert all((p.leader_id, p.leader_epoch) == (p.replica_nodes[0], 0) for p in partitions())
+    zookeeper = f"--zookeeper={cluster.processes.zookeeper}"
+    result = CliRunner().invoke(command, ["decommission", "3", zookeeper, "--timeout-s=120"])
+    assert result.exit_code == 0, result.output
+    assert all(set(each.replica_nodes) == {0, 1, 2} for each in partitions())
+    assert CliRunner().invoke(command, ["decommission", "3", zookeeper, "--undo"]).exit_code == 0

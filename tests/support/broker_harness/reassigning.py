@@ -3,8 +3,9 @@
 from contextlib import contextmanager
 from pathlib import Path
 
-from broker_harness.cluster_client import until
+from broker_harness.cluster_client import QUIET, until
 from broker_harness.kafka_raw import RawClient
+from confluent_kafka import Producer
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -13,6 +14,11 @@ from orderwire.broker.wire.generated.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
     ReassignablePartition,
     ReassignableTopic,
+)
+from orderwire.broker.wire.generated.incremental_alter_configs import (
+    AlterableConfig,
+    AlterConfigsResource,
+    IncrementalAlterConfigsRequest,
 )
 from orderwire.broker.wire.generated.list_partition_reassignments import (
     ListPartitionReassignmentsRequest,
@@ -76,6 +82,20 @@ class Reassigning:
         assert self.alter(name, target, index) == ErrorCode.NONE
         self.wait_for(name, target, index)
         until(lambda: self.holders(name, index) == set(target), "an old log is still there")
+
+    def fill(self, name, size):
+        producer = Producer({"bootstrap.servers": self.bootstrap, "batch.size": 20_000, **QUIET})
+        for _ in range(size // 10_000):
+            producer.produce(name, bytes(10_000))
+        assert producer.flush(60) == 0
+
+    def set_rate(self, role, rate):
+        """Set or delete every broker's replication quota."""
+        value = None if rate is None else str(rate)
+        config = AlterableConfig(f"{role}.replication.throttled.rate", int(rate is None), value)
+        request = IncrementalAlterConfigsRequest([AlterConfigsResource(4, "", [config])])
+        response = self.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request)
+        assert response.responses[0].error_code == ErrorCode.NONE
 
     def start_all(self):
         for index, broker in enumerate(self.processes.brokers):

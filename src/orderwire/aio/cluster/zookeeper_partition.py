@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeAlias, assert_never
 
 import msgspec
@@ -49,8 +49,6 @@ from orderwire.kernel import NS_PER_S
 
 EFFECTS_MAX = 256
 """What one replica may have asked for that is not done yet."""
-FIRST_TURN_S = 0.25
-"""How long the others leave a new partition to the broker that is preferred as its original."""
 _READS_MAX = 16
 """Readings in a row that are torn by changes before ZooKeeper is left in peace for a moment."""
 
@@ -114,6 +112,8 @@ class FollowedPartition(Worker):
         self.index = index
         self._by_zookeeper = by_zookeeper
         self._seen: Seen | None = None
+        self._lost: tuple[Znode | None, Znode | None] = (None, None)
+        """The `isr` znode, and the `lost` znode that was read after it."""
         self._gone = False
         self._view_due = True
         self._owed = False
@@ -209,15 +209,17 @@ class FollowedPartition(Worker):
     async def _read_view(self) -> None:
         client, paths = self.scope.client, self.paths
         for _ in range(_READS_MAX):
-            epoch, _, original, isr = await asyncio.gather(
+            epoch, original, isr = await asyncio.gather(
                 client.get(paths.epoch),
-                client.exists(paths.original, self._view_hint),
-                self._there(paths.original),
+                self._there(paths.original, self._view_hint),
                 client.get(paths.isr, self._view_hint),
             )
-            mark, lost = await asyncio.gather(client.get(paths.sync_start), self._there(paths.lost))
-            now = seen(paths, epoch, original, isr, mark, lost)
-            if now is None:
+            now = seen(paths, epoch, original, isr)
+            if now is not None and now.epoch >= 0:
+                now = await self._with_history(now, epoch, original, isr)
+            if now is None or (
+                original is None and await client.exists(paths.original, self._view_hint)
+            ):
                 continue
             if now.original is not None and now.original.id == self._me and self._is_past(now):
                 await self._remove_past()
@@ -227,9 +229,21 @@ class FollowedPartition(Worker):
         self.missed()
         await asyncio.sleep(self.scope.limits.retry_min_ns / NS_PER_S)
 
-    async def _there(self, path: str) -> Znode | None:
+    async def _with_history(
+        self, now: Seen, epoch: Znode, original: Znode | None, isr: Znode
+    ) -> Seen | None:
+        """Add `syncStart` and `lost`. Requests are the main cost of a failover, so few are sent:
+        only a leader or a candidate uses the first, and the second changes with the ISR."""
+        if self._lost[0] != isr:
+            self._lost = isr, await self._there(self.paths.lost)
+        mark = None
+        if self._me in now.isr if now.original is None else now.original.id == self._me:
+            mark = await self.scope.client.get(self.paths.sync_start)
+        return seen(self.paths, epoch, original, isr, mark, self._lost[1])
+
+    async def _there(self, path: str, watch: Callable[[], None] | None = None) -> Znode | None:
         try:
-            return await self.scope.client.get(path)
+            return await self.scope.client.get(path, watch)
         except NoZnode:
             return None
 
@@ -295,8 +309,6 @@ class FollowedPartition(Worker):
         client, paths = self.scope.client, self.paths
         match effect:
             case Elect(epoch):
-                if epoch < 0 and self.topic.replicas[self.index][0] != self._me:
-                    await asyncio.sleep(FIRST_TURN_S)
                 self._owed = True
                 wish = elect(paths, now, self._me, self._incarnation, epoch)
                 done = await self._change(None if wish is None else wish[1])

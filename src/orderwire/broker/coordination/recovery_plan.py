@@ -145,7 +145,8 @@ def _merge_topic(
     rows: dict[int, list[int]] = {}
     for version in versions:
         for index, brokers in enumerate(version.replicas):
-            removed = versions[0].removed.get(index, ())
+            older = version.revision < versions[0].revision
+            removed = versions[0].removed.get(index, ()) if older else ()
             rows.setdefault(index, []).extend(each for each in brokers if each not in removed)
     mode = Mode.ACTIVE_STANDBY
     for each in directories:

@@ -28,9 +28,11 @@ class RemovedReplicas:
         self._broker = broker
         self._replicas = replicas
         self._waiting: dict[tuple[bytes, int], Topic] = {}
+        self._deleting: set[tuple[bytes, int]] = set()
 
     def __contains__(self, key: tuple[bytes, int]) -> bool:
-        return key in self._waiting
+        """Such a replica must not be opened, even if it has been assigned here again."""
+        return key in self._waiting or key in self._deleting
 
     def topic_changed(self, before: Topic | None, topic: Topic, now: Instant) -> None:
         """Take the newly removed replicas offline. After a restart, all removals are new."""
@@ -45,17 +47,16 @@ class RemovedReplicas:
         self.delete(now)
 
     def delete(self, now: Instant) -> None:
-        """Delete the files that are no longer in use.
-
-        The same thread opens replicas, so one that returns to this broker starts empty.
-        """
+        """Delete the files that are no longer in use."""
         for (topic_id, index), topic in list(self._waiting.items()):
-            if self._replicas.release(topic_id, index):
+            if (topic_id, index) not in self._deleting and self._replicas.release(topic_id, index):
                 del self._waiting[topic_id, index]
+                self._deleting.add((topic_id, index))
                 job = partial(self._broker.remove_replica, topic, index)
                 self._broker.aside(job, partial(self._reopen, topic_id, index), now)
 
     def _reopen(self, topic_id: bytes, index: int, _: None, now: Instant) -> None:
+        self._deleting.remove((topic_id, index))
         topic = self._broker.topics.by_id(topic_id)
         if topic is not None and self._replicas.me in topic.replicas[index]:
             self._broker.open_partitions(topic, now)

@@ -21,10 +21,12 @@ from orderwire.broker.replication.effects import (
     Switch,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 PRECEDENCE_NS = 250 * NS_PER_MS
 """So long the others leave an election to the preferred original, where they reach it."""
+FIRST_PRECEDENCE_NS = 15 * NS_PER_S
+"""The same for a partition's first election: a broker may have thousands of new logs to create."""
 _SWITCH_CHECKS = 8
 """How often per `retry_ns` a leader checks a move whose new replicas are in the ISR."""
 
@@ -69,7 +71,8 @@ class Office:
         self._asked_at: Instant = Instant(0)
         self._wait_until: Instant | None = None
         """Until then the preferred original goes first."""
-        self._waited = -1
+        self._first_until: Instant | None = None
+        self._waited = -2
         """In this epoch it has had its time, or has just gone."""
         self._losing: tuple[Lose, Instant] | None = None
         """A loss that we want written down, and when we asked."""
@@ -169,12 +172,13 @@ class Office:
             or preferred == self.me
             or preferred not in view.isr
             or self._waited >= view.epoch
-            or not self._reaches(preferred)
+            # A replica gets its first view before it learns of connections.
+            or not (self._reaches(preferred) or view.epoch < 0)
         ):
             return False
         if self._wait_until is None:
             self._wait_until = Instant(now + PRECEDENCE_NS)
-        return now < self._wait_until
+        return now < self._wait_until or view.epoch < 0  # `wake` ends the first wait.
 
     # Losses.  [S004:4.8]
 
@@ -307,6 +311,11 @@ class Office:
         the request may be lost."""
         view = self.view
         if self._wait_until is not None and now >= self._wait_until and view is not None:
+            if view.epoch < 0 and view.preferred is not None and self._reaches(view.preferred):
+                self._first_until = self._first_until or Instant(now + FIRST_PRECEDENCE_NS)
+                if now < self._first_until:
+                    self._wait_until = self._first_until
+                    return []
             self._wait_until = None
             self._waited = max(self._waited, view.epoch)
             if self._may_contend(view):

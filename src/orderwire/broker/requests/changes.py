@@ -18,6 +18,8 @@ from orderwire.broker.state import BrokerState
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 _WAIT_MAX_NS = 60 * NS_PER_S
+_AWAITED_PARTITIONS_MAX = 128
+"""The creation of a larger topic is answered before its leaders are elected, as in Kafka."""
 _TIMED_OUT = Refusal(ErrorCode.REQUEST_TIMED_OUT, "the change timed out; it may still be applied")
 
 Step: TypeAlias = Callable[[Done], None]
@@ -103,13 +105,13 @@ def carried_out(
 
 
 def creation(broker: BrokerState, topic: Topic) -> Step:
-    """Make a topic in the cluster; done when it is known here and can be written to."""
+    """Make a topic in the cluster; done when it is known here and, if it is small, has leaders."""
     replicas = broker.replicas
     assert replicas is not None
 
     def begin(done: Done) -> None:
         def made(refusal: Refusal | None) -> None:
-            if refusal is not None:
+            if refusal is not None or topic.partitions > _AWAITED_PARTITIONS_MAX:
                 done(refusal)
             else:
                 replicas.when_ready(topic, lambda: done(None))
