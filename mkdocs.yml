@@ -63,6 +63,7 @@ nav:
       - operating/spark.md
       - operating/security.md
       - operating/monitoring.md
+      - operating/scaling.md
       - operating/recovery.md
       - operating/upgrades.md
   - Reference: reference/*.md

@@ -11,6 +11,7 @@ from orderwire.broker.log import (
 )
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.cluster import Cluster, Done
+from orderwire.broker.metadata.dynamic_config import DynamicConfig
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
@@ -116,6 +117,7 @@ class ReplicaHost(PartitionOwner, Protocol):
     aside: DoAside
     parked: ParkedRequests
     refused: RefusedProducers
+    dynamic: DynamicConfig
     remove_replica: Callable[[Topic, int], None]
     space: DiskSpace | None
     warnings: OperatorWarnings

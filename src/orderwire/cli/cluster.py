@@ -32,6 +32,7 @@ from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, EXIT_USAGE, emit, emit_json, progress
 from orderwire.cli.running import run_until_stopped
+from orderwire.cli.scaling.commands import decommission, rebalance
 from orderwire.cli.zookeeper import heap_option
 from orderwire.kernel import OrderwireError
 
@@ -61,6 +62,8 @@ def command() -> None:
 
 
 command.add_command(recover)
+command.add_command(rebalance)
+command.add_command(decommission)
 
 
 @server_command(

@@ -52,6 +52,8 @@ from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
 _LOG = logging.getLogger(__name__)
 _TICK_S = 1.0
 """How often time limits of connections and free disk space are checked."""
+_OPENERS = 8
+"""Threads that open logs. Creating one waits for five syncs, which the disk can overlap."""
 _DRAIN_S = 2.0
 """How long a stopping broker waits for clients to take replies that are on their way."""
 _LATE_NS = 20 * NS_PER_MS
@@ -159,7 +161,7 @@ class BrokerServer:
     ) -> None:
         """Read files in a thread of its own: it may take longer than a session."""
         if self._opener is None:
-            self._opener = ThreadPoolExecutor(1, thread_name_prefix="orderwire-open")
+            self._opener = ThreadPoolExecutor(_OPENERS, thread_name_prefix="orderwire-open")
         future = self.loop.run_in_executor(worker or self._opener, job)
 
         def opened(done: "asyncio.Future[Any]") -> None:

@@ -41,7 +41,7 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperRefused,
     ZookeeperUnavailable,
 )
-from orderwire.aio.zookeeper.kazoo import Failover, limit_requests
+from orderwire.aio.zookeeper.kazoo import Failover, limit_requests, use_poll
 from orderwire.broker.coordination.commands import (
     ANY_VERSION,
     Check,
@@ -205,6 +205,7 @@ class ZookeeperClient:
             client_id=key,
             **_options(self._access),
         )
+        use_poll(kazoo)
         limit_requests(kazoo, settings.request_bytes_max)
         self._failover = Failover(kazoo, settings.session_ns // NS_PER_MS)
         kazoo.add_listener(partial(self._in_kazoo, kazoo))

@@ -3,6 +3,9 @@
 kazoo has no options for them, so this module overrides some of its private methods.
 """
 
+import selectors
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from orderwire.aio.zookeeper.errors import RequestTooLarge
@@ -26,6 +29,13 @@ def limit_requests(kazoo: Any, bytes_max: int) -> None:
         return call(request, result)
 
     kazoo._call = checked
+
+
+def use_poll(kazoo: Any) -> None:
+    """Wait with poll(2). By default kazoo creates an epoll instance for every wait."""
+    if hasattr(selectors, "PollSelector"):
+        module = SimpleNamespace(**vars(selectors) | {"DefaultSelector": selectors.PollSelector})
+        kazoo.handler.select = partial(kazoo.handler.select, selectors_module=module)
 
 
 class Failover:

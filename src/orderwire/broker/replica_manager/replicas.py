@@ -31,6 +31,7 @@ from orderwire.broker.replica_manager.peer_queries import Questions
 from orderwire.broker.replica_manager.refused_producers import Batch, RefusedProducers
 from orderwire.broker.replica_manager.removed_replicas import RemovedReplicas
 from orderwire.broker.replica_manager.suspended_replicas import SuspendedReplicas
+from orderwire.broker.replica_manager.throttle import Throttle
 from orderwire.broker.replication.active.messages import CommittedLog
 from orderwire.broker.replication.effects import (
     Advance,
@@ -40,6 +41,7 @@ from orderwire.broker.replication.effects import (
     Note,
     Recovered,
     Sync,
+    Tell,
 )
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.replica import Replica
@@ -139,6 +141,7 @@ class Replicas:
         """Replicas whose files are damaged, until they are open again."""
         self._suspended = SuspendedReplicas(cluster, self.lost.reopen)
         self._removed = RemovedReplicas(broker, self)
+        self._throttle = Throttle(broker, self.me)
         self._making = 0
         """Partitions of topics that are being made."""
         self._unready: dict[bytes, list[Callable[[], None]]] = {}
@@ -281,6 +284,8 @@ class Replicas:
                     self.later(partial(broker.groups_advanced, partition))
             elif kind is Sync:
                 broker.dirty(partition)
+            elif self._throttle.active and isinstance(effect, Tell):
+                self._send_throttled(partition, effect, now)
             else:
                 self.cluster.carry_out(partition.of, partition.index, effect)
                 if kind is Note and partition.topic in INTERNAL_TOPICS:
@@ -297,6 +302,13 @@ class Replicas:
             later, self._later = self._later, []
             for work in later:
                 work(now)
+
+    def _send_throttled(self, partition: Partition, tell: Tell, now: Instant) -> None:
+        def send(_: Instant) -> None:
+            self.cluster.carry_out(partition.of, partition.index, tell)
+
+        if not self._throttle.delays(partition, tell.to, tell.message, send, now, outgoing=True):
+            send(now)
 
     def later(self, work: Callable[[Instant], None]) -> None:
         """Do something when the effects that are being carried out are done: what a replica is
@@ -322,6 +334,7 @@ class Replicas:
         if self._touched:
             self._arm()
         due = [each.next_deadline() for each in (self.questions, self.upkeep, self.settling)]
+        due.append(self._throttle.due)
         if self._due:
             due.append(self._due[0][0])
         return min((each for each in due if each is not None), default=None)
@@ -331,6 +344,7 @@ class Replicas:
         self.questions.wake(now)
         self.upkeep.wake(now)
         self.settling.wake(now)
+        self._throttle.wake(now)
         self._arm()
         due = []
         while self._due and self._due[0][0] <= now:
@@ -457,6 +471,7 @@ class Replicas:
         return msgspec.structs.replace(
             replication_settings(self._broker.topics, topic, replicas),
             flush=self._broker.settings.flush,
+            throttled=self._throttle.limits(topic),
         )
 
     def configure(self, partition: Partition, now: Instant) -> None:
@@ -468,6 +483,7 @@ class Replicas:
     def topic_changed(self, before: Topic | None, topic: Topic, now: Instant) -> None:
         """A topic is there, or its partitions have other replicas than before."""
         self.upkeep.look_soon(now)
+        self._throttle.configure(topic)
         self._removed.topic_changed(before, topic, now)
         if before is None:
             return
@@ -545,6 +561,7 @@ class Replicas:
     def disconnected(self, other: BrokerId, now: Instant) -> None:
         """It broke, or the broker has gone."""
         self._connected.discard(other)
+        self._throttle.disconnected(other)
         for opening in self._opening.values():
             opening.held = [each for each in opening.held if each[0] != other]
         for partition in self._all():
@@ -582,6 +599,10 @@ class Replicas:
         """
         partition = self.found(topic_id, index)
         if partition is not None and partition.replica is not None:
+            if self._throttle.active:
+                take = partial(self._take, partition, source, message)
+                if self._throttle.delays(partition, source, message, take, now, outgoing=False):
+                    return
             self._take(partition, source, message, now)
             return
         opening = self._opening.get((topic_id, index))
@@ -621,6 +642,7 @@ class Replicas:
     def gone(self, topic_id: bytes) -> None:
         """A topic was deleted: nobody waits for it any more."""
         self._unready.pop(topic_id, None)
+        self._throttle.forget(topic_id)
         self._suspended.topic_gone(topic_id)
         for key in [each for each in self._elections if each[0] == topic_id]:
             del self._elections[key]

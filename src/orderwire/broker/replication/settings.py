@@ -7,6 +7,9 @@ import msgspec
 from orderwire.broker.flush import Flush
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
+THROTTLED_BYTES = 128 << 10
+"""Small messages keep throttled traffic close to its rate."""
+
 
 class Mode(Enum):
     """Which protocol keeps the replicas of a partition together."""
@@ -87,6 +90,17 @@ class ReplicationSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     """Produce requests that wait for a round or for a replica."""
     message_bytes_max: int = 8 << 20
     """Record bytes in one message to another replica, but for a single larger batch."""
+    throttled: bool = False
+    """Whether the rate at which replicas catch up may be limited."""
+
+    @property
+    def copy_bytes(self) -> int:
+        """Record bytes in one message to a replica that is catching up."""
+        return (
+            min(self.message_bytes_max, THROTTLED_BYTES)
+            if self.throttled
+            else self.message_bytes_max
+        )
 
     def changed_to(self, wanted: "ReplicationSettings") -> "ReplicationSettings":
         """What a running replica makes of other settings: `flush`, `coordination` and the limits

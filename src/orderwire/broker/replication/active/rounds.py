@@ -572,7 +572,7 @@ class Rounds:
         at = max(offset, log.start_offset)
         records = b""
         if at < self.settled:
-            found = log.copy(at, self.settings.message_bytes_max, self.settled)
+            found = log.copy(at, self.settings.copy_bytes, self.settled)
             assert isinstance(found, bytes), found
             records = found
         start = min(log.start_offset, self.files.committed)

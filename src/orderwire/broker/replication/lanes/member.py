@@ -281,7 +281,7 @@ class LaneMember:
                 return [*effects, Tell(source, LaneDiverged(epoch, last_epoch, end))]
         data = b""
         if read_at < log.end_offset:
-            found = log.copy(read_at, replica.settings.message_bytes_max)
+            found = log.copy(read_at, replica.settings.copy_bytes)
             assert not isinstance(found, Refused), found
             data = found
         record: CutRecord | None = None

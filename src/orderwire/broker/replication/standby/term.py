@@ -111,7 +111,6 @@ class Term:
         self._log = log
         self.settings = settings
         self._attempts = 0
-        self._copy_bytes = min(COPY_BYTES, settings.message_bytes_max)
 
     # Where a follower is.
 
@@ -183,7 +182,7 @@ class Term:
         effects: Effects = []
         message: Records | None = None
         for follower in self.followers.values():
-            if follower.acked >= base:
+            if follower.acked >= base or base == 0:
                 follower.in_step_at = now
                 follower.mark, follower.mark_at = end, now
             if not follower.follows or len(follower.flights) >= FLIGHTS_MAX:
@@ -220,7 +219,8 @@ class Term:
                 self._attempts += 1
                 follower.begin(self._attempts)
                 return [*effects, Tell(follower.broker, Lead(self.epoch, self._attempts))]
-            records = log.copy(max(follower.sent, log.start_offset), self._copy_bytes)
+            size = min(COPY_BYTES, self.settings.copy_bytes)
+            records = log.copy(max(follower.sent, log.start_offset), size)
             assert not isinstance(records, Refused), records
             end = _end_of(records)
             effects.append(self._message(follower, follower.sent, high_watermark, records))
@@ -331,7 +331,7 @@ class Term:
         if not follower.connected:
             grace = 0 if follower.broker in self._ended else self.settings.link_grace_ns
             return Instant(follower.since + grace)
-        if self._in_step(follower):
+        if self._in_step(follower) or not self._log.end_offset:  # It may still be creating its log.
             return None
         return Instant(follower.in_step_at + self.settings.round_timeout_ns)
 
