@@ -1,5 +1,6 @@
 """The HTML report of an audit: verdicts, diagrams of the first violations, and their list."""
 
+import io
 import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -10,15 +11,34 @@ import matplotlib as mpl
 import numpy as np
 from matplotlib.figure import Figure
 
+from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S
 from orderwire.report.html import Section, Table, Verdict, write_report
-from orderwire.report.space_time import Inversion, MessageKey, causal_chain, space_time_figure
+from orderwire.report.space_time import (
+    Inversion,
+    MessageKey,
+    causal_chain,
+    message_figure,
+    space_time_figure,
+)
 from orderwire.report.style import ALARM, GREY, ORDERED, styled
 from orderwire.trace.events import Event, EventKind
-from orderwire.verify.kernels.columns import KINDS, Columns
+from orderwire.verify.batch.source import TraceSource
+from orderwire.verify.kernels.columns import (
+    DELIVER,
+    DISCARD,
+    KINDS,
+    SEND,
+    TIME_MAX,
+    TIME_MIN,
+    Columns,
+    columns_of,
+)
+from orderwire.verify.kernels.lives import lined_up, lives_of
 from orderwire.verify.kernels.matching import match
 from orderwire.verify.kernels.replay import replay_order, steps_of
+from orderwire.verify.kernels.wellformed import drop_repeats
 from orderwire.verify.replicated.audit import HistoryCheck
-from orderwire.verify.report import CheckReport
+from orderwire.verify.report import DISCOVERY_CHECKS, CheckReport, RunReport
 
 DRAWN_CHECKS = ("O1", "O2", "T1")
 DRAWN_MAX = 3
@@ -27,6 +47,8 @@ LISTED_MAX = 100
 """Listed violations per check."""
 CHAIN_EVENTS_MAX = 100_000
 """Events searched for the causal chain between two messages."""
+LOOK_BACK_NS = 60 * NS_PER_S
+"""Assumed lifetime of a run without one. A diagram reads two lifetimes around its violation."""
 _LABEL_MAX = 40
 
 
@@ -42,6 +64,19 @@ def _short(text: str) -> str:
     text = text if text.isprintable() else repr(text)[1:-1]
     half = _LABEL_MAX // 2
     return text if len(text) <= _LABEL_MAX else f"{text[:half]}…{text[-half:]}"
+
+
+def _event(events: Columns, row: int, time_ns: int) -> Event:
+    return Event(
+        run_id="",
+        process=int(events.process[row]),
+        position=row,
+        kind=EventKind(KINDS[events.kind[row]]),
+        time_ns=time_ns,
+        clock_ns=time_ns,
+        source=int(events.source[row]),
+        number=int(events.number[row]),
+    )
 
 
 class Diagrams:
@@ -64,10 +99,13 @@ class Diagrams:
             return self._disagreement(inversion, violation["detail"]["other"])
         one, other = self._rows_of(first), self._rows_of(second)
         if not all(
-            rows and self._event(rows[0], 0).kind is EventKind.SEND for rows in (one, other)
+            rows and _event(self._events, rows[0], 0).kind is EventKind.SEND
+            for rows in (one, other)
         ):
             return None
-        between = [self._event(row, 0) for row in range(one[0], other[0] + 1)[:CHAIN_EVENTS_MAX]]
+        between = [
+            _event(self._events, row, 0) for row in range(one[0], other[0] + 1)[:CHAIN_EVENTS_MAX]
+        ]
         chain = causal_chain(between, first, second) or [first, second]
         rows = {
             row
@@ -75,7 +113,7 @@ class Diagrams:
             for at, row in enumerate(self._rows_of(key))
             if at == 0 or self._events.process[row] in (inversion.process, following.source)
         }
-        events = [self._event(row, step) for step, row in enumerate(sorted(rows))]
+        events = [_event(self._events, row, step) for step, row in enumerate(sorted(rows))]
         labels = {key: _short(self._label(key)) for key in chain}
         figure = space_time_figure(events, inversion, self._names, labels)
         figure.axes[0].set(xticks=[], xlabel="order of events →")
@@ -84,19 +122,6 @@ class Diagrams:
     def _rows_of(self, key: MessageKey) -> list[int]:
         same = (self._events.source == key.source) & (self._events.number == key.number)
         return [int(row) for row in np.flatnonzero(same)]
-
-    def _event(self, row: int, step: int) -> Event:
-        events = self._events
-        return Event(
-            run_id="",
-            process=int(events.process[row]),
-            position=row,
-            kind=EventKind(KINDS[events.kind[row]]),
-            time_ns=step,
-            clock_ns=step,
-            source=int(events.source[row]),
-            number=int(events.number[row]),
-        )
 
     def _disagreement(self, inversion: Inversion, other: int) -> Figure:
         names = self._names[inversion.process], self._names[other]
@@ -112,6 +137,46 @@ class Diagrams:
             axes.set(xticks=[], ylim=(-0.5, 1.5), xlabel="order of deliveries →")
             axes.set_title(f"{names[0]} and {names[1]} delivered two messages in opposite order")
         return figure
+
+
+def is_drawable(violation: Mapping[str, Any]) -> bool:
+    """Whether one of `example_rows` is about a message at a process."""
+    about_message = {"process", "source", "number"} <= violation.keys()
+    return about_message and violation["check"] not in ("W1", *DISCOVERY_CHECKS)
+
+
+def draw_violation(
+    source: TraceSource, run: RunReport, violation: Mapping[str, Any]
+) -> Figure | None:
+    """Draw one of a trace's `example_rows`. Return None if its events are missing."""
+    if not is_drawable(violation):
+        return None
+    is_inversion = violation["check"] in DRAWN_CHECKS
+    low, high = TIME_MIN, TIME_MAX
+    if (settings := run.settings) and settings.clock == "shared" and "time_ns" in violation:
+        span = 2 * (settings.epsilon_ns + (settings.lifetime_ns or LOOK_BACK_NS))
+        at = violation["time_ns"] + settings.epsilon_ns + 1
+        low, high = max(low, at - span), at if is_inversion else min(high, at + span)
+    table = lined_up(source.read(run.run_id, low, high), lives_of(source.starts(), run.run_id))
+    columns, _ = drop_repeats(run.run_id, columns_of(table))
+    if is_inversion:
+        members = settings.members if settings else min(columns.process.max() + 1, GROUP_SIZE_MAX)
+        return Diagrams(columns, [f"process {at}" for at in range(members)]).draw(violation)
+    key = MessageKey(violation["source"], violation["number"])
+    same = (columns.source == key.source) & (columns.number == key.number)
+    rows = np.flatnonzero(same & np.isin(columns.kind, (SEND, DELIVER, DISCARD)))
+    events = [_event(columns, int(row), int(columns.time_ns[row])) for row in rows]
+    return message_figure(events, violation["process"], violation["kind"]) if events else None
+
+
+def svg_of(figure: Figure) -> bytes:
+    """Return a figure as SVG. Names stay text, so the browser supplies the glyphs of any script."""
+    out = io.BytesIO()
+    with styled(), mpl.rc_context({"svg.fonttype": "none"}), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph|Matplotlib currently does not support")
+        metadata = {"Date": None, "Creator": None}
+        figure.savefig(out, format="svg", metadata=metadata, bbox_inches="tight")
+    return out.getvalue()
 
 
 def write_audit_page(
@@ -142,12 +207,7 @@ def write_audit_page(
             sections.append(Section(title=f"{check.id}: {check.title}", text=text))
             for figure in filter(None, figures):
                 svg = Path(folder, f"{len(sections)}.svg")
-                # As text, names are searchable and the browser supplies the glyphs of any script.
-                with styled(), mpl.rc_context({"svg.fonttype": "none"}), warnings.catch_warnings():
-                    warnings.filterwarnings("ignore", "Glyph|Matplotlib currently does not support")
-                    figure.savefig(
-                        svg, metadata={"Date": None, "Creator": None}, bbox_inches="tight"
-                    )
+                svg.write_bytes(svg_of(figure))
                 sections.append(Section(title="", svg=svg))
             names = list(dict.fromkeys(name for row in rows for name in row))
             cells = [[row.get(name, "") for name in names] for row in rows]

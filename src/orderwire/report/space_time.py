@@ -12,6 +12,8 @@ from orderwire.trace.events import Event, EventKind
 
 MESSAGES_MAX = 12
 """A diagram with more arrows than this cannot be read; the chain's middle is left out."""
+PROCESSES_MAX = 8
+"""Timelines in the diagram of one message."""
 
 
 class MessageKey(NamedTuple):
@@ -189,4 +191,55 @@ def space_time_figure(
             f"{names[inversion.process]} read {labels[inversion.second]}"
             f" before {labels[inversion.first]}"
         )
+    return figure
+
+
+def message_figure(events: Sequence[Event], process: int, violation: str) -> Figure:
+    """Draw the send, deliveries and discards of one message, and mark a violation at `process`."""
+    key = _key(events[0])
+    others = sorted({e.process for e in events} - {key.source, process})[: PROCESSES_MAX - 2]
+    processes = list(dict.fromkeys([key.source, *others, process]))
+    row = {each: -at for at, each in enumerate(processes)}
+    send = next((e for e in events if e.kind is EventKind.SEND), None)
+    origin = min(e.time_ns for e in events) if send is None else send.time_ns
+    ends = [
+        ((e.time_ns - origin) / NS_PER_MS, e)
+        for e in events
+        if e.kind is not EventKind.SEND and e.process in row
+    ]
+    with styled():
+        figure = Figure(figsize=(9.5, 1.1 + 0.5 * len(processes)))
+        axes = figure.add_subplot()
+        first, last = min([0, *(x for x, _ in ends)]), max([0, *(x for x, _ in ends)])
+        margin = 0.12 * (last - first or 1)
+        axes.hlines(list(row.values()), first - margin / 3, last + 2 * margin, color=GREY, lw=1)
+
+        def mark(x: float, at: int, marker: str, text: str, colour: str) -> None:
+            axes.plot(x, row[at], marker, color=colour, ms=6, mew=2)
+            axes.annotate(text, (x, row[at]), (5, 6), textcoords="offset points", color=colour)
+
+        delivered: set[int] = set()
+        for x, event in ends:
+            colour = ALARM if event.process == process else INK
+            if event.kind is EventKind.DELIVER:
+                mark(
+                    x, event.process, "o", "delivered again" * (event.process in delivered), colour
+                )
+                delivered.add(event.process)
+            else:
+                mark(x, event.process, "x", "discarded", colour)
+            if send is not None and event.process != key.source:
+                arrow = {"arrowstyle": "-|>", "color": colour, "lw": 1.4}
+                axes.annotate("", (x, row[event.process]), (0, 0), arrowprops=arrow)
+        if send is not None:
+            mark(0, key.source, "o", f"{key} sent", ORDERED)
+        if all(event.process != process for _, event in ends):
+            mark(last + margin / 2, process, "x", "not delivered", ALARM)
+        axes.set_yticks(list(row.values()), [f"process {each}" for each in processes])
+        axes.set_ylim(0.4 - len(processes), 0.7)
+        axes.grid(visible=False)
+        axes.spines["left"].set_visible(False)
+        axes.tick_params(axis="y", length=0)
+        axes.set_xlabel(f"milliseconds since the {'first event' if send is None else 'send'}")
+        axes.set_title(f"{key} at process {process}: {violation}")
     return figure

@@ -1,0 +1,201 @@
+"""`orderwire web`: the read-only web console."""
+
+import asyncio
+import ipaddress
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orderwire.aio.launch.console import CONSOLE_LISTEN
+from orderwire.aio.monitoring.families import Source
+from orderwire.aio.net.addresses import is_loopback, split_address
+from orderwire.aio.net.deployment import DEFAULT_DOMAIN, address_from_environment
+from orderwire.cli.options.broker_security import read_users
+from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.protection import FILE, credentials, protected
+from orderwire.cli.options.server import monitor, server_command
+from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
+from orderwire.cli.output import EXIT_GOOD, emit, emit_json
+from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.kernel import LocalProtocolError
+from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
+from orderwire.web.app import ConsoleSettings
+from orderwire.web.server import serving
+
+JOIN_S = 5.0
+"""The page reports discovery as unavailable after this time."""
+
+
+@server_command("web", epilog="Example:  orderwire web --address localhost:9092 --audit traces")
+@click.option(
+    "--listen",
+    default=CONSOLE_LISTEN,
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Address of the console. Port 0 picks a free port. Beyond loopback it requires "
+    "--https-cert, --https-key and --users.",
+)
+@click.option(
+    "--allow-host",
+    multiple=True,
+    metavar="NAME",
+    help="Host name that browsers use, besides that of --listen. Repeatable.",
+)
+@click.option("--https-cert", type=FILE, help="Server certificate (PEM); enables HTTPS.")
+@click.option("--https-key", type=FILE, help="Private key (PEM) for --https-cert.")
+@click.option(
+    "--users", type=FILE, help="File of NAME=PASSWORD lines (mode 0600); requires a login."
+)
+@click.option(
+    "--audit",
+    "audits",
+    multiple=True,
+    metavar="SOURCE",
+    help="Trace or replication history to offer, as for `orderwire audit`. Repeatable.",
+)
+@click.option(
+    "--address",
+    metavar="HOST:PORT",
+    help="Address of `orderwire up`. Default: $ORDERWIRE_ADDRESS, or else this machine.",
+)
+@click.option(
+    "--brokers", metavar="HOST:PORT,…", help="Kafka brokers. Default: those of --address."
+)
+@CLIENT_CONFIG
+@click.option("--mdns", is_flag=True, help="Find participants on the LAN with multicast DNS.")
+@click.option("--bootstrap", metavar="HOST:PORT", help="Find participants through this server.")
+@click.option(
+    "--seed",
+    "seeds",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Find participants through this long-running member. Repeatable.",
+)
+@click.option("--zookeeper", metavar="HOST:PORT,…", help="Find participants through ZooKeeper.")
+@click.option(
+    "--member",
+    "members",
+    multiple=True,
+    metavar="NAME=HOST:PORT",
+    help="Member of a static group to show instead of using discovery. Repeatable.",
+)
+@click.option(
+    "--discovery-domain", default=DEFAULT_DOMAIN, show_default=True, help="Domain to show."
+)
+@click.option(
+    "--discovery-listen",
+    default=DEFAULT_LISTEN,
+    show_default=True,
+    metavar="HOST:PORT",
+    help="IPv4 address for discovery, which the participants must be able to reach.",
+)
+@click.option("--interest-only", is_flag=True, help="Set this if the participants do.")
+@protected
+@zookeeper_options
+@click.option("--json", "as_json", is_flag=True, help="Print the URL as JSON once listening.")
+@END_WITH_INPUT
+def command(
+    listen: str,
+    allow_host: tuple[str, ...],
+    https_cert: Path | None,
+    https_key: Path | None,
+    users: Path | None,
+    audits: tuple[str, ...],
+    brokers: str | None,
+    client_config: dict[str, str],
+    members: tuple[str, ...],
+    as_json: bool,
+    tied: bool,
+    **discovery: Any,
+) -> None:
+    """Serve a live, read-only page about participants, brokers, messages and audits.
+
+    The --tls options authenticate the console to the participants, and --client-config to the
+    brokers. Runs until SIGINT or SIGTERM.
+    """
+    if (https_cert is None) != (https_key is None):
+        raise click.UsageError("--https-cert and --https-key must be given together")
+    tls = (https_cert, https_key) if https_cert and https_key else None
+    accounts = {} if users is None else read_users(users)
+    if users is not None and not accounts:
+        raise click.UsageError(f"--users {users} lists no user; add a NAME=PASSWORD line")
+    hosts = _hosts(listen, allow_host, is_protected=bool(tls and accounts))
+
+    async def work(stop: asyncio.Event) -> int:
+        settings = ConsoleSettings(
+            discovery=_discovery(**discovery),
+            members=dict(map(_member, members)),
+            brokers=brokers,
+            client_config=client_config,
+            audits=audits,
+            users=accounts,
+        )
+        if tied:
+            end_with_input(asyncio.get_running_loop(), stop)
+        async with serving(settings, listen, hosts, tls) as address:
+            host = f"[{hosts[0]}]" if ":" in hosts[0] else hosts[0]
+            url = f"{'https' if tls else 'http'}://{host}:{split_address(address)[1]}/"
+            http = monitor(Source(tuple), stop)
+            if as_json:
+                emit_json({"listen": address, "url": url} | http)
+            else:
+                emit(f"web console: {url}")
+            await stop.wait()
+        return EXIT_GOOD
+
+    run_until_stopped(work)
+
+
+def _hosts(listen: str, allowed: tuple[str, ...], *, is_protected: bool) -> list[str]:
+    """Return the accepted values of the Host header, the one for the printed URL first."""
+    try:
+        host, _ = split_address(listen)
+    except LocalProtocolError as error:
+        raise click.UsageError(f"--listen: {error}") from None
+    for name in allowed:
+        if "/" in name or name.count(":") == 1:
+            raise click.UsageError(f"--allow-host {name}: give a host name without scheme or port")
+    names = [name.strip("[]") for name in allowed]
+    if is_loopback(host):
+        return [host, "localhost", "127.0.0.1", "::1", *names]
+    if not is_protected:
+        raise click.UsageError(
+            f"--listen {listen} is reachable from other machines, which requires TLS and a login: "
+            "give --https-cert, --https-key and --users, or listen on 127.0.0.1"
+        )
+    with suppress(ValueError):
+        if ipaddress.ip_address(host).is_unspecified and not names:
+            raise click.UsageError(f"--listen {listen}: give the name browsers use as --allow-host")
+    return [*names, host]
+
+
+def _member(text: str) -> tuple[str, str]:
+    name, equals, address = text.partition("=")
+    if not equals:
+        raise click.UsageError(f"--member {text!r}: expected NAME=HOST:PORT")
+    split_address(address)
+    return name, address
+
+
+def _discovery(
+    discovery_domain: str,
+    discovery_listen: str,
+    tls_cert: Path | None,
+    tls_key: Path | None,
+    tls_ca: Path | None,
+    **given: Any,
+) -> DomainSettings:
+    access = ZookeeperOptions(**{key: given.pop(key) for key in ZookeeperOptions.__struct_fields__})
+    if not any(given[key] for key in ("address", "bootstrap", "seeds", "zookeeper", "mdns")):
+        given["address"] = address_from_environment()
+    return DomainSettings(
+        domain=discovery_domain,
+        listen=discovery_listen,
+        credentials=credentials(tls_cert, tls_key, tls_ca),
+        zookeeper_access=access.access(),
+        join_s=JOIN_S,
+        observer=True,
+        **given,
+    )

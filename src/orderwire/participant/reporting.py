@@ -1,0 +1,212 @@
+"""The statistics that a participant reports to the web console on request.
+
+The counters exist anyway. Latency is sampled only for `SAMPLING_S` after a request, by shadowing
+each reader's `put` methods, so that an unobserved participant does no extra work per message.
+"""
+
+import asyncio
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from statistics import median_low
+from typing import Annotated, Literal
+
+import msgspec
+
+from orderwire.aio.net.identity import Identity
+from orderwire.kernel import NS_PER_S
+from orderwire.participant.bursts.receiving import SampleRun
+from orderwire.participant.clocks import Clocks
+from orderwire.participant.control import PERSISTENT, VOLATILE
+from orderwire.participant.drops import COPIES_DROPPED, SAMPLES_DROPPED
+from orderwire.participant.matching import Matching
+from orderwire.participant.permissions import allows
+from orderwire.participant.reader import Reader
+from orderwire.participant.samples import Counters, Sample
+
+SAMPLING_S = 10.0
+LATENCY_WINDOW_NS = 5 * NS_PER_S
+LATENCIES_MAX = 128
+"""Latest deliveries of each reader that latency is computed from."""
+READERS_MAX = 2_048
+"""Readers in one report, which must fit a frame."""
+
+
+class Latency(msgspec.Struct, frozen=True):
+    """Time from write to delivery."""
+
+    p50_ns: int
+    p99_ns: int
+
+
+class EndpointReport(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """A writer or reader. Its figures are absent if the requester may not read the topic."""
+
+    key: int
+    reads: bool
+    topic: str
+    """A name, or a reader's pattern."""
+    order: str
+    """`Order.key`."""
+    durability: Annotated[int, msgspec.Meta(ge=VOLATILE, le=PERSISTENT)] | None = None
+    own: bool = True
+    """Whether a reader also receives its participant's writes."""
+    samples: int | None = None
+    """Written, or delivered."""
+    queued: int | None = None
+    drops: dict[str, int] = {}
+    latency: Latency | None = None
+
+
+class Report(msgspec.Struct, kw_only=True):
+    """One participant's cumulative statistics. Decoders ignore unknown fields."""
+
+    version: Literal[1]
+    session: int
+    """Random id of this incarnation."""
+    monotonic_ns: int
+    subscribe: tuple[str, ...]
+    """The patterns that its certificate allows it to read."""
+    endpoints: list[EndpointReport]
+    omitted: int = 0
+    """Readers beyond `READERS_MAX`."""
+    payload_bytes: int | None = None
+    drops: dict[str, int] = {}
+    """Messages that reached no reader. Like `payload_bytes`, only for unrestricted requesters."""
+    latency: Latency | None = None
+    offset_ns: int | None = None
+    """Its wall clock minus the median of its connected peers' clocks."""
+    skew_ns: int | None = None
+    """Bound on the difference of its group time from any connected peer's."""
+
+
+class _Probe:
+    """Records the time and latency of the first sample of each delivery to a reader."""
+
+    def __init__(self, reader: Reader, now: Callable[[], int]) -> None:
+        self.latencies: deque[tuple[int, int]] = deque(maxlen=LATENCIES_MAX)
+        record, put, put_run = self.latencies.append, reader.put, reader.put_run
+
+        def probed_put(samples: Sequence[Sample]) -> None:
+            if samples and not (first := samples[0]).replayed:
+                record((first.delivered, first.delivered - first.stamp))
+            put(samples)
+
+        def probed_put_run(run: SampleRun) -> None:
+            record((delivered := now(), delivered - run.stamp))
+            put_run(run)
+
+        reader.put, reader.put_run = probed_put, probed_put_run  # type: ignore[method-assign]
+
+
+def _latency(values: Iterable[int]) -> Latency | None:
+    ordered = sorted(values)
+    if not ordered:
+        return None
+    return Latency(ordered[len(ordered) // 2], ordered[len(ordered) * 99 // 100])
+
+
+def _nonzero(counters: object, names: Iterable[str]) -> dict[str, int]:
+    return {name: count for name in names if (count := getattr(counters, name))}
+
+
+class Reporter:
+    """Responds to the statistics requests that one participant receives."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        matching: Matching,
+        clocks: Clocks,
+        counters: Callable[[], Counters],
+    ) -> None:
+        self._identity = identity
+        self._matching = matching
+        self._clocks = clocks
+        self._counters = counters
+        self._session = secrets.randbits(63)
+        self._probes: dict[Reader, _Probe] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def respond(self, requester: Identity | None) -> bytes:
+        """Return an encoded `Report`, with the figures of the topics that `requester` may read."""
+        granted = (requester or Identity()).subscribe
+        unrestricted = "**" in granted
+
+        def visible(pattern: str) -> bool:
+            return unrestricted or (
+                pattern in granted if "*" in pattern else allows(granted, pattern)
+            )
+
+        endpoints = [
+            EndpointReport(
+                key=2 * outlet.number,
+                reads=False,
+                topic=outlet.name,
+                order=outlet.domain,
+                durability=outlet.durability,
+                samples=outlet.samples if visible(outlet.name) else None,
+            )
+            for outlet in self._matching.outlets()
+        ]
+        readers = self._matching.readers()
+        latencies: list[int] = []
+        for number, reader, durability in readers[:READERS_MAX]:
+            pattern = reader.pattern.text
+            endpoint = EndpointReport(
+                key=2 * number + 1,
+                reads=True,
+                topic=pattern,
+                order=reader.domain_key,
+                durability=durability,
+            )
+            endpoints.append(endpoint)
+            if isinstance(reader, Reader):
+                endpoint.own = reader._own
+                if visible(pattern):
+                    latencies += (recent := self._sample(reader))
+                    endpoint.samples, endpoint.queued = reader.counters.delivered, reader.pending
+                    endpoint.drops = _nonzero(reader.counters, SAMPLES_DROPPED)
+                    endpoint.latency = _latency(recent)
+        self._keep_sampling()
+        report = Report(
+            version=1,
+            session=self._session,
+            monotonic_ns=time.monotonic_ns(),
+            subscribe=self._identity.subscribe,
+            endpoints=endpoints,
+            omitted=max(0, len(readers) - READERS_MAX),
+            latency=_latency(latencies),
+        )
+        if unrestricted:
+            counters = self._counters()
+            report.payload_bytes = counters.payload_bytes
+            report.drops = _nonzero(counters, COPIES_DROPPED)
+        if peers := self._clocks.measured().values():
+            report.offset_ns = -median_low(each.offset_ns for each in peers)
+            report.skew_ns = max(each.skew_ns for each in peers)
+        return msgspec.msgpack.encode(report)
+
+    def stop_sampling(self) -> None:
+        """Remove all latency probes."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._remove(list(self._probes))
+
+    def _sample(self, reader: Reader) -> list[int]:
+        now = self._clocks.clock.now
+        if reader not in self._probes:
+            self._probes[reader] = _Probe(reader, now)
+        since = now() - LATENCY_WINDOW_NS
+        return [latency for at, latency in self._probes[reader].latencies if at >= since]
+
+    def _keep_sampling(self) -> None:
+        self._remove([reader for reader in self._probes if reader.closed])
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(SAMPLING_S, self.stop_sampling)
+
+    def _remove(self, readers: list[Reader]) -> None:
+        for reader in readers:
+            del self._probes[reader], reader.put, reader.put_run

@@ -1,0 +1,1 @@
+"""The read-only web console: participants, brokers, messages and audits."""

@@ -1,0 +1,260 @@
+"""The console's routes. All are GET, and none changes the system."""
+
+import asyncio
+import importlib.util
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import FileResponse, Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from orderwire.kernel import LocalProtocolError, OrderwireError
+from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.web.cluster import Brokers, Cluster
+from orderwire.web.messages import Selection, read_page, read_value
+from orderwire.web.participants import Participants
+from orderwire.web.polling import Poller, Row, Snapshot, UnavailableError
+
+if TYPE_CHECKING:
+    from orderwire.web.audits import HistoryAudit, TraceAudit
+
+STATIC = Path(__file__).with_name("static")
+AUDITS_MAX = 4
+"""Audit results that are kept in memory."""
+READERS_MAX = 4
+"""Message requests that are served at a time."""
+
+T = TypeVar("T")
+_Index = Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
+
+
+class ConsoleSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the console shows, and to which users."""
+
+    discovery: DomainSettings
+    members: Mapping[str, str] = {}
+    """Addresses by name, instead of discovery."""
+    brokers: str | None = None
+    client_config: Mapping[str, str] = {}
+    """With SASL but no `sasl.username`, each user's login is passed to the brokers."""
+    audits: tuple[str, ...] = ()
+    """The only files that a browser can have audited."""
+    users: Mapping[str, str] = {}
+
+
+class _Page(msgspec.Struct, kw_only=True):
+    page: _Index = 0
+    size: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 25
+
+
+class _TableQuery(_Page, kw_only=True):
+    q: str = ""
+    sort: str = ""
+    """A column, descending if it starts with a minus."""
+    problems: bool = False
+    topic: str | None = None
+    group: str | None = None
+    participant: str | None = None
+
+
+class _AuditQuery(_Page, kw_only=True):
+    source: str
+    """One of `ConsoleSettings.audits`, or else a topic."""
+    again: bool = False
+    run: str = ""
+    check: str = ""
+    index: _Index = 0
+
+
+def _json(content: Any, status: int = 200) -> Response:
+    return Response(msgspec.json.encode(content), status, media_type="application/json")
+
+
+def _failure(_: Request, error: Exception) -> Response:
+    if isinstance(error, HTTPException):
+        return _json({"error": error.detail}, error.status_code)
+    return _json(
+        {"error": str(error)}, 503 if isinstance(error, UnavailableError | OSError) else 400
+    )
+
+
+def _parse(values: Mapping[str, str], kind: type[T]) -> T:
+    try:
+        return msgspec.convert(dict(values), kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise LocalProtocolError(f"invalid request: {error}") from None
+
+
+def _contains(value: object, text: str) -> bool:
+    if isinstance(value, str):
+        return text in value.casefold()
+    parts = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return any(_contains(part, text) for part in parts)
+
+
+def _select(rows: list[Row], query: _TableQuery) -> Row:
+    for column in ("topic", "group", "participant"):
+        if (wanted := getattr(query, column)) is not None:
+            rows = [row for row in rows if row.get(column) == wanted]
+    if query.problems:
+        rows = [row for row in rows if row.get("problem")]
+    if text := query.q.strip().casefold():
+        rows = [row for row in rows if _contains(row, text)]
+    if column := query.sort.removeprefix("-"):
+        known = [row for row in rows if isinstance(row.get(column), str | int | float)]
+        known.sort(key=lambda row: row[column], reverse=column != query.sort)
+        rows = known + [row for row in rows if not isinstance(row.get(column), str | int | float)]
+    page = min(query.page, max(0, len(rows) - 1) // query.size)
+    return {"rows": rows[page * query.size :][: query.size], "total": len(rows), "page": page}
+
+
+def _plotly() -> Path:
+    """Locate plotly.js in its Python package, which is slow to import."""
+    spec = importlib.util.find_spec("plotly")
+    if spec is None or spec.origin is None:
+        raise ModuleNotFoundError(name="plotly")
+    return Path(spec.origin).with_name("package_data") / "plotly.min.js"
+
+
+class Console:
+    """The ASGI application `app`, and the connections behind it."""
+
+    def __init__(self, settings: ConsoleSettings) -> None:
+        self._settings = settings
+        self._participants = Poller(Participants(settings.discovery, settings.members))
+        self._clusters: dict[str | None, Poller] = {}
+        self._audits: dict[tuple[str | None, str], TraceAudit | HistoryAudit] = {}
+        self._reading = ThreadPoolExecutor(READERS_MAX)
+        self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
+        plotly, cached = _plotly(), {"Cache-Control": "private, max-age=3600"}
+        self.app = Starlette(
+            routes=[
+                Route("/", lambda _: FileResponse(STATIC / "index.html")),
+                Route("/plotly.js", lambda _: FileResponse(plotly, headers=cached)),
+                Mount("/static", StaticFiles(directory=STATIC)),
+                Route("/api/messages", self._messages),
+                Route("/api/messages/value", self._value),
+                Route("/api/audit/sources", lambda _: _json(settings.audits)),
+                Route("/api/audit", self._audit),
+                Route("/api/audit/violations", self._violations),
+                Route("/api/audit/diagram", self._diagram),
+                Route("/api/{source}", self._summary),
+                Route("/api/{source}/{table}", self._table),
+            ],
+            exception_handlers=dict.fromkeys((HTTPException, OrderwireError, OSError), _failure),
+        )
+
+    async def close(self) -> None:
+        """Leave discovery and disconnect from the brokers."""
+        for pool in (self._reading, self._auditing):
+            pool.shutdown(wait=False, cancel_futures=True)
+        await asyncio.gather(*(p.close() for p in (self._participants, *self._clusters.values())))
+
+    def _principal(self, request: Request) -> str | None:
+        """Return the user as which to connect to the brokers, or None for the console's own."""
+        config = self._settings.client_config
+        sasl = config.get("security.protocol", "").lower().startswith("sasl")
+        mechanism = config.get("sasl.mechanism") or config.get("sasl.mechanisms", "")
+        forwards = (
+            sasl and mechanism.startswith(("PLAIN", "SCRAM")) and "sasl.username" not in config
+        )
+        return request.user if forwards else None
+
+    def _brokers(self, request: Request) -> Brokers:
+        settings, config = self._settings, dict(self._settings.client_config)
+        if (user := self._principal(request)) is not None:
+            config |= {"sasl.username": user, "sasl.password": settings.users[user]}
+        return Brokers(settings.brokers, settings.discovery.address, config)
+
+    async def _snapshot(self, request: Request) -> Snapshot:
+        if request.path_params["source"] == "live":
+            return await self._participants.latest()
+        if request.path_params["source"] != "cluster":
+            raise HTTPException(404)
+        if (user := self._principal(request)) not in self._clusters:
+            self._clusters[user] = Poller(Cluster(self._brokers(request)))
+        return await self._clusters[user].latest()
+
+    async def _summary(self, request: Request) -> Response:
+        return _json((await self._snapshot(request)).summary)
+
+    async def _table(self, request: Request) -> Response:
+        query = _parse(request.query_params, _TableQuery)
+        rows = (await self._snapshot(request)).tables.get(request.path_params["table"])
+        if rows is None:
+            raise HTTPException(404)
+        return _json(await asyncio.to_thread(_select, rows, query))
+
+    async def _read(self, request: Request, read: Callable[[Row, Selection], T]) -> T:
+        selection = _parse(request.query_params, Selection)
+        settings = await self._brokers(request).settings()
+        return await asyncio.wrap_future(self._reading.submit(read, settings, selection))
+
+    async def _messages(self, request: Request) -> Response:
+        return _json(await self._read(request, read_page))
+
+    async def _value(self, request: Request) -> Response:
+        return Response(
+            await self._read(request, read_value),
+            headers={"Content-Disposition": "attachment"},
+            media_type="application/octet-stream",
+        )
+
+    async def _audited(
+        self, request: Request, use: Callable[["TraceAudit | HistoryAudit", _AuditQuery], T]
+    ) -> T:
+        query = _parse(request.query_params, _AuditQuery)
+        client = None
+        if query.source not in self._settings.audits:
+            _parse({"topic": query.source}, Selection)
+            client = await self._brokers(request).settings()
+        result = partial(self._result, self._principal(request), query, client)
+        return await asyncio.wrap_future(self._auditing.submit(lambda: use(result(), query)))
+
+    def _result(
+        self, user: str | None, query: _AuditQuery, client: Row | None
+    ) -> "TraceAudit | HistoryAudit":
+        from orderwire.pipeline.named_source import NamedTopic, named_source
+        from orderwire.web.audits import run_audit
+
+        result = self._audits.pop((user, query.source), None)
+        if result is None or query.again:
+            if client is None:
+                result = run_audit(named_source(query.source, self._settings.client_config))
+            else:
+                more = {key: value for key, value in client.items() if isinstance(value, str)}
+                result = run_audit(NamedTopic(query.source, more.pop("bootstrap.servers"), more))
+        self._audits[user, query.source] = result
+        if len(self._audits) > AUDITS_MAX:
+            del self._audits[next(iter(self._audits))]
+        return result
+
+    async def _audit(self, request: Request) -> Response:
+        return _json(await self._audited(request, lambda result, _: result.summary))
+
+    async def _violations(self, request: Request) -> Response:
+        def page(result: "TraceAudit | HistoryAudit", query: _AuditQuery) -> Row:
+            start = query.page * query.size
+            rows, total = result.violations(query.run, query.check, start, query.size)
+            return {"rows": rows, "total": total, "page": query.page}
+
+        return _json(await self._audited(request, page))
+
+    async def _diagram(self, request: Request) -> Response:
+        svg = await self._audited(
+            request, lambda result, q: result.diagram(q.run, q.check, q.index)
+        )
+        if svg is None:
+            raise HTTPException(404, "the trace does not hold the events of this violation")
+        policy = {
+            "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; sandbox"
+        }
+        return Response(svg, headers=policy, media_type="image/svg+xml")

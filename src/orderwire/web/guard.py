@@ -1,0 +1,93 @@
+"""What every request passes: the Host check, the login, and the response's security headers."""
+
+import base64
+import hmac
+import time
+from collections import Counter
+from collections.abc import Collection, Mapping
+from urllib.parse import urlsplit
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.responses import PlainTextResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+FAILURES_MAX = 10
+FAILURE_WINDOW_S = 60.0
+"""A client address may fail to log in `FAILURES_MAX` times per window."""
+
+_EMPTY_STYLE = "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='"
+"""Plotly creates an empty style element and fills it through the CSS object model."""
+_HEADERS = {
+    "Content-Security-Policy": (
+        f"default-src 'none'; script-src 'self'; style-src 'self' {_EMPTY_STYLE}; img-src 'self'; "
+        "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+class Guard:
+    """ASGI middleware. It sets `scope["user"]` to the name that logged in, or to None."""
+
+    def __init__(self, app: ASGIApp, hosts: Collection[str], users: Mapping[str, str]) -> None:
+        self._app = app
+        self._hosts = {host.lower() for host in hosts}
+        self._users = users
+        self._failures: Counter[str] = Counter()
+        self._window_end = 0.0
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Refuse the request or pass it on."""
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(scope=message)
+                for name, value in _HEADERS.items():
+                    headers.setdefault(name, value)
+            await send(message)
+
+        await (self._refusal(scope) or self._app)(scope, receive, send_with_headers)
+
+    def _refusal(self, scope: Scope) -> Response | None:
+        headers = Headers(scope=scope)
+        try:
+            host = urlsplit("//" + headers.get("host", "")).hostname
+        except ValueError:
+            host = None
+        if host not in self._hosts:
+            return PlainTextResponse(
+                f"host {host!r} is not allowed; start the console with --allow-host to add it", 421
+            )
+        # Other sites may link to the page, but not make the console work for them.
+        if scope["path"] != "/" and headers.get("sec-fetch-site") in ("cross-site", "same-site"):
+            return PlainTextResponse("requests from other sites are not allowed", 403)
+        scope["user"] = None
+        return self._log_in(scope, headers.get("authorization")) if self._users else None
+
+    def _log_in(self, scope: Scope, authorization: str | None) -> Response | None:
+        if (now := time.monotonic()) >= self._window_end:
+            self._failures.clear()
+            self._window_end = now + FAILURE_WINDOW_S
+        client = (scope.get("client") or ("",))[0]
+        if self._failures[client] >= FAILURES_MAX:
+            return PlainTextResponse("too many failed logins; retry in a minute", 429)
+        if authorization is not None:
+            scope["user"] = self._user(authorization)
+            if scope["user"] is not None:
+                return None
+            self._failures[client] += 1
+        challenge = {"WWW-Authenticate": 'Basic realm="Orderwire console", charset="UTF-8"'}
+        return PlainTextResponse("log in as a user of the --users file", 401, challenge)
+
+    def _user(self, authorization: str) -> str | None:
+        scheme, _, encoded = authorization.partition(" ")
+        try:
+            name, _, password = base64.b64decode(encoded, validate=True).decode().partition(":")
+        except ValueError:
+            return None
+        correct = hmac.compare_digest(password.encode(), self._users.get(name, "").encode())
+        return name if correct and name in self._users and scheme.lower() == "basic" else None

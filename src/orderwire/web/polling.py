@@ -1,0 +1,86 @@
+"""Snapshots of the system, polled once for all browsers and only while one is watching."""
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Protocol, TypeAlias
+
+import msgspec
+
+from orderwire.kernel import OrderwireError
+
+_LOG = logging.getLogger(__name__)
+
+POLL_S = 2.0
+IDLE_S = 30.0
+"""Polling stops when no browser has requested a snapshot for this long."""
+
+Row: TypeAlias = dict[str, Any]
+
+
+class UnavailableError(OrderwireError):
+    """The console cannot reach a service. The message is shown in the page."""
+
+
+class Snapshot(msgspec.Struct, frozen=True):
+    """The result of one poll."""
+
+    summary: Row
+    tables: Mapping[str, list[Row]]
+
+
+class Source(Protocol):
+    """A part of the system that can be polled."""
+
+    async def poll(self) -> Snapshot:
+        """Connect if necessary and take a snapshot. Raises OrderwireError, OSError."""
+
+    async def disconnect(self) -> None:
+        """Release all connections until the next poll."""
+
+
+class Poller:
+    """Keeps the latest snapshot of a source."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._latest: Snapshot | str = ""
+        self._polled = asyncio.Event()
+        self._wanted_until = 0.0
+        self._task: asyncio.Task[None] | None = None
+
+    async def latest(self) -> Snapshot:
+        """Return the latest snapshot, waiting for the first one. Raises UnavailableError."""
+        self._wanted_until = asyncio.get_running_loop().time() + IDLE_S
+        if self._task is None:
+            self._task = asyncio.create_task(self._run())
+        await self._polled.wait()
+        if isinstance(self._latest, str):
+            raise UnavailableError(self._latest)
+        return self._latest
+
+    async def close(self) -> None:
+        """Stop polling."""
+        if (task := self._task) is not None:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+        await self._source.disconnect()
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while loop.time() < self._wanted_until:
+            try:
+                self._latest = await self._source.poll()
+            except (OrderwireError, OSError) as error:
+                self._latest = str(error)
+            except Exception as error:
+                _LOG.exception("polling failed")
+                self._latest = f"internal error: {error!r}; see the console's log"
+            self._polled.set()
+            await asyncio.sleep(POLL_S)
+            if loop.time() >= self._wanted_until:
+                self._polled.clear()
+                await self._source.disconnect()
+        self._task = None

@@ -1,0 +1,107 @@
+// Rates, latency, drops and clock offsets. Plotly interprets markup in labels, so the charts
+// contain only numbers and constant names; everything that users name is in the tables.
+import { badge, bytes, card, count, empty, get, h, link, millis, rate, scope, table } from "./elements.js";
+
+const CHARTS = [
+  ["Samples per second", { written: "written", delivered: "delivered" }],
+  ["Latency in ms", { p50_ms: "median", p99_ms: "highest p99" }],
+  ["Drops per second", { drop_rate: "dropped" }],
+  ["Clocks in ms", { offset_ms: "largest offset", skew_ms: "group-time skew" }],
+];
+let plotly = null;
+
+function loadPlotly() {
+  plotly ??= new Promise((loaded, failed) => {
+    const onerror = () => {
+      plotly = null;
+      failed(new Error("cannot load the chart library"));
+    };
+    document.head.append(h("script", { src: "plotly.js", onload: loaded, onerror }));
+  });
+  return plotly;
+}
+
+function draw(plot, series, history) {
+  const colour = (name) => getComputedStyle(plot).getPropertyValue(`--${name}`);
+  const x = history.map((point) => new Date(point.time * 1000));
+  const traces = Object.entries(series).map(([key, name], index) => ({
+    name,
+    x,
+    y: history.map((point) => point[key]),
+    mode: "lines",
+    line: { width: 2, color: colour(key === "drop_rate" ? "bad" : ["accent", "second"][index]) },
+    hovertemplate: "%{y:,.3~r}",
+  }));
+  const top = Math.max(0, ...traces.flatMap((trace) => trace.y));
+  const axis = { fixedrange: true, gridcolor: colour("line"), zerolinecolor: colour("line") };
+  const range = [new Date(Math.min(x[0], x.at(-1) - 30_000)), x.at(-1)];
+  Plotly.react(plot, traces, {
+    height: 190,
+    width: plot.clientWidth,
+    margin: { l: 48, r: 22, t: 28, b: 28 },
+    font: { family: getComputedStyle(plot).fontFamily, size: 11, color: colour("muted") },
+    paper_bgcolor: colour("card"),
+    plot_bgcolor: colour("card"),
+    hovermode: "x unified",
+    showlegend: true,
+    legend: { orientation: "h", x: 0, y: 1, yanchor: "bottom" },
+    xaxis: { ...axis, type: "date", range, showgrid: false, nticks: 5, tickformat: "%H:%M:%S" },
+    yaxis: { ...axis, range: [-0.02 * (top || 1), 1.1 * (top || 1)], nticks: 5 },
+  }, { displayModeBar: false });
+}
+
+function charts() {
+  const plots = CHARTS.map(() => h("div", { class: "plot" }));
+  let history = [];
+  const redraw = () => plots.forEach((plot, index) => plot.clientWidth && history.length && draw(plot, CHARTS[index][1], history));
+  const node = h("div", { class: "charts" }, CHARTS.map(([heading], index) => card(heading, null, plots[index])));
+  new ResizeObserver(redraw).observe(node);
+  async function refresh() {
+    [{ history }] = await Promise.all([get("live"), loadPlotly()]);
+    redraw();
+  }
+  return { node, refresh };
+}
+
+const dropped = (total, row) =>
+  total ? [h("span", { class: row.drop_rate ? "bad" : "" }, count(total)), Object.entries(row.drops).map(([reason, n]) => h("small", { class: "line" }, `${count(n)} ${reason === "dropped" ? "queue full" : reason}`))] : count(total);
+const LATENCY = [["p50", "p50_ms", millis, "number"], ["p99", "p99_ms", millis, "number"]];
+
+export function traffic({ participant, topic }) {
+  const participants = table({
+    heading: "Participants",
+    path: "live/participants",
+    nothing: () => empty("No participants", "Participants of this discovery domain appear here within seconds."),
+    columns: [
+      ["Participant", "participant", (name, row) => [link("traffic", { participant: name }, name), h("small", { class: "line" }, row.error || row.note || row.address)], "name"],
+      ["Status", "error", (error) => (error ? badge("no report", "warn") : badge("reporting", "good"))],
+      ["Written/s", "written", rate, "number"],
+      ["Payload/s", "bytes", bytes, "number"],
+      ["Delivered/s", "delivered", rate, "number"],
+      ...LATENCY,
+      ["Dropped", "dropped", dropped, "number"],
+      ["Clock offset", "offset_ms", millis, "number"],
+      ["Skew", "skew_ms", millis, "number"],
+    ],
+  });
+  const endpoints = table({
+    heading: "Writers and readers",
+    path: "live/endpoints",
+    where: { participant, topic },
+    controls: scope("traffic", participant ?? topic),
+    nothing: () => empty("No writers or readers", "A participant's writers and readers appear here once it creates them."),
+    columns: [
+      ["Topic", "topic", null, "name"],
+      ["Participant", "participant", null, "name"],
+      ["Role", "kind"],
+      ["QoS", "order", (order, row) => [order, h("small", { class: "line" }, row.durability ?? "")], "name"],
+      ["Samples/s", "rate", rate, "number"],
+      ["Total", "samples", count, "number"],
+      ...LATENCY,
+      ["Queued", "queued", count, "number"],
+      ["Dropped", "dropped", dropped, "number"],
+    ],
+  });
+  const parts = (participant ?? topic) == null ? [charts(), participants, endpoints] : [endpoints, participants];
+  return { live: true, subject: "Discovery is", parts };
+}

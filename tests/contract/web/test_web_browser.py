@@ -1,0 +1,158 @@
+"""Every view of the console in headless Chromium, against real participants and a real broker."""
+
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pyarrow.parquet as pq
+import pytest
+from confluent_kafka import Consumer, Producer, TopicPartition
+from loopback import free_members
+from playwright.sync_api import expect
+from web_console import chromium, console
+
+from orderwire import Fifo, Topic, Trace, Unordered
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.sync import Participant
+from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+
+pytestmark = pytest.mark.extended
+MARKUP = "<img/src=x/onerror=alert(1)>"
+VIEWS = ("topology", "traffic", "brokers", "consumers", "messages?topic=log", "audit")
+expect.set_options(timeout=60_000)
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as launched:
+        yield launched
+
+
+@pytest.fixture(scope="module")
+def system(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("console")
+    faults = Faults(delayed=0.05, vanished=0.01)
+    settings = SyntheticSettings(events=1_000, members=5, run_id=MARKUP, faults=faults)
+    pq.write_table(synthetic_table(settings), folder / "trace.parquet")
+    with ExitStack() as stack:
+        broker = stack.enter_context(BrokerProcess.start(folder / "broker")).address
+        producer = Producer({"bootstrap.servers": broker})
+        for number in range(30):
+            producer.produce("log", f"{MARKUP}{number}", MARKUP, 0, headers={MARKUP: b"\x00A"})
+        assert producer.flush(60) == 0
+        with Consumer({"bootstrap.servers": broker, "group.id": MARKUP}) as consumer:
+            consumer.commit(offsets=[TopicPartition("log", 0, 13)], asynchronous=False)
+        with Participant(
+            "traced", domain="traced", trace=Trace(run="r", brokers=broker, topic="trace")
+        ) as traced:
+            reader = traced.reader(Topic("t", Fifo()))
+            traced.writer(Topic("t", Fifo())).write(b"x")
+            reader.take(60)
+        ana, ben = (stack.enter_context(Participant(name)) for name in ("ana", MARKUP))
+        for number in range(12):
+            ana.writer(Topic(f"{MARKUP}/{number}", Fifo(domain=MARKUP)))
+        ben.reader(Topic(f"{MARKUP}/7", Unordered()))
+        api = stack.enter_context(console(f"--brokers={broker}", f"--audit={folder}/trace.parquet"))
+        yield SimpleNamespace(url=api.url, ana=ana)
+
+
+@pytest.fixture
+def page(browser):
+    """A page that must run without script errors, injected elements or outside requests."""
+    problems = []
+
+    def logged(message):
+        # Plotly tries to add the style sheet of its maps, which the console does not use.
+        if "Content Security Policy" in message.text and "plotly.js" not in message.location["url"]:
+            problems.append(message.text)
+
+    with browser.new_page() as opened:
+        opened.set_default_timeout(60_000)
+        opened.on("console", logged)
+        opened.on("pageerror", problems.append)
+        opened.on("request", lambda r: r.url.startswith("http://127.0.0.1:") or problems.append(r))
+        yield opened
+        assert opened.locator("img[src^=x]").count() == 0
+    assert problems == []
+
+
+def card(page, heading):
+    return page.locator("section", has=page.get_by_role("heading", name=heading, exact=True))
+
+
+def test_the_graph_is_live_paged_and_explains_mismatches(page, system):
+    page.goto(system.url)
+    graph = card(page, "Participants and topics")
+    expect(graph.locator(".topic")).to_have_count(10)
+    expect(graph.locator(".edge.mismatch title")).to_contain_text(f"Fifo(domain='{MARKUP}')")
+    expect(card(page, "QoS mismatches")).to_contain_text("the reader requests Unordered")
+    graph.get_by_role("button", name="Next").click()
+    expect(graph.locator(".topic")).to_have_count(2)
+    graph.get_by_placeholder("Filter").fill("new")
+    expect(graph).to_contain_text("No matches")
+    system.ana.writer(Topic("new", Fifo())).write_many([b"x"] * 42)
+    graph.locator(".topic").click()
+    expect(card(page, "Writers and readers").locator("td[data-label=Total]")).to_have_text("42")
+
+
+def test_charts_and_lag(page, system):
+    page.goto(system.url + "#traffic")
+    expect(page.locator(".plot .scatterlayer")).to_have_count(4)
+    expect(page.locator(".plot .js-line").first).to_be_attached()
+    expect(card(page, "Participants")).to_contain_text(MARKUP)
+    page.get_by_role("link", name="Consumers").click()
+    page.get_by_role("link", name=MARKUP).click()
+    expect(card(page, "Lag by partition").locator("td[data-label=Lag]")).to_have_text("17")
+    page.get_by_role("link", name="log", exact=True).click()
+    expect(page.locator("summary").first).to_contain_text(f"{MARKUP}13")
+
+
+def test_the_message_browser(page, system):
+    page.goto(system.url + "#messages")
+    page.get_by_role("link", name="log", exact=True).click()
+    expect(page.locator("summary")).to_have_count(25)
+    page.get_by_role("button", name="Older").click()
+    expect(page.locator("summary")).to_have_count(5)
+    page.get_by_label("Start at").select_option("offset")
+    page.locator("input[name=offset]").fill("29")
+    page.get_by_role("button", name="Read").click()
+    expect(page.locator("summary")).to_have_count(1)
+    page.locator("summary").click()
+    expect(page.locator("dl")).to_contain_text(f"Header {MARKUP}0000  00 41")
+    expect(page.locator("pre").last).to_have_text(f"{MARKUP}29")
+
+
+def test_each_violation_has_a_diagram(page, system):
+    page.goto(system.url + "#audit")
+    expect(page.locator(".tile").first).to_contain_text("INVALID")
+    for title, text in (("integrity", "missing"), ("causal order", "delivered m")):
+        page.locator("tr", has_text=title).get_by_role("button").click()
+        expect(page.locator(".violation h3").first).to_contain_text(text)
+        for violation in page.locator(".violation").all():
+            expect(violation.locator("img")).not_to_have_js_property("naturalWidth", 0)
+    page.get_by_label("Trace topic").fill("trace")
+    page.get_by_role("button", name="Audit", exact=True).click()
+    expect(card(page, "trace").locator("tr", has_text="FIFO order")).to_contain_text("VALID")
+    expect(page.locator(".violation")).to_have_count(0)
+
+
+def test_no_view_overflows_a_phone(page, system):
+    page.set_viewport_size({"width": 390, "height": 800})
+    for view in VIEWS:
+        page.goto("about:blank")
+        page.goto(f"{system.url}#{view}")
+        expect(page.locator("td, summary").first).to_be_visible()
+        assert page.evaluate("document.documentElement.scrollWidth") == 390, view
+
+
+def test_error_states_and_recovery(page, tmp_path):
+    ports = free_members("broker", "discovery")
+    with console(f"--brokers={ports['broker']}", f"--bootstrap={ports['discovery']}") as api:
+        page.goto(api.url)
+        expect(page.locator(".error")).to_contain_text("Discovery is unavailable")
+        page.get_by_role("link", name="Brokers").click()
+        expect(page.locator(".error")).to_contain_text("Connection refused")
+        with BrokerProcess.start(tmp_path, listen=ports["broker"]):
+            expect(card(page, "Topics")).to_contain_text("No topics")
+            expect(page.locator(".error")).to_be_hidden()
+        expect(page.locator(".error")).to_contain_text("The brokers are unavailable")
+    expect(page.locator(".error")).to_contain_text("The console is not responding")

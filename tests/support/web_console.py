@@ -1,0 +1,84 @@
+"""A web console as a child process, its JSON API, and a browser that reaches only loopback."""
+
+import json
+import shutil
+import subprocess
+import sys
+import time
+import urllib.request
+from base64 import b64encode
+from contextlib import contextmanager
+from urllib.error import HTTPError
+from urllib.parse import urlencode
+
+CHROMIUM_FLAGS = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-domain-reliability",
+    "--disable-sync",
+    "--no-pings",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+
+
+@contextmanager
+def serving(*arguments):
+    """Run an `orderwire` server and yield the JSON that it prints."""
+    command = [sys.executable, "-m", "orderwire", *map(str, arguments), "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            yield json.loads(process.stdout.readline())
+        finally:
+            process.terminate()
+        assert process.wait(90) == 0
+
+
+@contextmanager
+def console(*options):
+    with serving("web", "--listen=127.0.0.1:0", *options) as printed:
+        yield Api(printed["url"])
+
+
+class Api:
+    def __init__(self, url, login=None, tls=None):
+        self.url, self.tls = url, tls
+        self.headers = (
+            {"Authorization": f"Basic {b64encode(login.encode()).decode()}"} if login else {}
+        )
+
+    def request(self, path, headers=(), method="GET", **query):
+        """Return status, headers and body."""
+        url, headers = f"{self.url}{path}?{urlencode(query)}", self.headers | dict(headers)
+        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self.tls)
+        try:
+            request = urllib.request.Request(url, headers=headers, method=method)
+            response = urllib.request.build_opener(*handlers).open(request, timeout=90)
+        except HTTPError as error:
+            response = error
+        with response:
+            return response.status, response.headers, response.read()
+
+    def get(self, path, **query):
+        return json.loads(self.request(f"api/{path}", **query)[2])
+
+    def rows(self, path, holds=bool, **query):
+        """Wait until a table's rows satisfy a condition, and return them."""
+        deadline = time.monotonic() + 60
+        while not ("rows" in (found := self.get(path, **query)) and holds(found["rows"])):
+            assert time.monotonic() < deadline, found
+            time.sleep(0.1)
+        return found["rows"]
+
+
+@contextmanager
+def chromium():
+    from playwright.sync_api import sync_playwright
+
+    program = shutil.which("chromium")
+    assert program, "this test needs chromium on the PATH"
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=program, args=CHROMIUM_FLAGS) as browser,
+    ):
+        yield browser
