@@ -64,6 +64,7 @@ nav:
       - operating/security.md
       - operating/monitoring.md
       - operating/scaling.md
+      - operating/console.md
       - operating/recovery.md
       - operating/upgrades.md
   - Reference: reference/*.md

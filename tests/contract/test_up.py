@@ -100,7 +100,7 @@ def test_without_java_it_serves_restarts_a_broker_and_leaves_no_orphans(up, tmp_
     next_pid(process, "broker-0")
     assert run("topic", "read", "a.b").stdout == "12"
     children = psutil.Process(process.pid).children(recursive=True)
-    assert len(children) == 2
+    assert len(children) == 3
     process.kill()
     until(lambda: all(map(has_exited, children)))
 

@@ -33,6 +33,7 @@ COMMANDS: Mapping[str, str] = {
     "topic": "Create, list, write, read and delete topics of a broker.",
     "up": "Run brokers, discovery and total order behind one address.",
     "vectors": "Run test vectors against the protocol implementations.",
+    "web": "Serve the read-only web console.",
     "zookeeper": "Run a ZooKeeper server from the jars that PySpark installs.",
 }
 

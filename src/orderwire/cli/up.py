@@ -8,8 +8,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from orderwire.aio.launch.console import CONSOLE_LISTEN, start_console
 from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
-from orderwire.aio.net.addresses import is_loopback, join_address, looked_up_ipv4
+from orderwire.aio.net.addresses import is_loopback, join_address, looked_up_ipv4, split_address
 from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
@@ -53,6 +54,21 @@ from orderwire.cli.running import first_of, run_until_stopped
     metavar="--OPTION=VALUE",
     help="Pass this option to each `orderwire broker`. Repeatable.",
 )
+@click.option(
+    "--web",
+    default=CONSOLE_LISTEN,
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Address of the web console. If the port is taken, a free one is used.",
+)
+@click.option("--no-web", is_flag=True, help="Do not run the web console.")
+@click.option(
+    "--web-option",
+    "web_options",
+    multiple=True,
+    metavar="--OPTION=VALUE",
+    help="Pass this option to `orderwire web`. Repeatable.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the addresses as JSON once ready.")
 def command(
     data: Path,
@@ -65,6 +81,9 @@ def command(
     users: Path | None,
     broker_options: tuple[str, ...],
     as_json: bool,
+    web: str = CONSOLE_LISTEN,
+    no_web: bool = False,
+    web_options: tuple[str, ...] = (),
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -76,6 +95,7 @@ def command(
         broker_options = ("--sasl=SCRAM-SHA-256", f"--users={users}", *broker_options)
 
     async def work(stop: asyncio.Event) -> int:
+        split_address(web)
         host, port = await looked_up_ipv4(listen)
         if ipaddress.ip_address(host).is_unspecified:
             raise click.UsageError(f"--listen {listen}: give the address that clients connect to")
@@ -99,12 +119,17 @@ def command(
         async def serve(supervisor: Supervisor) -> None:
             ports = await supervisor.start()
             address = join_address(host, ports.brokers[0])
+            found, url = Deployment.at(host, ports), None
+            if not no_web:
+                url = await start_console(supervisor, settings, found, web, users, web_options)
             http = monitor(supervisor.source(), stop)
             if as_json:
                 emit_json(
-                    {"address": address} | http | msgspec.structs.asdict(Deployment.at(host, ports))
+                    {"address": address} | http | msgspec.structs.asdict(found) | {"web": url}
                 )
             else:
+                if url is not None:
+                    progress(f"web console: {url}")
                 progress(f"ready, with data in {data}; in other terminals, run:")
                 emit(f"export {ADDRESS_VARIABLE}={address}")
             await stop.wait()

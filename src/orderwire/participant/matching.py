@@ -357,6 +357,14 @@ class Matching:
         ]
         return written + read
 
+    def outlets(self) -> list[Outlet]:
+        """Return the topics that are written here."""
+        return list(self._numbers.values())
+
+    def readers(self) -> list[tuple[int, Subscriber, int]]:
+        """Return the local readers, each with its number and the durability that it requires."""
+        return [(number, each, self._requested(each)) for each, number in self._readers.items()]
+
     def _offers_changed(self) -> None:
         if self.on_offers is not None:
             self.on_offers()

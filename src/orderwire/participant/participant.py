@@ -64,6 +64,7 @@ from orderwire.participant.reader import (
     Reader,
 )
 from orderwire.participant.reading import asked_for, check_options, wants_history
+from orderwire.participant.reporting import Reporter
 from orderwire.participant.samples import Counters, add_counters, add_rejected
 from orderwire.participant.services.exchange import REQUESTS, Exchange
 from orderwire.participant.services.requesting import Requesting
@@ -328,6 +329,8 @@ class Participant(Finding, Requesting):
             self._transfers.catch_up = clocks.catch_up
             self._quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
             endpoint.connections.name_of = self._members.names.__getitem__
+            self._reporter = Reporter(self._identity, matching, clocks, lambda: self.counters)
+            endpoint.connections.on_statistics = self._reporter.respond
             endpoint.on_connected(self._connected)
             endpoint.on_disconnected(self._disconnected)
             endpoint.on_control(self._control)
@@ -435,6 +438,7 @@ class Participant(Finding, Requesting):
                 last.callback(self._inputs.close)
             if self._drops is not None:
                 last.callback(self._drops.close)
+            last.callback(self._reporter.stop_sampling)
             last.push_async_callback(endpoint.close)
             if isinstance(self._members, Discovering):
                 last.push_async_callback(self._members.close)

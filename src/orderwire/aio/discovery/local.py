@@ -75,11 +75,17 @@ def registered_deployment(domain: str, address: str, *, joinable: bool) -> Itera
             path.unlink(missing_ok=True)
 
 
+def has_local_members(domain: str) -> bool:
+    """Whether participants are running here without a server."""
+    _prepare(directory := registry_path(domain))
+    return any(_locked(directory, "[0-9]*"))
+
+
 def local_deployment(domain: str) -> str | None:
     """Return the only `orderwire up` here, unless participants are running without it."""
     _prepare(directory := registry_path(domain))
     found = list(_locked(directory, "up-*"))
-    if len(found) != 1 or found[0][1] != _JOINABLE or any(_locked(directory, "[0-9]*")):
+    if len(found) != 1 or found[0][1] != _JOINABLE or has_local_members(domain):
         return None
     return found[0][0].removeprefix("up-")
 

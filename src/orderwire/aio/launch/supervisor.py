@@ -136,6 +136,12 @@ class Supervisor:
 
         return Source(metrics, children.unready)
 
+    async def add(self, command: str, *options: str) -> dict[str, object]:
+        """Start a service that readiness ignores, and return its JSON output. Raises OSError."""
+        service = Service(command, [command, *options], self._data, self._lock)
+        await self._start_all([service])
+        return service.listening
+
     @property
     def _is_private(self) -> bool:
         """Whether participants may share the ZooKeeper that holds the brokers' metadata."""

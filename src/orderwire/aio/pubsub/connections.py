@@ -70,6 +70,7 @@ class Connections:
         self.on_control: Callable[[ProcessId, memoryview], None] | None = None
         self.on_connected: Callable[[ProcessId], None] | None = None
         self.on_disconnected: Callable[[ProcessId], None] | None = None
+        self.on_statistics: Callable[[Identity | None], bytes] | None = None
         self.name_of: Callable[[ProcessId], str] = str
         self.incompatible: dict[ProcessId, str] = {}
         """The members that use another wire version, each with an explanation."""
@@ -275,6 +276,11 @@ class Connections:
             raise RemoteProtocolError(f"unexpected frame of kind {kind} after the handshake")
 
     def _greet(self, stream: Stream, kind: int, content: memoryview) -> None:
+        if kind == FrameKind.STATISTICS and self.on_statistics is not None:
+            if stream.open:
+                stream.send(FrameKind.STATISTICS, self.on_statistics(stream.identity))
+                stream.close()
+            return
         if kind != FrameKind.HELLO:
             raise RemoteProtocolError(f"first frame is of kind {kind}, expected HELLO")
         self._check_version(stream, content)

@@ -39,6 +39,8 @@ class FrameKind(IntEnum):
     CONTROL = 1
     DATA = 2
     """The same bytes as a datagram."""
+    STATISTICS = 3
+    """Instead of a hello: an empty request from the web console, and the single response."""
     KEY = 16
     """A key for the sender's datagrams. Only over TLS."""
 

@@ -1,36 +1,28 @@
 """`orderwire audit --report`: the violations and events that the page shows."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from matplotlib.figure import Figure
 from msgspec.structs import asdict, replace
 
-from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S
 from orderwire.report.audit_page import (
     DRAWN_CHECKS,
     DRAWN_MAX,
     LISTED_MAX,
     Diagrams,
     Findings,
+    draw_violation,
     write_audit_page,
 )
 from orderwire.verify.batch.source import TraceSource
 from orderwire.verify.external.audit import ExternalReport, describe, named_violations
 from orderwire.verify.external.log import Log
-from orderwire.verify.kernels.columns import TIME_MAX, TIME_MIN, columns_of
-from orderwire.verify.kernels.lives import lined_up, lives_of
-from orderwire.verify.kernels.wellformed import drop_repeats
 from orderwire.verify.logs.report import LogReport
 from orderwire.verify.replicated.audit import HistoryReport
-from orderwire.verify.report import CheckReport, Report, RunReport, example_rows
-
-LOOK_BACK_NS = 60 * NS_PER_S
-"""Assumed lifetime of a run without one. A diagram reads the two lifetimes before its violation."""
+from orderwire.verify.report import CheckReport, Report, example_rows
 
 
 def write_log_page(
@@ -66,7 +58,7 @@ def write_trace_page(
     for run in report.runs:
         for check in run.checks:
             drawn = check.examples[:DRAWN_MAX] if check.id in DRAWN_CHECKS else []
-            figures = [_draw(source(), run, violation) for violation in drawn]
+            figures = [draw_violation(source(), run, violation) for violation in drawn]
             titled = replace(check, id=f"{run.run_id} {check.id}")
             findings.append(Findings(titled, check.examples, figures))
     for each in log.checks if log else ():
@@ -74,14 +66,3 @@ def write_trace_page(
         fields = asdict(each) | {"examples": rows}
         findings.append(Findings(CheckReport(promised=True, **fields), rows))
     write_audit_page(path, name, report.verdict.value, findings)
-
-
-def _draw(source: TraceSource, run: RunReport, violation: Mapping[str, Any]) -> Figure | None:
-    low, high = TIME_MIN, TIME_MAX
-    if (settings := run.settings) is not None and settings.clock == "shared":
-        high = violation["time_ns"] + settings.epsilon_ns + 1
-        low = max(low, high - 2 * (settings.epsilon_ns + (settings.lifetime_ns or LOOK_BACK_NS)))
-    table = lined_up(source.read(run.run_id, low, high), lives_of(source.starts(), run.run_id))
-    columns, _ = drop_repeats(run.run_id, columns_of(table))
-    members = settings.members if settings else min(columns.process.max() + 1, GROUP_SIZE_MAX)
-    return Diagrams(columns, [f"process {at}" for at in range(members)]).draw(violation)

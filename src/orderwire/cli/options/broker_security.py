@@ -86,37 +86,40 @@ class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def accounts(self) -> dict[str, str]:
         """Return the users of the file with their passwords.  Raises click.UsageError."""
-        if self.users is None:
-            return {}
-        found: dict[str, str] = {}
-        where = f"--users {self.users}"
-        if self.users.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        return {} if self.users is None else read_users(self.users)
+
+
+def read_users(path: Path) -> dict[str, str]:
+    """Return the passwords of a --users file by name.  Raises click.UsageError."""
+    found: dict[str, str] = {}
+    where = f"--users {path}"
+    if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        raise click.UsageError(
+            f"{where} contains passwords and is accessible to other users; run chmod 600 on it"
+        )
+    if path.stat().st_size > _USERS_FILE_BYTES_MAX:
+        raise click.UsageError(f"{where} exceeds the limit of {_USERS_FILE_BYTES_MAX} bytes")
+    text = decode_text(path.read_bytes(), where, click.UsageError)
+    for number, line in enumerate(text.splitlines(), 1):
+        if not line.strip() or line.startswith("#"):
+            continue
+        name, equals, password = line.partition("=")
+        if not equals:
+            raise click.UsageError(f"{where}, line {number}: expected NAME=PASSWORD")
+        if name != name.strip():
             raise click.UsageError(
-                f"{where} contains passwords and is accessible to other users; run chmod 600 on it"
+                f"{where}, line {number}: user {name!r} has surrounding spaces; "
+                "write NAME=PASSWORD without them"
             )
-        if self.users.stat().st_size > _USERS_FILE_BYTES_MAX:
-            raise click.UsageError(f"{where} exceeds the limit of {_USERS_FILE_BYTES_MAX} bytes")
-        text = decode_text(self.users.read_bytes(), where, click.UsageError)
-        for number, line in enumerate(text.splitlines(), 1):
-            if not line.strip() or line.startswith("#"):
-                continue
-            name, equals, password = line.partition("=")
-            if not equals:
-                raise click.UsageError(f"{where}, line {number}: expected NAME=PASSWORD")
-            if name != name.strip():
-                raise click.UsageError(
-                    f"{where}, line {number}: user {name!r} has surrounding spaces; "
-                    "write NAME=PASSWORD without them"
-                )
-            if password != password.strip():
-                progress(f"{where}, line {number}: the spaces around the password are part of it")
-            try:
-                check_user(name)
-                prepared(password)
-                found[name] = password
-            except LocalProtocolError as error:
-                raise click.UsageError(f"{where}, line {number}: {error}") from None
-        return found
+        if password != password.strip():
+            progress(f"{where}, line {number}: the spaces around the password are part of it")
+        try:
+            check_user(name)
+            prepared(password)
+            found[name] = password
+        except LocalProtocolError as error:
+            raise click.UsageError(f"{where}, line {number}: {error}") from None
+    return found
 
 
 def security_options(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -58,10 +58,12 @@ from orderwire.participant.discovery.foreign import Foreigners
 from orderwire.participant.discovery.kinds import Kinds
 from orderwire.participant.discovery.peers import (
     DATA,
+    OBSERVER,
     Concern,
     Offers,
     Peer,
     entrance_text,
+    is_observer,
     means,
     read_peer,
     read_summary,
@@ -490,7 +492,8 @@ class Discovering:
         addresses = () if self._address is None else ((DATA, self._address),)
         properties = ((GATEWAY_PROPERTY, "willing"),) if self._settings.gateway else ()
         connect = (CONNECT_ALL,) if self._connects_all else ()
-        data = ParticipantData(self._guid, self._name, addresses, connect + properties)
+        role = (OBSERVER,) if self._settings.observer else ()
+        data = ParticipantData(self._guid, self._name, addresses, connect + properties + role)
         return encode_map(Map.of(data, self._endpoints))
 
     def _change(self) -> None:
@@ -531,6 +534,8 @@ class Discovering:
             self.backbones.note(indication)
 
     def _record(self, recorder: DiscoveryRecorder, indication: object, now: int) -> None:
+        if isinstance(indication, Learnt | Listed) and is_observer(indication):
+            return  # it has no trace, which would leave the audit incomplete
         if isinstance(indication, Joined) and self._journal is not None:
             self._journal.begin(indication.id, now)  # it has lost its id: another participant
         if isinstance(indication, ForeignChanged):
@@ -621,6 +626,10 @@ class Discovering:
     def _take(self, peer: Peer) -> None:
         """Know this member."""
         before = self.peers.get(peer.id)
+        if OBSERVER in peer.known.participant.properties:
+            if before is not None:
+                self._forget(peer.id, before.inc)
+            return
         if before is not None and (
             before.name != peer.name or (before.inc, before.address) != (peer.inc, peer.address)
         ):

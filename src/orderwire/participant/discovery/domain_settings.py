@@ -53,6 +53,8 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """`host:port` of `orderwire up`, which `locate` replaces with one of its services."""
     mdns: bool = False
     """Find seeds with multicast DNS."""
+    observer: bool = False
+    """Only list the members, and stay out of their `peers`."""
 
     @property
     def is_local(self) -> bool:

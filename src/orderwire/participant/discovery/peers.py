@@ -8,6 +8,7 @@ import msgspec
 
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.pubsub.endpoint import Address
+from orderwire.discovery.commands import Learnt
 from orderwire.discovery.domains import ENTRANCE_PROPERTY
 from orderwire.discovery.interest import Listed
 from orderwire.discovery.map_codec import decode, partial
@@ -20,6 +21,8 @@ LEVEL = "/"
 """What stands between the levels of a topic."""
 DATA = "data"
 """The address in a MAP where a member's data sockets are."""
+OBSERVER = ("role", "observer")
+"""The MAP property of a web console, which has no data address and is not listed as a peer."""
 
 
 class Offers:
@@ -154,6 +157,16 @@ def read_summary(listed: Listed, known: tuple[EndpointData, ...], domain: str) -
     whole = Map(listed.summary.participant or ParticipantData(""), known)
     address, offers = address_of(whole), Offers(known)
     return Peer(ProcessId(listed.id), listed.inc, whole, listed.addr, address, offers, domain)
+
+
+def is_observer(member: Learnt | Listed) -> bool:
+    """Whether an announcement is that of a web console."""
+    if isinstance(member, Listed):
+        return OBSERVER in (member.summary.participant or ParticipantData("")).properties
+    try:
+        return OBSERVER in partial(member.map, lambda _: False).participant.properties
+    except RemoteProtocolError:
+        return False
 
 
 class ForeignPeer(Peer):

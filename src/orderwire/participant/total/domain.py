@@ -337,11 +337,12 @@ class TotalDomain(TopicDomain):
 
     def write(self, outlet: Outlet, data: bytes, lifetime_ns: int | None = None) -> Written | None:
         """Multicast to the readers of this outlet.  Raises LocalProtocolError."""
-        to = self._to(outlet)
+        to = self._to(outlet, 1)
         if to is None:
             return None
         group, mask = to
         self._require_room(group, outlet, 1, len(data))
+        outlet.samples += 1
         return self._write(group, mask, head(outlet.name, several=False), data, len(data))
 
     def write_many(
@@ -352,12 +353,13 @@ class TotalDomain(TopicDomain):
         lifetime_ns: int | None = None,
     ) -> list[Written]:
         """Multicast data of these lengths in as few messages as hold them, as `write` does."""
-        to = self._to(outlet)
+        to = self._to(outlet, len(data))
         if to is None:
             return []
         group, mask = to
         runs = list(cut(lengths, BATCH_BYTES))
         self._require_room(group, outlet, len(runs), sum(lengths) + 2 * len(lengths))
+        outlet.samples += len(data)
         prefix = head(outlet.name, several=True)
         return [
             self._write(group, mask, prefix, pack(b"", data[run], lengths[run]), sum(lengths[run]))
@@ -370,7 +372,7 @@ class TotalDomain(TopicDomain):
         """Send envelopes as `write_many` does; return each message with its sample count."""
         to: tuple[TotalGroup | None, int] | None
         if origin_of(envelopes[0].meta) is None:
-            to = self._to(outlet)
+            to = self._to(outlet, len(envelopes))
         else:  # all members track the order of durable samples
             to = (self._group, EVERYBODY) if self._joined.is_set() else (None, 0)
         if to is None:
@@ -378,12 +380,13 @@ class TotalDomain(TopicDomain):
         group, mask = to
         messages = pack_envelopes(envelopes, BATCH_BYTES)
         self._require_room(group, outlet, len(messages), sum(len(each[0]) for each in messages))
+        outlet.samples += len(envelopes)
         prefix = head(outlet.name, several=True)
         return [
             (self._write(group, mask, prefix, body, size), count) for body, count, size in messages
         ]
 
-    def _to(self, outlet: Outlet) -> tuple[TotalGroup | None, int] | None:
+    def _to(self, outlet: Outlet, samples: int) -> tuple[TotalGroup | None, int] | None:
         """Return the group (`None` while joining) and the members that may read this, if any."""
         group = self._group
         if not self._joined.is_set():
@@ -398,6 +401,7 @@ class TotalDomain(TopicDomain):
             if mask:
                 return group, mask
         self._counters.unread += 1
+        outlet.samples += samples
         return None
 
     def _require_room(
