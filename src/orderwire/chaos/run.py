@@ -58,6 +58,8 @@ WRITTEN_SECONDS_MAX = 60.0
 """How long brokers may take to write the last of their history."""
 _LOOK_S = 0.1
 _COORDINATED = ("__consumer_offsets", "__transaction_state")
+_EXERCISED_AFTER_ROUNDS = 10
+"""A run this long must have removed a value by compaction, and committed a transaction."""
 _WATCH_S = 0.01
 _WORKLOAD_PAUSE = 5
 """Keyed and transactional producers pause this many times longer than plain ones."""
@@ -170,6 +172,8 @@ class ChaosRun:
             cluster = ClusterProcess.start(
                 self.folder,
                 *([f"--history-topic={HISTORY_TOPIC}"] if settings.history else []),
+                "--cleaner-interval-ms=1000",
+                "--cleaner-keys=50",  # so that some runs of the cleaner need several passes
                 replicas=self._brokers,
                 mode=settings.mode,
                 zookeeper=server.address,
@@ -302,6 +306,9 @@ class ChaosRun:
             exercised["transactions"] = {
                 each: workloads.endings[each] for each in (*ENDINGS, "failed")
             }
+        if len(self.rounds) >= _EXERCISED_AFTER_ROUNDS:
+            idle = [name for name, counts in exercised.items() if not next(iter(counts.values()))]
+            self.odd += [f"the run did not exercise {name}" for name in idle]
         if self._has_moves:
             exercised["reassignment"] = moves.counts
         sent = [one for producer in producers for one in producer.sent]

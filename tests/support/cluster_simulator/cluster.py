@@ -17,6 +17,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.server.cluster_member import ClusterJoining, ClusterOptions
 from orderwire.aio.server.server import BrokerServer
 from orderwire.aio.storage.files import BrokerFiles
+from orderwire.broker.flush import Flush
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
@@ -39,14 +40,12 @@ class Machine:
         self.log = []
         self.storages = []
         self.process = self.server = self.files = None
-        self.incarnation = 0
         self.doom = None
         """Crashes the broker at a disk operation: a countdown, and whether the power fails."""
 
     def start(self):
         self.cluster.loop.down.discard(frozenset([self.host]))
         self.process, self.doom = Process(self.host), None
-        self.incarnation += 1
         self.process.machine = self
         self.cluster.loop.create_task(
             self._serve(), context=self.process.context()
@@ -61,12 +60,32 @@ class Machine:
                 internal_host=self.host,
             )
             joining, configs = ClusterJoining(options, self.number), {"orderwire.mode": mode.value}
-        settings = BrokerSettings(node_id=self.number, topics=TopicSettings(configs=configs))
+        settings = BrokerSettings(
+            node_id=self.number,
+            flush=self.cluster.flush,
+            topics=TopicSettings(configs=configs),
+            cleaner_interval_ns=int(self.cluster.rng.uniform(0.1, 2) * NS_PER_S),
+            cleaner_keys_max=self.cluster.rng.choice((3, 1_000)),
+            preferred_after_ns=5 * NS_PER_S,
+        )
         with contextlib.suppress(PowerFailure):
             self.server = await BrokerServer.start(
                 self.folder, self.host, PORT, settings=settings, cluster=joining
             )
             raise await self.server.failed
+
+    def stop(self):
+        """Shut down cleanly, and start again."""
+
+        async def restart(server):
+            await server.close()
+            self.crash()
+            self.start()
+
+        server, self.server = self.server, None
+        if server is not None:
+            task = self.cluster.loop.create_task(restart(server), context=self.process.context())
+            task.add_done_callback(lambda task: task.result())
 
     def crash(self, *, power=False):
         if not self.process.alive:
@@ -129,6 +148,9 @@ class Cluster(logging.Handler):
         self.zookeeper = zookeeper.Zookeeper(loop)
         self.machines = [Machine(self, number) for number in range(4 if mode else 1)]
         self.power_failed = False
+        self.flush = self.rng.choice(
+            (Flush.GROUP, Flush.GROUP, Flush.GROUP, Flush.MESSAGE, Flush.NONE)
+        )
         self.errors = []
         self.timeline = []
         loop.set_exception_handler(self._raised)

@@ -193,16 +193,21 @@ class Loop(VirtualLoop):
         self.call_at(start, run)
         return future
 
-    async def create_server(self, factory, host, port, **_):
+    async def create_server(self, factory, host, port, *, start_serving=True, **_):
         address, process = (host, port or next(self._ports)), PROCESS.get()
 
-        async def start_serving():
+        async def listen():
             self.listeners[address] = process, factory
 
-        if _.get("start_serving", True):
-            await start_serving()
-        socket = SimpleNamespace(getsockname=lambda: address)
-        return SimpleNamespace(sockets=[socket], start_serving=start_serving)
+        if start_serving:
+            await listen()
+        socket = SimpleNamespace(getsockname=lambda: address, fileno=lambda: -1)
+        return SimpleNamespace(
+            sockets=[socket], start_serving=listen, close=lambda: self.listeners.pop(address)
+        )
+
+    def remove_reader(self, _descriptor):
+        pass
 
     async def create_connection(self, factory, host, port, **_):
         process = PROCESS.get()

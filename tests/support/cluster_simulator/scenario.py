@@ -20,6 +20,7 @@ from cluster_simulator.cluster import SESSION_S, Cluster
 from cluster_simulator.machines import Loop
 
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.evidence import partition_folder, segments, stored_records
 from orderwire.chaos.history import Life, histories
@@ -30,6 +31,7 @@ from orderwire.verify.replicated.audit import judge_partition
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visibility
 
 FEATURES = ("compaction", "transactions", "reassignment")
+_FAULTS = (*("crash", "write", "cut") * 2, "all", "stop", "freeze", "reset", "slow")
 _RECOVERY_S = 90
 
 
@@ -49,7 +51,7 @@ class Scenario:
             self.topics.append(TRANSACTIONAL)
         self.reassigns = "reassignment" in features and cluster.mode is not None
         self.workloads = Workloads(cluster, self.topics)
-        self.power_fails = self.rng.random() < 0.6
+        self.power_fails = self.rng.random() < 0.7 and cluster.flush is not Flush.NONE
         """In other runs, acks=1 is checked too."""
         self.counts = Counter()
         self.targets = {}
@@ -80,6 +82,8 @@ class Scenario:
         for name in self.topics:
             configs = dict(CONFIGS.get(name, {}))
             configs["segment.bytes"] = str(self.rng.choice((1_024, 4_096, 65_536)))
+            if name == COMPACTED:
+                configs["delete.retention.ms"] = str(self.rng.choice((0, 2_000)))
             topic = {
                 "name": name,
                 "num_partitions": PARTITIONS,
@@ -99,10 +103,10 @@ class Scenario:
             machine = rng.choice(cluster.machines)
             if not machine.process.alive or machine.process.frozen is not None:
                 continue
-            fault = rng.choice(("crash", "crash", "write", "write", "all", "freeze", "cut", "slow"))
+            fault = rng.choice(_FAULTS)
             self.counts[fault] += 1
             with self._fault(fault, machine):
-                await asyncio.sleep(rng.uniform(0, 2.5 * SESSION_S))
+                await asyncio.sleep(SESSION_S * rng.uniform(0, rng.choice((1, 2, 2, 6))))
 
     @contextlib.contextmanager
     def _fault(self, fault, machine):
@@ -114,6 +118,11 @@ class Scenario:
                 each.crash(power=power)
         elif fault == "write":
             machine.crash_at_disk_operation(rng.randrange(100), power=power)
+        elif fault == "stop":
+            machine.stop()
+        elif fault == "reset":
+            for transport in list(process.transports):
+                transport.close()
         elif fault == "freeze":
             process.frozen = []
         elif fault == "slow":

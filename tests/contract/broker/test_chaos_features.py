@@ -1,0 +1,31 @@
+"""`orderwire chaos` exercises compaction, transactions and reassignment, and audits them."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from orderwire.cli.main import main
+
+
+@pytest.mark.extended
+@pytest.mark.network
+@pytest.mark.timeout(600)
+def test_every_invariant_is_examined_and_valid(tmp_path):
+    faults = [f"--fault={each}" for each in ("move-kill", "move-cancel", "kill-coordinator")]
+    options = ["--mode=active-standby", "--rounds=4", "--seed=1", "--engine=local", "--json"]
+    done = CliRunner().invoke(main, ["chaos", *options, *faults, f"--data={tmp_path}"])
+    assert done.exit_code == 0, done.output
+    report = json.loads(done.stdout)
+    valid = {check["id"] for check in report["checks"] if check["verdict"] == "VALID"}
+    assert valid == {f"I{number}" for number in range(1, 15)}
+    exercised = report["exercised"]
+    assert exercised["compaction"]["values_removed"]
+    assert exercised["transactions"]["committed"]
+    assert exercised["reassignment"]["moved"]
+
+
+def test_transactions_are_refused_in_a_mode_without_them():
+    done = CliRunner().invoke(main, ["chaos", "--mode=active-active", "--transactions"])
+    assert done.exit_code == 2
+    assert "use --mode active-standby" in done.output
