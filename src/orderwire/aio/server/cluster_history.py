@@ -38,6 +38,8 @@ _PIECE_BYTES = 1 << 20
 _LOOKS_MAX = 3_000
 """How often batches are looked for whose partition is not here: a minute."""
 _CLOSE_S = 2.0
+_COMPACTED = 0
+"""The `life` of a replica whose commits are not recorded."""
 _ANY = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -108,7 +110,12 @@ class ClusterHistory:
         """Consumers may read up to here, from now on."""
         key = (partition.topic, partition.index)
         known = self._lives.get(key)
-        if known is None or known[0] is not partition:
+        if partition.log.config.compacts:  # Replicas may differ, which I1–I10 would reject.
+            if known != (partition, _COMPACTED):
+                self._lives[key] = (partition, _COMPACTED)
+                self._tell(*key, Missing("the batches of a compacted topic", 0))
+            return
+        if known is None or known[0] is not partition or known[1] == _COMPACTED:
             # Opened anew: it may begin with less than it had.
             self._life += 1
             known = self._lives[key] = (partition, self._life)

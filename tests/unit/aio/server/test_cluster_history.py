@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from orderwire.aio.server import cluster_history
 from orderwire.aio.server.cluster_history import SPOOL, ClusterHistory
 from orderwire.aio.server.history_options import HistoryOptions
+from orderwire.broker.log import LogConfig
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.effects import Deposed, Elected, Republished
@@ -93,6 +95,16 @@ def test_it_tells_what_the_judge_asks_for_and_not_of_its_own_topic(tmp_path: Pat
     published(history, kept)
     assert kept.told() == {"2/a": [ToldElected(4, ME), ToldRepublished(9)]}
     assert (tmp_path / SPOOL).read_bytes() == b""
+
+
+def test_commits_of_a_compacted_topic_are_reported_missing_once(tmp_path: Path) -> None:
+    history, kept = made(tmp_path, "a"), Kept()
+    log = SimpleNamespace(config=LogConfig(cleanup_policy="compact"))
+    partition = SimpleNamespace(topic="t", index=0, log=log)
+    history.advanced(partition, 1)
+    history.advanced(partition, 2)
+    published(history, kept)
+    assert kept.told() == {"2/a": [Missing("the batches of a compacted topic", 0)]}
 
 
 def test_a_killed_process_leaves_its_rows_to_the_next(tmp_path: Path) -> None:
