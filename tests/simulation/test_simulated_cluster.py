@@ -87,7 +87,7 @@ def drop_old_replicas_before_the_switch(patch):
     ("mutate", "mode", "features", "invariant"),
     [
         (read_past_open_transactions, None, ["transactions"], "I11"),
-        (abort_prepared_commits_after_a_restart, None, ["transactions"], "I12"),
+        (abort_prepared_commits_after_a_restart, Mode.ACTIVE_STANDBY, ["transactions"], "I12"),
         (let_aborted_values_replace_others, None, ["transactions", "compaction"], "I13"),
         (catch_up_past_expired_tombstones, Mode.ACTIVE_STANDBY, ["compaction"], "I14"),
         (drop_old_replicas_before_the_switch, Mode.ACTIVE_STANDBY, ["reassignment"], "I8"),

@@ -10,6 +10,7 @@ from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.chaos.history import Sample
 from orderwire.chaos.wires import Wires
+from orderwire.chaos.workloads import COMPACTED
 from orderwire.kernel import OrderwireError
 
 HEAL_SECONDS_MAX = 60.0
@@ -119,7 +120,8 @@ def is_healthy(replicas: Replicas) -> bool:
     )
 
 
-def is_quiescent(_: Place, replicas: Replicas) -> bool:
+def is_quiescent(place: Place, replicas: Replicas) -> bool:
     """Whether all replicas hold the same records and have no orphan left to publish."""
     marks = {(one["high_watermark"], one["end_offset"]) for one in replicas.values()}
-    return len(marks) == 1 and not any(one.get("orphans") for one in replicas.values())
+    orphans = any(one.get("orphans") for one in replicas.values())
+    return len(marks) == 1 and (place[0] == COMPACTED or not orphans)  # Those stay quarantined.

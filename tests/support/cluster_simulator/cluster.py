@@ -192,6 +192,7 @@ class Cluster(logging.Handler):
             "orderwire.aio.zookeeper.client.KazooClient": partial(zookeeper.Kazoo, self.zookeeper),
             "orderwire.aio.zookeeper.client.Failover": lambda _, ms: SimpleNamespace(session_ms=ms),
             "orderwire.aio.zookeeper.client.limit_requests": lambda *_: None,
+            "orderwire.aio.zookeeper.client.use_poll": lambda _: None,
             "orderwire.aio.zookeeper.client._in_thread": lambda work, *arguments: work(*arguments),
             "orderwire.aio.zookeeper.client._silent_call": lambda _: asyncio.sleep(0, ""),
         }

@@ -203,7 +203,7 @@ class Loop(VirtualLoop):
             await listen()
         socket = SimpleNamespace(getsockname=lambda: address, fileno=lambda: -1)
         return SimpleNamespace(
-            sockets=[socket], start_serving=listen, close=lambda: self.listeners.pop(address)
+            sockets=[socket], start_serving=listen, close=lambda: self.listeners.pop(address, None)
         )
 
     def remove_reader(self, _descriptor):

@@ -65,15 +65,15 @@ class Scenario:
             machine.start()
         await asyncio.sleep(1)
         await self._create_topics()
-        self.phase = "the clients"
+        self.phase = "I8: the clients"
         jobs = [*self.workloads.jobs(), self._inject(), self._inject()]
         running = asyncio.gather(*jobs, *[self._reassign()] if self.reassigns else [])
         await asyncio.wait([running], timeout=self.seconds)
         self.workloads.stopping = True
         await running
-        self.phase = "recovery"
+        self.phase = "I8: recovery"
         await self._settle()
-        self.phase = "the final read"
+        self.phase = "I8: the final read"
         await self.workloads.read_all()
         await self._settle()
 
@@ -178,7 +178,7 @@ class Scenario:
                 else:  # It may take effect at any later time.
                     self.counts[place] += 1
 
-    def _unsettled(self):
+    def unsettled(self):
         return {
             place: replicas
             for place, replicas in self.cluster.partitions().items()
@@ -193,7 +193,7 @@ class Scenario:
 
     async def _settle(self):
         await asyncio.sleep(2)
-        while self._unsettled() or not all(each.server for each in self.cluster.machines):
+        while self.unsettled() or not all(each.server for each in self.cluster.machines):
             await asyncio.sleep(0.5)
 
     def audit(self):
@@ -262,7 +262,7 @@ def _simulate(mode, seed, features, seconds):
                 loop.run_until_complete(asyncio.wait_for(scenario.run(), seconds + _RECOVERY_S))
                 problems = scenario.audit()
             except TimeoutError:
-                problems = [f"I8: {scenario.phase} did not finish; {scenario._unsettled()}"]
+                problems = [f"{scenario.phase} did not finish; {scenario.unsettled()}"]
             except Refused as error:
                 problems = [f"a client was refused: {error}"]
             for machine in cluster.machines:
