@@ -72,7 +72,13 @@ def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path
         wait_for_setting(cluster.brokers[2].address, "min.insync.replicas", "3")
         with RawClient(cluster.brokers[2].address) as raw:
             found = raw.ask(ApiKey.DESCRIBE_CLIENT_QUOTAS, 1, DescribeClientQuotasRequest())
+            loggers = DescribeConfigsRequest([DescribeConfigsResource(8, "2", None)])
+            names = [
+                one.name for one in raw.ask(ApiKey.DESCRIBE_CONFIGS, 4, loggers).results[0].configs
+            ]
         assert len(found.entries) == 15
+        assert "orderwire.aio.zookeeper.client" in names
+        assert not any("kazoo" in name for name in names)  # its debug log contains passwords
 
 
 @pytest.mark.extended

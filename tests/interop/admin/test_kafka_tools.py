@@ -52,13 +52,13 @@ offsets --topic t --time earliest-local | t:0:2
 offsets --topic t --time latest-tiered | ^$
 log-dirs --describe --broker-list 1 --topic-list t | t-3
 election --election-type preferred --topic t --partition 0 | Valid replica already elected
-configs --alter --topic t --add-config cleanup.policy=[delete,compact],retention.ms=+5000000 --delete-config preallocate | Completed
+configs --alter --topic t --add-config cleanup.policy=[delete,compact],delete.retention.ms=+5000000 --delete-config preallocate | Completed
 configs --describe --topic t | retention.ms=5000000
 configs --alter --topic t --add-config min.compaction.lag.ms=9,max.compaction.lag.ms=8 | ~InvalidConfigurationException
 configs --alter --broker-defaults --add-config log.retention.bytes=1000000,message.max.bytes=2000000 | Completed
 configs --describe --broker-defaults | message.max.bytes=2000000
 configs --alter --broker 1 --add-config message.max.bytes=3000000,leader.replication.throttled.rate=5000 | Completed
-configs --describe --broker 1 | ~message.max.bytes=3000000.*
+configs --describe --broker 1 | ~ message.max.bytes=3000000.*
 configs --describe --all --topic t | ~ retention.bytes=1000000.*
 configs --alter --broker 1 --add-config num.partitions=5 | ~InvalidRequestException
 configs --alter --broker 1 --delete-config message.max.bytes,leader.replication.throttled.rate | Completed
@@ -81,7 +81,7 @@ acls --list --topic private | User:ann
 acls --remove --force --allow-principal User:ann --operation Read --topic private | ^$
 acls --list | ^$
 cluster cluster-id | ~Cluster ID
-cluster list-endpoints --include-fenced-brokers | ~(?s)STATE.*?unfenced
+cluster list-endpoints --include-fenced-brokers | ~unfenced +broker
 versions | ~DescribeLogDirs\(35\): 1 to 4 \[usable: 4\]
 topics --delete --topic t | ^$
 topics --list --exclude-internal | ^\s*$
@@ -118,6 +118,8 @@ def produce(address):
 def normalised(output):
     """Remove ids, paths and sizes, and the order of what the tools keep in hash tables."""
     output = re.sub(r'TopicId: \S+|"logDir":"[^"]*"', "", output)
+    # Orderwire adds its own setting, and Kafka a cluster-wide min.insync.replicas.
+    output = re.sub(r"(?m)^  (orderwire|min.insync).*\n|orderwire.mode=[\w-]+,?", "", output)
     output = re.sub(r'"size":[1-9]\d*', "nonempty", output)
     return sorted(sorted(re.split(r"[\s,\[\]{}]+", line)) for line in output.splitlines())
 
@@ -129,15 +131,15 @@ def transcript(run_tool, address, folder):
     for line in SCRIPT.strip().splitlines():
         command, pattern = line.split(" | ")
         words = command.replace("FOLDER", str(folder)).split()
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + 10
         while True:
             status, output = produce(address) if words == ["produce"] else run_tool(address, *words)
             found = re.search(pattern.removeprefix("~"), output)
             if found or not READS.search(command) or time.monotonic() > deadline:
                 break
-        assert found, f"{command}: {output}"
-        compared = found[0] if pattern.startswith("~") else output
-        results.append((command, status, normalised(compared)))
+        print(f"{command}: {status}\n{output[:2000]}")
+        compared = found[0] if found and pattern.startswith("~") else output
+        results.append((command, bool(found), status, normalised(compared)))
     return results
 
 
@@ -176,3 +178,4 @@ def test_tools_print_the_same(kafka, run_tool, tmp_path, start):
     with start(tmp_path / "data", "--authorize", "--allow-without-acl") as ours:
         results = transcript(run_tool, ours.address, tmp_path)
     assert [(a, b) for a, b in zip(results, kafka[0], strict=True) if a != b] == []
+    assert [command for command, found, *_ in results if not found] == []

@@ -13,7 +13,7 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, Topic
 from confluent_kafka.admin import AclOperation, AdminClient, ConfigResource, NewTopic
 
 from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.batch import COMPRESSION_MASK, LOG_APPEND_TIME, walk
+from orderwire.broker.wire.batch import COMPRESSION_MASK, LOG_APPEND_TIME, TRANSACTIONAL, walk
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.generated import alter_client_quotas as quotas
 from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
@@ -109,6 +109,19 @@ def test_pipelined_batches_are_converted_in_order(broker, admin, acks):
     assert [record.value for record in read_records(data)] == values
     flags = {header.attributes & (COMPRESSION_MASK | LOG_APPEND_TIME) for _, header in walk(data)}
     assert flags == {Compression.ZSTD | LOG_APPEND_TIME}
+
+
+def test_transactional_batches_are_converted(broker, admin):
+    topic = create(admin, compression_type="gzip", orderwire_mode="active-standby")
+    producer = Producer({"bootstrap.servers": broker.address, "transactional.id": topic})
+    producer.init_transactions(60)
+    producer.begin_transaction()
+    producer.produce(topic, b"committed")
+    producer.commit_transaction(60)
+    with leader(broker, topic) as raw:
+        data = stored(raw, topic, 1)
+    assert next(read_records(data)).value == b"committed"
+    assert next(walk(data))[1].attributes == Compression.GZIP | TRANSACTIONAL
 
 
 def test_alter_configs_of_aiokafka_replaces_all_settings(broker, admin):

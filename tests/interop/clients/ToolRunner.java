@@ -12,20 +12,25 @@ import org.apache.kafka.common.utils.Exit;
  */
 public class ToolRunner {
     static Integer status;
+    static String printed;
 
     public static void main(String[] ignored) throws Exception {
         PrintStream results = System.out;
+        ByteArrayOutputStream output = new ByteArrayOutputStream();
         Exit.setExitProcedure((code, message) -> {
-            status = status == null ? code : status;
+            if (status == null) { // A tool may catch the error, print it and exit again.
+                status = code;
+                printed = output.toString();
+            }
             throw new Error("exit");
         });
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in));
-        ByteArrayOutputStream output = new ByteArrayOutputStream();
         System.setOut(new PrintStream(output, true));
         System.setErr(System.out);
         for (String line; (line = input.readLine()) != null; ) {
             String[] words = line.split("\t");
             status = null;
+            printed = null;
             output.reset();
             try {
                 Object arguments = Arrays.copyOfRange(words, 1, words.length);
@@ -36,7 +41,8 @@ public class ToolRunner {
                     failure.getCause().printStackTrace();
                 }
             }
-            results.println((status == null ? 0 : status) + "\t" + output.toString().replace('\n', '\0'));
+            String text = printed == null ? output.toString() : printed;
+            results.println((status == null ? 0 : status) + "\t" + text.replace('\n', '\0'));
         }
         Runtime.getRuntime().halt(0);
     }

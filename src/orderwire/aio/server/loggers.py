@@ -6,6 +6,7 @@ from orderwire.broker.ports import LOG_LEVELS, ROOT_LOGGER
 
 _PACKAGE = "orderwire"
 """Acts as the root logger. Libraries are out of reach, because their debug logs hold passwords."""
+_LIBRARY = ".kazoo"
 _NUMBERS = dict(zip(LOG_LEVELS, (50, 40, 30, 20, 10, 5), strict=True))
 
 
@@ -17,7 +18,9 @@ class ProcessLoggers:
         names = sorted(
             n for n in list(logging.root.manager.loggerDict) if n.startswith(f"{_PACKAGE}.")
         )
-        return {name: _level(_logger(name)) for name in (ROOT_LOGGER, *names)}
+        return {
+            name: _level(_logger(name)) for name in (ROOT_LOGGER, *names) if _LIBRARY not in name
+        }
 
     def set_level(self, name: str, level: str | None) -> None:
         """Set a level; None inherits the parent's."""
