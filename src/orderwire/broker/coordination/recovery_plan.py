@@ -75,6 +75,12 @@ def plan_recovery(
             "these directories hold no copy of users and ACLs, so only those now in ZooKeeper"
             " remain; review them before clients connect"
         )
+    known = {key: topic.name for each in saved for key, topic in each.topics.items()}
+    for key in sorted((known.keys() & zookeeper.deleted) - {k for e in saved for k in e.deleted}):
+        plan.warnings.append(
+            f"ZooKeeper records the deletion of {known[key]}, so the brokers will delete its logs;"
+            " to restore it from a backup, recover into an unused folder such as HOST:PORT/restored"
+        )
     keys = [key for source in sources for key in reversed(source.topics)]
     keys += [key for each in directories for key in each.replicas]
     if unknown := sorted(set(names) - set(keys)):

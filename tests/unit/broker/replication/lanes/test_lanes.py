@@ -299,6 +299,23 @@ def test_a_batch_of_a_producer_of_another_lane_is_forwarded_there(side: Side) ->
     assert side.replicas[2].store.lane.pending_bytes(0) == 0
 
 
+@pytest.mark.parametrize("receiver", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("known", [False, True])
+def test_the_only_producer_continues_when_its_lane_owner_dies(side, receiver, known):
+    side.produce(1, batch("p0", producer=7, sequence=0))
+    side.settle()
+    side.crash(1, known=known)
+    refused = side.produce(receiver, batch("p1", producer=7, sequence=1))
+    side.settle(5 * NS_PER_S)
+    assert side.error(refused) is ErrorCode.NOT_LEADER_OR_FOLLOWER
+    again = side.produce(receiver, batch("p1", producer=7, sequence=1))
+    side.settle(NS_PER_S)
+    assert side.offset(again) == 1
+    side.start(1)
+    side.settle(5 * NS_PER_S)
+    assert whole(side) == ["p0", "p1"]
+
+
 def test_a_forward_whose_link_breaks_is_answered_and_the_retry_is_found(side: Side) -> None:
     side.produce(1, batch("p0", producer=7, sequence=0))
     side.settle()
