@@ -85,6 +85,30 @@ def test_a_broker_reports_traffic_errors_latency_and_lag(tmp_path):
         assert 0 < metric("disk_free_bytes") < metric("disk_size_bytes")
 
 
+@pytest.mark.extended
+def test_a_broker_reports_transactions_and_compaction(tmp_path):
+    with BrokerProcess.start(tmp_path / "data", HTTP, "--cleaner-interval-ms=50") as broker:
+        client = {"bootstrap.servers": broker.address}
+        manager = admin.AdminClient(client)
+        compact = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1"}
+        released.results(manager.create_topics([admin.NewTopic("state", 1, config=compact)]))
+        producer = Producer(client | {"transactional.id": "t"})
+        producer.init_transactions(TIMEOUT_S)
+        producer.begin_transaction()
+        for _ in range(10):
+            producer.produce("state", b"x" * 100, key=b"k")
+        assert producer.flush(TIMEOUT_S) == 0
+        metric = Scrape(broker.http)
+        assert metric("transactions_open") == 1
+        assert metric("partition_unstable_offsets", topic="state") == 10
+        producer.commit_transaction(TIMEOUT_S)
+        until(lambda: Scrape(broker.http)("compaction_removed_bytes_total") > 0)
+        metric = Scrape(broker.http)
+        assert metric("transaction_events_total", event="committed") == 1
+        assert metric("partition_unstable_offsets", topic="state") == 0
+        assert metric("compaction_failures_total") == metric("quota_throttles_total") == 0
+
+
 def test_a_broker_with_a_full_disk_is_healthy_but_not_ready(tmp_path):
     limit = f"--limit=disk_free_bytes_min={1 << 60}"
     with BrokerProcess.start(tmp_path / "data", HTTP, limit) as broker:

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from orderwire.cli.main import main
 from orderwire.cli.options.server import server_command
 
-SERVERS = ("broker", "bootstrap", "channel", "zookeeper", "up", "cluster up")
+SERVERS = ("broker", "bootstrap", "channel", "zookeeper", "web", "up", "cluster up")
 
 
 @server_command("sample")

@@ -132,6 +132,14 @@ class BrokerMetrics:
         yield gauge("transactions_open", "Open at this coordinator.", transactions.open_count)
         events = by("event", asdict(transactions.counters))
         yield counter("transaction_events", "Outcomes, fencings and marker retries.", events)
+        cleaned = broker.cleaner.status()
+        yield counter("compaction_passes", "Compactions of a log.", cleaned["passes"])
+        yield counter("compaction_failures", "Compactions that failed.", cleaned["failures"])
+        yield counter("compaction_read_bytes", "Bytes compacted.", cleaned["bytes_read"])
+        yield counter("compaction_removed_bytes", "Bytes freed.", cleaned["bytes_removed"])
+        quotas = broker.quotas
+        yield counter("quota_throttles", "Times a connection was throttled.", quotas.throttled)
+        yield counter("quota_throttle_seconds", "Time throttled.", quotas.throttled_ms / 1_000)
         moves = sum(len(topic.moves) for topic in broker.topics)
         yield gauge("reassigning_partitions", "Partitions of the cluster that are moving.", moves)
 
