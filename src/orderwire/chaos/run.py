@@ -61,8 +61,6 @@ _COORDINATED = ("__consumer_offsets", "__transaction_state")
 _EXERCISED_AFTER_ROUNDS = 10
 """A run this long must have removed a value by compaction, and committed a transaction."""
 _WATCH_S = 0.01
-_WORKLOAD_PAUSE = 5
-"""Keyed and transactional producers pause this many times longer than plain ones."""
 _PORTS = (20_000, 30_000)
 
 
@@ -203,8 +201,7 @@ class ChaosRun:
         status = ClusterStatus(cluster, wires, TOPIC, self.odd.append)
         self._create_topics(cluster, status, topics)
         moves = Moves(cluster, status, self._draw)
-        pause_s = _WORKLOAD_PAUSE * settings.pause_ms / 1_000
-        workloads = Workloads(cluster.bootstrap, topics, settings.seed, pause_s)
+        workloads = Workloads(cluster.bootstrap, topics, settings.seed)
         producers = [
             Producing(
                 f"p{number}",
@@ -255,8 +252,10 @@ class ChaosRun:
             consumer.join(30)
             self.odd += [f"{consumer.name}: {error}" for error in dict.fromkeys(consumer.errors)]
         # Now, not before: replicas are level, too, while a round of the last messages is under way.
-        with contextlib.suppress(ChaosFailed):
+        try:
             status.wait(is_quiescent)
+        except ChaosFailed as error:
+            self.odd.append(str(error))
         newest = {each: status.newest((TOPIC, each)) for each in partitions}
         high: dict[int, dict[int, int]] = {broker: {} for broker in range(self._brokers)}
         for each in partitions:
@@ -412,6 +411,7 @@ class ChaosRun:
             ],
         )
         name = drawn(self._draw, usable(self.settings.faults))
+        status.exit_expected = name == "full-disk"
         began = time.monotonic()
         with befalling(name, target) as gone:
             pass

@@ -38,6 +38,8 @@ class ClusterStatus:
         """`report` receives anomalies."""
         self.partitions: dict[Place, Replicas] = {}
         self.samples: list[Sample] = []
+        self.exit_expected = False
+        """Whether the last fault may make a broker stop itself, however late."""
         self._cluster = cluster
         self._wires = wires
         self._topic = topic
@@ -101,7 +103,8 @@ class ClusterStatus:
                 )
             for index, broker in enumerate(self._cluster.brokers):
                 if not broker.is_running:
-                    self._report(f"broker {index} exited unexpectedly")
+                    if not self.exit_expected:
+                        self._report(f"broker {index} exited unexpectedly")
                     self._cluster.restart(index)
                     self._wires.reopen(index)
             time.sleep(_POLL_S)

@@ -45,6 +45,7 @@ ENDINGS = {"committed": 75, "aborted": 20, "fenced": 4, "abandoned": 1}
 FINISH_SECONDS_MAX = 90.0
 _TRANSACTION_TIMEOUT_MS = 8_000
 _CALL_S = 10.0
+_PAUSE_S = 0.25
 _REWIND_S = 20.0
 _HOT_KEYS = 6
 _T = TypeVar("_T")
@@ -74,13 +75,12 @@ class Keys:
 class Workloads:
     """The client threads and their shared history."""
 
-    def __init__(self, bootstrap: str, topics: Sequence[str], seed: int, pause_s: float) -> None:
+    def __init__(self, bootstrap: str, topics: Sequence[str], seed: int) -> None:
         self.topics = topics
         self.history: list[VisibilityEvent] = []
         self.errors: list[str] = []
         self.endings: Counter[str] = Counter()
         self._config = {"bootstrap.servers": bootstrap, **CLIENT_SETTINGS}
-        self._pause_s = pause_s
         self._lock = threading.Lock()
         self._names = count()
         self._stopping = threading.Event()
@@ -126,7 +126,7 @@ class Workloads:
 
     def _pause(self, rng: Random) -> bool:
         """Wait between two bursts; False when it is time to stop."""
-        return not self._stopping.wait(self._pause_s * rng.uniform(0.2, 1.8))
+        return not self._stopping.wait(_PAUSE_S * rng.uniform(0.2, 1.8))
 
     def _retry(self, call: Callable[[], _T]) -> _T:
         """Repeat through any outage, until the deadline that `finish` sets."""
@@ -241,7 +241,7 @@ class Workloads:
                     producer = self._initialised(name)
                 with self._lock:
                     self.endings[ending] += 1
-                if not (self._pause(rng) and self._pause(rng)):
+                if not self._pause(rng):
                     return
 
     def _end(self, name: str, producer: Producer, transaction: str, ending: str) -> Producer:

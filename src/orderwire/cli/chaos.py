@@ -79,7 +79,7 @@ HISTORY = "history.parquet"
     default=30,
     show_default=True,
     type=click.IntRange(1, 1_000),
-    help="Mean pause between a producer's bursts. Longer pauses keep the history small.",
+    help="Mean pause between a plain producer's bursts. Longer pauses keep the history small.",
 )
 @click.option(
     "--seconds",

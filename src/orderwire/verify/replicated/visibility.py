@@ -197,8 +197,8 @@ class Visibility:
                         f"group {event.group} has offset {event.offset}, but the committed"
                         f" transaction {staged.transaction} set {staged.offset}",
                     )
-        for group, staged in self._staged.items():
-            if any(each.transaction in self._visible for each in staged[self._covered[group] :]):
+        for group, offsets in self._staged.items():
+            if any(each.transaction in self._visible for each in offsets[self._covered[group] :]):
                 self.missing["I12"].append(f"the final offset of group {group}")
 
     def _check_partition(self, partition: str, history: list[VisibilityEvent]) -> None:
