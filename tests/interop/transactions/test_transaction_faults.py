@@ -65,6 +65,7 @@ def test_active_active_topics_refuse_transactions(cluster, mode):
     with pytest.raises(KafkaException) as refused:
         writer.commit_transaction(SECONDS)
     assert refused.value.args[0].code() == KafkaError.INVALID_RECORD
+    assert any("do not support transactions" in one.log.read_text() for one in cluster.brokers)
     writer.abort_transaction(SECONDS)
     begin(writer, create(cluster.address, f"not-{mode}"), b"next")
     writer.commit_transaction(SECONDS)

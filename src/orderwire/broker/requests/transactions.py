@@ -12,7 +12,7 @@ from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import Operation, may_group, may_topic, may_transaction
 from orderwire.broker.requests.verification import Suspended
 from orderwire.broker.state import BrokerState
-from orderwire.broker.transactions.model import ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
+from orderwire.broker.transactions.model import ID_CHARACTERS_MAX
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnResponse
 from orderwire.broker.wire.generated.add_partitions_to_txn import (
@@ -34,14 +34,16 @@ _FENCED_FROM = 2
 def transactions_refusal(
     broker: BrokerState, request: Request, key: str, now: Instant
 ) -> Refusal | None:
-    """Return why FindCoordinator refuses a transactional id, with an error that is not retried."""
+    """Return why a transactional id cannot be used. Clients treat the default error as final."""
     error = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     if not may_transaction(broker, request, Operation.DESCRIBE, key):
         return Refusal(error, "not authorized to describe the transactional id")
     if len(key) > ID_CHARACTERS_MAX:
         message = f"a transactional id of {len(key)} characters exceeds {ID_CHARACTERS_MAX}"
         return Refusal(ErrorCode.INVALID_REQUEST, message)
-    if not broker.upgraded and broker.topics.get(TRANSACTIONS_TOPIC) is None:
+    if broker.replicas is not None and not broker.upgraded:
+        if not broker.replicas.cluster.is_sure():
+            error = ErrorCode.COORDINATOR_NOT_AVAILABLE
         return needs_upgrade("transactional.id", error)
     broker.transactions.open_standalone(now)
     return None
@@ -89,8 +91,8 @@ def init_transactions(
     """Serve InitProducerId with a transactional id."""
     body = request.body
     key = body.transactional_id
-    if may_transaction(broker, request, Operation.WRITE, key):
-        broker.transactions.open_standalone(now)
+    if refusal := transactions_refusal(broker, request, key, now):
+        return _refuse(request, _init_failed, refusal.error)
     shard = _shard(broker, request, key)
     if isinstance(shard, ErrorCode):
         return _refuse(request, _init_failed, shard)

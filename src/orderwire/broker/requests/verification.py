@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
+from orderwire.broker.log.admission import NO_TRANSACTIONS
 from orderwire.broker.log.transactions import UNVERIFIED
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
@@ -69,7 +70,7 @@ def verifies_produce(
     """Park a Produce request that opens a transaction in a partition; False if it opens none."""
     opening = [
         (partition, producer)
-        for partition, producer in _transactional(broker, request)
+        for partition, producer in _transactional(broker, request, now)
         if not partition.log.producers.transactions.is_open(*producer)
         and (partition.replica is None or partition.replica.takes_produce)
     ]
@@ -87,7 +88,7 @@ def verifies_produce(
         if refused is not None and refused.error is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
             refused = retry
         indexes = []
-        for partition, _ in _transactional(broker, request):
+        for partition, _ in _transactional(broker, request, later):
             indexes.append(index := partition.log.producers.transactions)
             index.verdict = (refused or producer) if partition in checked else retry
         try:
@@ -101,7 +102,9 @@ def verifies_produce(
     return True
 
 
-def _transactional(broker: BrokerState, request: Request) -> Iterator[tuple[Partition, Producer]]:
+def _transactional(
+    broker: BrokerState, request: Request, now: Instant
+) -> Iterator[tuple[Partition, Producer]]:
     """Yield the transactional batches for local partitions that support transactions."""
     for topic in request.body.topic_data:
         name = topic.name
@@ -109,12 +112,15 @@ def _transactional(broker: BrokerState, request: Request) -> Iterator[tuple[Part
             name = known.name
         for data in topic.partition_data:
             partition = broker.partition(name, data.index)
-            if partition is None or partition.mode not in (None, Mode.ACTIVE_STANDBY):
+            if partition is None or len(data.records or b"") < HEADER_BYTES:
                 continue
-            if len(data.records or b"") >= HEADER_BYTES:
-                header = read_header(data.records)
-                if header.attributes & TRANSACTIONAL:
-                    yield partition, (header.producer_id, header.producer_epoch)
+            header = read_header(data.records)
+            if not header.attributes & TRANSACTIONAL:
+                continue
+            if partition.mode in (None, Mode.ACTIVE_STANDBY):
+                yield partition, (header.producer_id, header.producer_epoch)
+            else:  # the log refuses it, but some clients do not show the reason
+                broker.warnings.add("transaction", f"topic {name}: {NO_TRANSACTIONS.message}", now)
 
 
 def detached(topic: TopicProduceData) -> TopicProduceData:

@@ -1,4 +1,4 @@
-"""Transactions at a standalone broker without sockets: races, power failures and ACLs."""
+"""Transactions at a broker without sockets: races, power failures and ACLs."""
 
 from pathlib import Path
 from random import Random
@@ -6,12 +6,15 @@ from zipfile import ZipFile
 
 import pytest
 from broker_harness.nodes import Node, decode, fetch_request
+from broker_harness.replicated_world import World
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
+from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.replies import Reply
 from orderwire.broker.security.acls import (
     Binding,
@@ -32,6 +35,7 @@ from orderwire.broker.wire.generated.end_txn import EndTxnRequest
 from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
 from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
 from orderwire.broker.wire.generated.list_transactions import ListTransactionsRequest
+from orderwire.broker.wire.marker import Marker
 from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
@@ -285,3 +289,35 @@ def test_every_request_checks_its_acl():
     (topic,) = session.ask(ApiKey.DESCRIBE_PRODUCERS, 0, body).topics
     assert topic.partitions[0].error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     assert session.end(commit=True) == ErrorCode.NONE
+
+
+def test_transactions_are_refused_during_a_rolling_upgrade():
+    world = World("active-standby")
+    world.cluster.upgraded = False
+    _, found = world.send(ApiKey.FIND_COORDINATOR, 3, FindCoordinatorRequest("x", 1))
+    _, initialised = world.send(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("x", 1_000))
+    assert "upgraded" in decode(ApiKey.FIND_COORDINATOR, 3, found).error_message
+    error = decode(ApiKey.INIT_PRODUCER_ID, 4, initialised).error_code
+    assert error == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+
+
+def test_a_marker_for_another_leader_epoch_is_not_written():
+    world, results = World("active-standby"), []
+    partition, detail = world.partition, msgpack.encode(Marker(1, 0, True, 0))
+    for epoch, written in ((partition.leader_epoch - 1, 0), (partition.leader_epoch, 1)):
+        world.broker.transactions.answer(
+            Question.WRITE_MARKER, partition, epoch, detail, results.append, world.now
+        )
+        assert len(world.replica.asked) == written
+    assert [each.error for each in results] == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
+
+
+def test_a_snapshot_keeps_an_open_transaction(monkeypatch):
+    monkeypatch.setattr("orderwire.broker.internal_topics.SNAPSHOT_FROM_BYTES", 1_000)
+    session = opened()
+    for number in range(30):
+        session.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(f"id-{number % 3}", 1_000))
+    assert session.node.broker.partition("__transaction_state", 0).log.start_offset > 2
+    session.restart(0)
+    assert session.end(commit=True) == ErrorCode.NONE
+    assert [session.outcome(0), session.outcome(1)] == ["committed"] * 2
