@@ -1,4 +1,4 @@
-"""The transactions of one partition: which are open, which were aborted, and who is fenced.
+"""The transactions of one partition: open and aborted ones, and the epochs that fence producers.
 
 All of it follows from the log's batches. It is saved and rebuilt as part of the producer state.
 """
@@ -61,7 +61,7 @@ class TransactionIndex:
         self.open: dict[int, int] = {}
         """The first offset of each producer's open transaction, ascending."""
         self.verdict: tuple[int, int] | Refused = UNVERIFIED
-        """Who may open a transaction with the next append (producer id and epoch), or why not."""
+        """The producer id and epoch verified for the next append, or the reason to refuse it."""
         self._ending: deque[tuple[int, int]] = deque(maxlen=_UNCOMMITTED_MARKERS_MAX)
         """First and marker offset of transactions whose marker may not be replicated yet."""
         self._aborted = bytearray()
