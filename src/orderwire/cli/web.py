@@ -91,7 +91,6 @@ JOIN_S = 5.0
     metavar="HOST:PORT",
     help="IPv4 address for discovery, which the participants must be able to reach.",
 )
-@click.option("--interest-only", is_flag=True, help="Set this if the participants do.")
 @protected
 @zookeeper_options
 @click.option("--json", "as_json", is_flag=True, help="Print the URL as JSON once listening.")

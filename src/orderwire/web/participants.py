@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from statistics import median
 
 import msgspec
+from msgspec.structs import replace
 
 from orderwire.aio.discovery.local import has_local_members
 from orderwire.aio.net.addresses import join_address, looked_up_ipv4
@@ -49,7 +50,7 @@ class Participants:
         self._members = members
         self._discovering: Discovering | None = None
         self._local = False
-        self._failure = ""
+        self._excluded = False
         self._previous: dict[int, Report] = {}
         self._history: deque[Row] = deque(maxlen=HISTORY_MAX)
 
@@ -75,10 +76,10 @@ class Participants:
             await discovering.close()
 
     async def _peers(self) -> list[Peer]:
-        if failure := self._failure:
-            self._failure = ""
+        if self._excluded:  # as a rule, because the members use the other value
+            self._excluded = False
+            self._settings = replace(self._settings, interest_only=not self._settings.interest_only)
             await self._leave()
-            raise RemoteProtocolError(failure)
         # An occupied local domain would keep new participants from joining a later `orderwire up`.
         if self._local and self._discovering is not None and not self._discovering.peers:
             await self._leave()
@@ -95,7 +96,7 @@ class Participants:
                 settings,
                 found=lambda _: None,
                 lost=lambda _: None,
-                failed=lambda why: setattr(self, "_failure", why),
+                failed=lambda _: setattr(self, "_excluded", True),
             )
             await discovering.open()
             self._discovering = discovering

@@ -113,7 +113,7 @@ async def test_the_console_is_no_member_reader_or_traced_peer(tmp_path, interest
     topic, met = Topic("t", Fifo()), []
     async with domain("default") as server, AsyncExitStack() as stack:
         options = {"bootstrap": server, "interest_only": interest_only}
-        source = await stack.enter_async_context(watching(**options))
+        source = await stack.enter_async_context(watching(bootstrap=server))
         assert (await source.poll()).summary["participants"] == 0
         options["trace"] = Trace(run="run", path=tmp_path)
         ana = Participant("ana", on_member=lambda *change: met.append(change), **options)
@@ -124,7 +124,7 @@ async def test_the_console_is_no_member_reader_or_traced_peer(tmp_path, interest
             assert (writer.write(b"x").members, writer.matched) == (1, 1)
             await reader.read(60)
             assert (sorted(ana.members), met) == (["ana", "ben"], [("ben", True)])
-            assert ana.counters.malformed == 0
+            assert ana.counters.malformed == ana.discovery_counters.malformed == 0
     report, violations = audit(find_source(str(tmp_path)))
     assert violations.num_rows == 0
     assert [run.incomplete for run in report.runs] == [[], []]

@@ -78,6 +78,7 @@ def test_foreign_hosts_sites_and_writes_are_refused(api):
     assert "invalid request" in api.get("audit", source=__file__)["error"]
 
 
+@pytest.mark.extended
 def test_tls_login_and_throttling(tmp_path):
     cert, key = (ca := Authority(tmp_path, "web")).issue("web")
     (users := tmp_path / "users").touch(0o600)

@@ -10,16 +10,8 @@ const CHARTS = [
 ];
 let plotly = null;
 
-function loadPlotly() {
-  plotly ??= new Promise((loaded, failed) => {
-    const onerror = () => {
-      plotly = null;
-      failed(new Error("cannot load the chart library"));
-    };
-    document.head.append(h("script", { src: "plotly.js", onload: loaded, onerror }));
-  });
-  return plotly;
-}
+const loadPlotly = () =>
+  (plotly ??= new Promise((onload, onerror) => document.head.append(h("script", { src: "plotly.js", onload, onerror }))));
 
 function draw(plot, series, history) {
   const colour = (name) => getComputedStyle(plot).getPropertyValue(`--${name}`);
@@ -53,12 +45,12 @@ function draw(plot, series, history) {
 function charts() {
   const plots = CHARTS.map(() => h("div", { class: "plot" }));
   let history = [];
-  const redraw = () => plots.forEach((plot, index) => plot.clientWidth && history.length && draw(plot, CHARTS[index][1], history));
+  const redraw = () => plots.forEach((plot, index) => window.Plotly && plot.clientWidth && history.length && draw(plot, CHARTS[index][1], history));
   const node = h("div", { class: "charts" }, CHARTS.map(([heading], index) => card(heading, null, plots[index])));
   new ResizeObserver(redraw).observe(node);
   async function refresh() {
-    [{ history }] = await Promise.all([get("live"), loadPlotly()]);
-    redraw();
+    ({ history } = await get("live"));
+    loadPlotly().then(redraw, () => plots.forEach((plot) => plot.replaceChildren(empty("No chart", "plotly.js did not load; reload the page."))));
   }
   return { node, refresh };
 }
