@@ -534,7 +534,9 @@ class Discovering:
             self.backbones.note(indication)
 
     def _record(self, recorder: DiscoveryRecorder, indication: object, now: int) -> None:
-        if isinstance(indication, Learnt | Listed) and is_observer(indication):
+        if isinstance(indication, Learnt | Listed) and is_observer(
+            indication.map if isinstance(indication, Learnt) else indication.summary
+        ):
             return  # it has no trace, which would leave the audit incomplete
         if isinstance(indication, Joined) and self._journal is not None:
             self._journal.begin(indication.id, now)  # it has lost its id: another participant
@@ -663,6 +665,8 @@ class Discovering:
 
     def _unreadable(self, identity: int, inc: int, record: MapRecord) -> None:
         """Count a MAP that could not be read."""
+        if is_observer(record):  # it adopts the domain's kind
+            return
         self.malformed += 1
         if not self._kinds.met(identity, inc, record):
             _LOG.warning("the announcement (MAP) of %s is malformed", identity)
@@ -670,7 +674,8 @@ class Discovering:
     def _incarnations(self) -> list[int]:
         """Return ours and those of the members that we can read."""
         assert self._core is not None
-        return [self._core.roster.inc, *(peer.inc for peer in self.peers.values())]
+        own = 1 << 64 if self._settings.observer else self._core.roster.inc  # never the oldest
+        return [own, *(peer.inc for peer in self.peers.values())]
 
     def _consider(self, peer: Peer) -> None:
         """Share data with this member, or no longer."""

@@ -2,18 +2,19 @@
 
 import ipaddress
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
 import msgspec
 
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.pubsub.endpoint import Address
-from orderwire.discovery.commands import Learnt
 from orderwire.discovery.domains import ENTRANCE_PROPERTY
 from orderwire.discovery.interest import Listed
 from orderwire.discovery.map_codec import decode, partial
 from orderwire.discovery.maps import PATTERN_MARK, EndpointData, EndpointKind, Map, ParticipantData
 from orderwire.discovery.messages import MapRecord
+from orderwire.discovery.summaries import Summary, decode_summary
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.participant.topics import Pattern
 
@@ -159,14 +160,15 @@ def read_summary(listed: Listed, known: tuple[EndpointData, ...], domain: str) -
     return Peer(ProcessId(listed.id), listed.inc, whole, listed.addr, address, offers, domain)
 
 
-def is_observer(member: Learnt | Listed) -> bool:
-    """Whether an announcement is that of a web console."""
-    if isinstance(member, Listed):
-        return OBSERVER in (member.summary.participant or ParticipantData("")).properties
-    try:
-        return OBSERVER in partial(member.map, lambda _: False).participant.properties
-    except RemoteProtocolError:
-        return False
+def is_observer(announced: MapRecord | Summary) -> bool:
+    """Whether a MAP or summary is that of a web console."""
+    if isinstance(announced, Summary):
+        return announced.participant is not None and OBSERVER in announced.participant.properties
+    with suppress(RemoteProtocolError):
+        return OBSERVER in partial(announced, lambda _: False).participant.properties
+    with suppress(RemoteProtocolError):
+        return is_observer(decode_summary(announced))
+    return False
 
 
 class ForeignPeer(Peer):
