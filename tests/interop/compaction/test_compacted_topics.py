@@ -83,7 +83,7 @@ def survivors(address, delete_retention_ms):
 
 
 def test_the_same_records_survive_as_on_kafka(tmp_path):
-    with BrokerProcess.start(tmp_path / "data", *QUICK) as broker:
+    with BrokerProcess.start(tmp_path / "orderwire", *QUICK) as broker:
         ours = [survivors(broker.address, ms) for ms in (3_600_000, 0)]
     with running_kafka(tmp_path) as address:
         assert ours == [survivors(address, ms) for ms in (3_600_000, 0)]
