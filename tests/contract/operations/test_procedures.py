@@ -19,6 +19,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition, admin
 from snippets import ROOT, snippets
 
 from orderwire.aio.child_process import reap, spawn
+from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
@@ -270,6 +271,22 @@ def test_lose_a_zookeeper_server_replace_a_broker_back_up_and_restore(tmp_path):
         assert [
             len(records) - len(traffic.consumed[key]) for key, records in stored(client).items()
         ] == [1] * len(PARTITIONS)
+
+
+def test_back_up_and_restore_a_standalone_broker(tmp_path):
+    def run(text):
+        script = documented("recovery.md", text).replace("/var/lib/orderwire", str(tmp_path))
+        subprocess.run(["bash", "-ec", script], cwd=tmp_path, check=True)
+
+    with BrokerProcess.start(tmp_path / "broker") as broker:
+        released.run("topic", "write", "t", "--bootstrap", broker.address, stdin="kept\n")
+    run("-czf")
+    with BrokerProcess.start(tmp_path / "broker") as broker:
+        released.run("topic", "delete", "t", "--bootstrap", broker.address)
+    run("-xpzf")
+    with BrokerProcess.start(tmp_path / "broker") as broker:
+        read = CliRunner().invoke(main, ["topic", "read", "t", "--bootstrap", broker.address])
+    assert read.stdout.strip() == "kept"
 
 
 def test_rolling_upgrade_under_traffic(tmp_path):
