@@ -87,20 +87,18 @@ class LaneIntake:
             producers.asked[producer_id].append(request)
             return []
         owner = producers.bound.get(producer_id)
-        effects: Effects = []
         if self._replica.original is not None:
             owner = producers.decide(producer_id, self._replica.me, self._replica.isr)
-            effects = self._replica.original.probe(BrokerId(owner), now)
         elif owner is None and sequence == 0:
             producers.bind(producer_id, self._replica.me)
             owner = self._replica.me
         elif owner is None or owner not in self._replica.isr:
             return self._ask(producer_id, request, records)
         elif owner != self._replica.me and owner not in self._replica.links:
-            return self._ask(producer_id, request, records)  # so that the leader probes it
+            return self._ask(producer_id, request, records)  # the leader may not know the binding
         if owner == self._replica.me:
             return self._append(request, records, now)
-        return effects + self._hand_on(BrokerId(owner), request, records)
+        return self._hand_on(BrokerId(owner), request, records)
 
     def _ask(self, producer_id: int, request: Request, records: Buffer) -> Effects:
         original = self._replica.office.original
@@ -152,11 +150,9 @@ class LaneIntake:
         """As the original, say which lane a producer belongs to."""
         original = self._replica.original
         owner = UNDECIDED
-        effects: Effects = []
         if original is not None and message.epoch == original.epoch:
             owner = self._replica.producers.decide(message.producer_id, source, self._replica.isr)
-            effects = original.probe(BrokerId(owner), now)
-        return [*effects, Tell(source, LaneBound(message.epoch, message.producer_id, owner))]
+        return [Tell(source, LaneBound(message.epoch, message.producer_id, owner))]
 
     def bound(self, source: BrokerId, message: LaneBound, now: Instant) -> Effects:
         """Let what waited for the original's answer go where it says."""

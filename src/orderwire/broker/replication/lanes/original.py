@@ -202,17 +202,6 @@ class LaneOriginal:
             return []
         return self.go_on(now)
 
-    def probe(self, member: BrokerId, now: Instant) -> Effects:
-        """Open a round, even an empty one, if the owner of a producer's lane is unreachable.
-
-        Only a round removes it from the ISR, and the producer cannot write until then.
-        """
-        if member == self._me or member in self._replica.links:
-            return []
-        if not (self._complete and self.recovered) or self._replica.office.leaving is not None:
-            return []
-        return self._order(now)
-
     # What follows.
 
     def go_on(self, now: Instant) -> Effects:

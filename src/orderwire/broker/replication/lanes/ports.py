@@ -38,9 +38,6 @@ class LeaderRole(Protocol):
     def lacks(self, source: BrokerId, end_offset: int, now: Instant) -> Effects:
         """Remove a member from the ISR if its log lacks committed records."""
 
-    def probe(self, member: BrokerId, now: Instant) -> Effects:
-        """Open a round if a member is unreachable, so that it leaves the ISR."""
-
     def fetched(self, source: BrokerId) -> None:
         """Record that a member has fetched to the end of the log."""
 

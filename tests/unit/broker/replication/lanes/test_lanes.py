@@ -300,14 +300,16 @@ def test_a_batch_of_a_producer_of_another_lane_is_forwarded_there(side: Side) ->
 
 
 @pytest.mark.parametrize("receiver", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("leader_forgot", [False, True])
 @pytest.mark.parametrize("known", [False, True])
-def test_the_only_producer_continues_when_its_lane_owner_dies(side, receiver, known):
+def test_the_only_producer_continues_when_its_lane_owner_dies(side, receiver, leader_forgot, known):
     side.produce(1, batch("p0", producer=7, sequence=0))
     side.settle()
+    if leader_forgot:  # as after a restart
+        side.replicas[0].producers.bound.clear()
     side.crash(1, known=known)
-    refused = side.produce(receiver, batch("p1", producer=7, sequence=1))
+    side.produce(receiver, batch("p1", producer=7, sequence=1))
     side.settle(5 * NS_PER_S)
-    assert side.error(refused) is ErrorCode.NOT_LEADER_OR_FOLLOWER
     again = side.produce(receiver, batch("p1", producer=7, sequence=1))
     side.settle(NS_PER_S)
     assert side.offset(again) == 1
