@@ -70,7 +70,7 @@ class Cleaner:
             try:
                 job = Compaction(
                     log,
-                    partition.high_watermark,
+                    (partition.replica or partition).high_watermark,
                     now // NS_PER_MS,
                     keys_max=broker.settings.cleaner_keys_max,
                     spare_bytes=broker.space.spare_bytes if broker.space else lambda: UNLIMITED,

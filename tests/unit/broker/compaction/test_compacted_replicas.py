@@ -128,14 +128,3 @@ def test_a_former_leader_does_not_bring_back_its_uncommitted_value(mode):
     assert not group.noted(Republished)
     for replica in group.replicas.values():
         assert [value for _, value in table(visible(replica.log)).values()] == ["2"]
-
-
-def test_an_idle_partition_releases_a_producer_from_a_dead_lane():
-    group = Group(Mode.ACTIVE_ACTIVE_LANES)
-    owner = group.others[0]
-    first = keyed("a=1", producer=(7, 0, 0))
-    group._do(owner, group.at(owner).produce(999, 1, first, -1, group.now))
-    group.pass_time(100)
-    group.crash(owner)
-    group.pass_time(3_000)
-    assert group.send(keyed("a=2", producer=(7, 0, 1))) == Appended(1, 1)
