@@ -4,6 +4,7 @@ import struct
 from random import Random
 
 import pytest
+from broker_harness.compacted import keyed, visible
 from broker_harness.logs import batch
 from broker_harness.nodes import Node, decode, fetch_request
 
@@ -245,3 +246,12 @@ def test_a_consumer_that_waits_is_woken_by_a_run() -> None:
     twin.node.collect()
     woken = decode(ApiKey.FETCH, 12, twin.node.late[token])
     assert woken.responses[0].partitions[0].high_watermark == 5
+
+
+def test_a_run_ends_at_a_keyless_record_of_a_compacted_topic() -> None:
+    topics = TopicSettings(configs={"cleanup.policy": "compact"})
+    twin = Twin(runs=True, settings=BrokerSettings(flush=Flush.NONE, topics=topics))
+    batches = [keyed("a=1"), keyed("b=1"), batch(b"v1"), keyed("c=1")]
+    twin.serve([twin.frame(9, number, each) for number, each in enumerate(batches)])
+    assert twin.together[0] == 2
+    assert list(visible(twin.node.broker.partition("t", 0).log).values()) == ["a=1", "b=1", "c=1"]

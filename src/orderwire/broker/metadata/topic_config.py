@@ -472,7 +472,7 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             ConfigType.STRING,
             "republish",
             "Active-active: republish, quarantine or drop batches whose offsets were committed "
-            "without them.",
+            "without them. A compacted topic quarantines instead of republishing.",
             _one_of("republish", "quarantine", "drop"),
         ),
         ConfigKey(

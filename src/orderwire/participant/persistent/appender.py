@@ -265,7 +265,9 @@ class Appender:
     def _reporter(self, stream: Stream) -> Callable[[Any, Any], None]:
         def report(error: Any, _: Any) -> None:
             if error is not None:
-                self.fail(stream, error.str())
+                invalid = error.code() == kafka().KafkaError.INVALID_RECORD
+                hint = " (a compacted topic requires key=)" if invalid else ""
+                self.fail(stream, error.str() + hint)
             elif stream.sizes:
                 stream.acknowledged += 1
                 self._samples -= 1
