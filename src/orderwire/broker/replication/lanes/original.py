@@ -452,8 +452,10 @@ class LaneOriginal:
             return []
         if self.phase is Phase.COPYING:
             return [] if self._source is None else [self._source]
-        if self._complete:
-            return []
+        if self._complete:  # a producer that is bound to an unreachable lane starts no round
+            replica = self._replica
+            away = [each for each in isr if each != self._me and each not in replica.links]
+            return [each for each in away if each in replica.producers.bound.values()]
         return sorted(
             each
             for each in self.members
