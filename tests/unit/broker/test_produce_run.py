@@ -253,5 +253,5 @@ def test_a_run_ends_at_a_keyless_record_of_a_compacted_topic() -> None:
     twin = Twin(runs=True, settings=BrokerSettings(flush=Flush.NONE, topics=topics))
     batches = [keyed("a=1"), keyed("b=1"), batch(b"v1"), keyed("c=1")]
     twin.serve([twin.frame(9, number, each) for number, each in enumerate(batches)])
-    assert twin.together[0] == 2
+    assert twin.together == [1, 1]  # the first batch of a log is served alone
     assert list(visible(twin.node.broker.partition("t", 0).log).values()) == ["a=1", "b=1", "c=1"]
