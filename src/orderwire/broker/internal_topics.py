@@ -16,6 +16,8 @@ import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogDamaged, Refused, StorageError, StorageFull
+from orderwire.broker.log.model import UNLIMITED
+from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
@@ -34,6 +36,8 @@ SNAPSHOT_PART_BYTES = 4 << 20
 """A snapshot is written in parts of about this size, with other changes between them."""
 SNAPSHOT_FROM_BYTES = 8 << 20
 """A partition gets a snapshot when it exceeds this size and twice the size of its last one."""
+_FULL_DISK_SNAPSHOT_FROM_BYTES = 32 << 10
+"""The same for a standalone broker on a full disk, which must reuse the little space it has."""
 RELOAD_NS = NS_PER_S
 """Delay before a shard that failed to write is replayed."""
 INTERNAL_CONFIGS = {
@@ -55,6 +59,7 @@ class ShardHost(PartitionOwner, Protocol):
     """What shards need to persist their state and respond to requests."""
 
     parked: ParkedRequests
+    space: DiskSpace | None
     warnings: OperatorWarnings
 
     @property
@@ -283,7 +288,8 @@ class StateShard(ABC):
         records, self._records = self._records, []
         self._writing, self._waiters = self._waiters, []
         data = build_batches(records, now // NS_PER_MS)
-        is_long = self._bytes > max(SNAPSHOT_FROM_BYTES, 2 * self._snapshot_bytes)
+        threshold = _FULL_DISK_SNAPSHOT_FROM_BYTES if self._lacks_space else SNAPSHOT_FROM_BYTES
+        is_long = self._bytes > max(threshold, 2 * self._snapshot_bytes)
         if is_long and self._snapshot_end is None and self._snapshot_left is None:
             self._snapshot_left = deque(self.ids())
             self._snapshot_after = len(records)
@@ -303,6 +309,11 @@ class StateShard(ABC):
             self._broker.replicas.produce(self.partition, self, 0, 0, data, -1, now)
             self._reload_if_failed(now)
 
+    @property
+    def _lacks_space(self) -> bool:
+        space = self._broker.space
+        return self.partition.replica is None and space is not None and space.full is not None
+
     def _part(self, left: deque[str]) -> Iterator[Record]:
         size = 0
         while left and size < SNAPSHOT_PART_BYTES:
@@ -313,6 +324,8 @@ class StateShard(ABC):
     def _append(self, data: bytearray, now: Instant) -> Appended | Refused:
         partition = self.partition
         try:
+            if self._snapshot_after is not None:  # so that trimming frees all earlier bytes
+                partition.log.roll_if_older(UNLIMITED)
             result = partition.log.append(data, LEADER_EPOCH, now // NS_PER_MS, internal=True)
         except StorageError as error:
             result = Refused(ErrorCode.KAFKA_STORAGE_ERROR, str(error))

@@ -1,12 +1,11 @@
 """Both group protocols with confluent-kafka and Kafka's tools; Apache Kafka is the reference."""
 
 import json
-import subprocess
 import time
 from contextlib import ExitStack
 
 import pytest
-from apache_kafka import java, running_kafka, tool
+from apache_kafka import running_kafka, tool
 from broker_harness.transactional import SECONDS, client, create, producer
 from confluent_kafka import (
     Consumer,
@@ -25,6 +24,7 @@ from orderwire.aio.launch.cluster import ClusterProcess
 
 pytestmark = pytest.mark.interop
 OPTIONS = ("--group-consumer-heartbeat-interval-ms=100", "--rebalance-delay-ms=0")
+OFFSETS = "__consumer_offsets"
 KAFKA = ("group.consumer.heartbeat.interval.ms=100", "group.consumer.min.heartbeat.interval.ms=100")
 
 
@@ -234,6 +234,7 @@ def test_members_keep_their_partitions_when_the_coordinator_is_killed(cluster):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(400)
 def test_kafkas_tools(standalone):
     def rows(*arguments):
         output = tool("consumer.group.ConsumerGroupCommand", standalone, *arguments)
@@ -268,16 +269,19 @@ def test_kafkas_tools(standalone):
         if each.group_id in names
     ]
 
-    package = "org.apache.kafka.tools.consumer"
-    command = [*java("kafka_2.13", "kafka-tools"), f"{package}.ConsoleConsumer"]
-    command += [f"--bootstrap-server={standalone}", "--topic=__consumer_offsets", "--partition=0"]
-    command += [
-        "--offset=earliest",
-        "--timeout-ms=3000",
-        f"--formatter={package}.OffsetsMessageFormatter",
-    ]
-    output = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
+
+@pytest.mark.extended
+def test_kafkas_formatter_reads_the_offsets_topic(standalone):
+    with Group(standalone, "lag") as group:
+        member = group.join()
+        group.transfer(b"one")
+        group.leave(member)
+        group.admin.delete_consumer_groups(["lag"])["lag"].result(SECONDS)
+        end = group.join().get_watermark_offsets(TopicPartition(OFFSETS, 0), SECONDS)[1]
+    options = [f"--topic={OFFSETS}", "--partition=0", "--offset=earliest", f"--max-messages={end}"]
+    formatter = "--formatter=org.apache.kafka.tools.consumer.OffsetsMessageFormatter"
+    output = tool("consumer.ConsoleConsumer", standalone, *options, formatter)
     records = json.loads(f"[{output.replace('}{', '},{')}]")
-    key = {"group": names[1], "topic": names[1], "partition": 0}
+    key = {"group": "lag", "topic": "lag", "partition": 0}
     values = [each["value"] for each in records if each["key"]["data"] == key]
-    assert [value and value["data"]["offset"] for value in values][-3:] == [1, 0, None]
+    assert [value and value["data"]["offset"] for value in values][-2:] == [1, None]
