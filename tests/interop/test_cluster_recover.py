@@ -114,11 +114,16 @@ def test_a_standalone_broker_becomes_a_member_and_survives_a_wipe(
         "sasl.password": "toor-toor",
     }
     rule = ("TOPIC", "t", "LITERAL", "User:eve", "*", "READ", "DENY")
+    keep = kafka.ConfigEntry(
+        "log.retention.ms", "-1", incremental_operation=kafka.AlterConfigOpType.SET
+    )
+    retention = kafka.ConfigResource("broker", "1", incremental_configs=[keep])
     with BrokerProcess.start(data, *secure, f"--users={users}") as broker:
         records = produce(broker.address, "t", 5, **login)
         group_offset(broker.address, "t", commit=4, **login)
         admin = kafka.AdminClient({"bootstrap.servers": broker.address, **login})
         results(admin.create_acls([kafka.AclBinding(*rule)]))
+        results(admin.incremental_alter_configs([retention]))
 
     def check(address: str) -> None:
         count = len(records) + 2
@@ -127,6 +132,7 @@ def test_a_standalone_broker_becomes_a_member_and_survives_a_wipe(
         assert group_offset(address, "t", **login) == 4
         admin = kafka.AdminClient({"bootstrap.servers": address, **login})
         assert len(admin.describe_acls(kafka.AclBindingFilter(*rule)).result(60)) == 1
+        assert admin.describe_configs([retention])[retention].result(60)[keep.name].value == "-1"
 
     member = f"--zookeeper={zookeeper}/first"
     with pytest.raises(BrokerDidNotStart, match=r"standalone broker.*cluster recover"):
