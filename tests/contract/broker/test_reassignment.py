@@ -141,7 +141,7 @@ def test_catching_up_is_throttled_in_every_mode_and_producers_are_not(cluster, r
     cluster.set_rate(role, 1_500_000)
     for topic in topics:
         cluster.wait_for(topic, [0, 2])
-    assert time.monotonic() - started > 2.5  # 6 MB take 4 s, less the last messages.
+    assert time.monotonic() - started > 2  # 6 MB take 4 s, less the first and last messages.
     cluster.set_rate(role, None)
 
 

@@ -44,11 +44,14 @@ from orderwire.broker.replication.effects import (
     Switch,
     Unlock,
 )
+from orderwire.broker.replication.leadership import PRECEDENCE_NS
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_S
 
 EFFECTS_MAX = 256
 """What one replica may have asked for that is not done yet."""
+FIRST_TURN_S = PRECEDENCE_NS / NS_PER_S
+"""A released name: `Office` now decides how long an election waits."""
 _READS_MAX = 16
 """Readings in a row that are torn by changes before ZooKeeper is left in peace for a moment."""
 

@@ -235,6 +235,8 @@ class FollowedTopics:
                 except NoZnode:
                     raise missing from None
                 found = decode_topic(topic.name, znode.data)
+                if found.topic_id != topic.topic_id:
+                    raise missing
                 if found == written:  # The response to an earlier attempt was lost.
                     return
                 merged = topic if found == base else merge_changes(base, topic, found)

@@ -43,9 +43,9 @@ class _Quota:
         return partition.index in self.partitions.get(partition.topic_id, ())
 
     def refill(self, rate: int, now: Instant) -> None:
-        earned = rate * (now - self._filled_at) / NS_PER_S
+        earned = rate * max(now - self._filled_at, 0) / NS_PER_S
         self.credit = min(self.credit + earned, rate * _BURST_NS / NS_PER_S)
-        self._filled_at = now
+        self._filled_at = max(now, self._filled_at)
 
 
 class Throttle:
@@ -97,17 +97,16 @@ class Throttle:
         """Account for a message to or from `peer`. If True, `deliver` passes it on later."""
         if records := getattr(message, "records", None) or getattr(message, "data", None):
             paying = self._leader if outgoing else self._follower
-            if self._applies(paying, partition, peer, now):
+            if self._applies(paying, partition, peer):
+                self._refill(paying, now)
                 paying.credit -= len(records)
         quota, key = self._follower if outgoing else self._leader, (partition, peer)
-        if (
-            isinstance(message, _REQUESTS)
-            and self._applies(quota, partition, peer, now)
-            and (quota.delayed or quota.credit < 0)
-        ):
-            quota.delayed[key] = deliver
-            self.due = self.due or Instant(now + _TICK_NS)
-            return True
+        if isinstance(message, _REQUESTS) and self._applies(quota, partition, peer):
+            self._refill(quota, now)
+            if quota.delayed or quota.credit < 0:
+                quota.delayed[key] = deliver
+                self.due = self.due or Instant(now + _TICK_NS)
+                return True
         if earlier := quota.delayed.pop(key, None):  # Keep the order of messages.
             earlier(now)
         return False
@@ -123,7 +122,7 @@ class Throttle:
             for key in list(quota.delayed):
                 if not self._broker.has(key[0]):
                     quota.delayed.pop(key, None)
-                elif min(allowance, quota.credit) >= 0 or not self._applies(quota, *key, now):
+                elif min(allowance, quota.credit) >= 0 or not self._applies(quota, *key):
                     allowance -= THROTTLED_BYTES
                     if deliver := quota.delayed.pop(key, None):
                         deliver(now)
@@ -131,13 +130,10 @@ class Throttle:
         self.due = Instant(now + _TICK_NS) if waiting else None
         self._update()
 
-    def _applies(self, quota: _Quota, partition: Partition, peer: BrokerId, now: Instant) -> bool:
+    def _applies(self, quota: _Quota, partition: Partition, peer: BrokerId) -> bool:
         view = None if partition.replica is None else partition.replica.view
         follower = peer if quota is self._leader else self._me
-        if view is None or follower in view.isr or not quota.covers(partition):
-            return False
-        self._refill(quota, now)
-        return True
+        return view is not None and follower not in view.isr and quota.covers(partition)
 
     def _refill(self, quota: _Quota, now: Instant) -> None:
         quota.refill(int(self._broker.dynamic.value(quota.rate_key, self._me)), now)

@@ -72,6 +72,7 @@ class Office:
         self._wait_until: Instant | None = None
         """Until then the preferred original goes first."""
         self._first_until: Instant | None = None
+        """When the preferred leader's precedence in the first election ends."""
         self._waited = -2
         """In this epoch it has had its time, or has just gone."""
         self._losing: tuple[Lose, Instant] | None = None
