@@ -7,6 +7,7 @@ from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replication_cores import CORES
 
 from orderwire.broker.compaction.job import compact
+from orderwire.broker.coordination.recovery import summarize_replica
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, MemoryStorage
 from orderwire.broker.log.storage import LogOutdated
@@ -128,3 +129,13 @@ def test_a_former_leader_does_not_bring_back_its_uncommitted_value(mode):
     assert not group.noted(Republished)
     for replica in group.replicas.values():
         assert [value for _, value in table(visible(replica.log)).values()] == ["2"]
+
+
+@every_mode
+def test_cluster_recovery_does_not_mistake_compaction_for_divergence(mode):
+    group = Group(mode)
+    group.write("a=1 b=1", "a=2", "c=1")
+    group.compact(0)
+    compacted, whole = (summarize_replica(group.files[each]) for each in (0, 1))
+    assert compacted.covers(whole, ())
+    assert whole.covers(compacted, ())
