@@ -6,7 +6,9 @@ import msgspec
 
 from orderwire.broker.coordination.directory import PartitionState
 from orderwire.broker.log import LogDamaged, Storage
+from orderwire.broker.log.compaction_state import COMPACTION
 from orderwire.broker.log.cutting import EPOCHS
+from orderwire.broker.log.empty import is_compacted
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.segment import LOG, segment_name
 from orderwire.broker.replication.durable_state import Kept
@@ -78,7 +80,8 @@ def summarize_replica(storage: Storage) -> ReplicaSummary:
     starts = {
         offset: epoch
         for epoch, offset in history.entries
-        if mode is not Mode.ACTIVE_ACTIVE or offset < committed
+        if (mode is not Mode.ACTIVE_ACTIVE or offset < committed)
+        and COMPACTION not in names  # compaction changes checksums, differently on each replica
     }
     first_batches, end = {}, 0
     for base, following in zip(bases, [*bases[1:], None], strict=False):
@@ -86,7 +89,8 @@ def summarize_replica(storage: Storage) -> ReplicaSummary:
             end = base
             for header in _headers(storage, base):
                 # A log copied after retention begins in the middle of its first epoch.
-                if end in starts and (end == 0 or end > history.entries[0][1]):
+                first = end in starts and (end == 0 or end > history.entries[0][1])
+                if first and not is_compacted(header):
                     first_batches[starts[end]] = end, header.crc
                 end = header.last_offset + 1
     return ReplicaSummary(
