@@ -7,6 +7,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -76,10 +77,13 @@ def _kill(target: Target, *brokers: int) -> list[int]:
 
 
 def _restart(target: Target, brokers: Sequence[int]) -> None:
-    for broker in brokers:
+    def restart(broker: int) -> None:
         if not target.cluster.brokers[broker].is_running:
             target.cluster.restart(broker)
             target.wires.reopen(broker)
+
+    with ThreadPoolExecutor(len(brokers)) as starters:
+        list(starters.map(restart, brokers))
 
 
 def _last(target: Target, least_s: float, most_s: float) -> None:
@@ -332,14 +336,17 @@ def move(target: Target) -> Iterator[list[int]]:
 
 def move_and_kill(target: Target) -> Iterator[list[int]]:
     """A broker is killed during a move, which must still complete."""
-    steps = move(target)
-    next(steps)
-    _last(target, 0, 0.3)
-    gone = _kill(target, target.draw.choice(target.brokers))
-    yield gone
-    _last(target, 0, 2 * target.session_s)
-    _restart(target, gone)
-    next(steps, None)
+    moves = target.moves
+    assert moves is not None
+    plan = moves.changed(moves.sample(), remove=1, add=1)
+    with moves.disturbed(plan):
+        moves.start(plan)
+        _last(target, 0, 0.3)
+        gone = _kill(target, target.draw.choice(target.brokers))
+        yield gone
+        _last(target, 0, 2 * target.session_s)
+        _restart(target, gone)
+        moves.finish(plan, "moved")
 
 
 def move_and_cancel(target: Target) -> Iterator[list[int]]:
@@ -350,16 +357,17 @@ def move_and_cancel(target: Target) -> Iterator[list[int]]:
     plan = moves.changed(before, remove=1, add=1)
     place = min(plan)
     (new,) = {*plan[place]} - {*before[place]}
-    if target.draw.random() < 0.7:
-        target.wires.stall(*(wire(new, each) for each in target.brokers if each != new))
-    try:
-        moves.start(plan)
-        yield []
-        _last(target, 0, 0.5)
-        moves.start(dict.fromkeys(plan))
-    finally:
-        target.wires.heal()
-    moves.finish_cancelled(before, plan)
+    with moves.disturbed(plan):
+        if target.draw.random() < 0.7:
+            target.wires.stall(*(wire(new, each) for each in target.brokers if each != new))
+        try:
+            moves.start(plan)
+            yield []
+            _last(target, 0, 0.5)
+            moves.start(dict.fromkeys(plan))
+        finally:
+            target.wires.heal()
+        moves.finish_cancelled(before, plan)
 
 
 def resize(target: Target) -> Iterator[list[int]]:

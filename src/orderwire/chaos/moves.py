@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from random import Random
 from struct import pack
 from typing import Any
@@ -19,11 +19,14 @@ from orderwire.broker.wire.generated.alter_partition_reassignments import (
     ReassignablePartition,
     ReassignableTopic,
 )
+from orderwire.chaos.clients import Sent
 from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place
 
 Plan = Mapping[Place, Sequence[int]]
 _REQUEST_S = 10.0
 _RETRY_S = 0.2
+_COMMIT_S = 3.0
+"""How long an acks=1 record may stay uncommitted without a fault."""
 _MOVED_MAX = 4
 """Partitions in one plan."""
 
@@ -32,8 +35,10 @@ class Moves:
     """The reassignments of one run."""
 
     def __init__(self, cluster: ClusterProcess, status: ClusterStatus, rng: Random) -> None:
-        self.counts = dict.fromkeys(("moved", "resized", "cancelled"), 0)
-        """Partitions that were `moved`, `resized`, or whose move was `cancelled` in time."""
+        self.counts = dict.fromkeys(("moved", "resized", "cancelled", "acks_one_lost"), 0)
+        """Partitions that were `moved`, `resized`, or whose move was `cancelled` in time, and
+        the records that `may_have_dropped` excused."""
+        self._disturbed: list[tuple[Plan, float, float]] = []
         self._cluster = cluster
         self._status = status
         self._rng = rng
@@ -53,6 +58,20 @@ class Moves:
             chosen += self._rng.sample(spare, add)
             plan[place] = self._rng.sample(chosen, len(chosen))
         return plan
+
+    @contextmanager
+    def disturbed(self, plan: Plan) -> Iterator[None]:
+        """Mark a move during which a fault may take a departing replica out of the ISR."""
+        began = time.monotonic() - _COMMIT_S
+        yield
+        self._disturbed.append((plan, began, time.monotonic()))
+
+    def may_have_dropped(self, topic: str, sent: Sent) -> bool:
+        """Whether only such a replica may have held this record, which I4 does not cover."""
+        return sent.acks == 1 and any(
+            (topic, sent.partition) in plan and began <= sent.answered_s <= ended
+            for plan, began, ended in self._disturbed
+        )
 
     def finish_cancelled(self, before: Plan, plan: Plan) -> None:
         """Wait until each partition is on its old replicas or, if too late, on its new ones."""

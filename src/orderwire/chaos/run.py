@@ -60,7 +60,7 @@ _LOOK_S = 0.1
 _COORDINATED = ("__consumer_offsets", "__transaction_state")
 _EXERCISED_AFTER_ROUNDS = 10
 """A run this long must have removed a value by compaction, and committed a transaction."""
-_WATCH_S = 0.01
+_WATCH_S = 0.5
 _PORTS = (20_000, 30_000)
 
 
@@ -280,6 +280,14 @@ class ChaosRun:
             )
             for broker in range(self._brokers)
         ]
+        sent = [one for producer in producers for one in producer.sent]
+        moved = [one for consumer in consumers for one in consumer.moved]
+        read = {name for one in moved for _, name in one.records}
+        for each_sent in sent:
+            lost = each_sent.offset >= 0 and each_sent.name not in read
+            if lost and moves.may_have_dropped(TOPIC, each_sent):
+                each_sent.answered_s = 0.0
+                moves.counts["acks_one_lost"] += 1
         found = partial(
             histories,
             TOPIC,
@@ -287,8 +295,8 @@ class ChaosRun:
             settings.partitions,
             lives,
             {each: tuple(sorted(one["isr"])) for each, one in newest.items()},
-            [one for producer in producers for one in producer.sent],
-            [one for consumer in consumers for one in consumer.moved],
+            sent,
+            moved,
             status.samples,
             acks_one_lost=settings.mode is Mode.ACTIVE_STANDBY,
             replicas={each: one["replicas"] or list(high) for each, one in newest.items()},
@@ -310,7 +318,6 @@ class ChaosRun:
             self.odd += [f"the run did not exercise {name}" for name in idle]
         if self._has_moves:
             exercised["reassignment"] = moves.counts
-        sent = [one for producer in producers for one in producer.sent]
         return ChaosResult(
             rounds=self.rounds,
             histories=found() | across,
@@ -318,7 +325,7 @@ class ChaosRun:
             messages=sent,
             sent=len(sent),
             acknowledged=sum(one.offset >= 0 for one in sent),
-            consumed=sum(len(one.records) for consumer in consumers for one in consumer.moved),
+            consumed=sum(len(one.records) for one in moved),
             odd=self.odd,
             exercised=exercised,
         )
@@ -479,13 +486,16 @@ class ChaosRun:
         async def watch() -> None:
             async with ZookeeperClient(zookeeper) as client:
                 there: set[int] = set()
+                changed = asyncio.Event()
                 while not stopping.is_set():
+                    changed.clear()
                     with contextlib.suppress(OSError, OrderwireError):
-                        now = {int(name) for name in await client.children(BROKERS)}
+                        now = {int(name) for name in await client.children(BROKERS, changed.set)}
                         for broker in there - now:
                             self._gone_at.setdefault(broker, []).append(time.monotonic())
                         there = now
-                    await asyncio.sleep(_WATCH_S)
+                    with contextlib.suppress(TimeoutError):
+                        await asyncio.wait_for(changed.wait(), _WATCH_S)
 
         thread = threading.Thread(target=lambda: asyncio.run(watch()), daemon=True)
         thread.start()

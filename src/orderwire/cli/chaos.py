@@ -237,7 +237,10 @@ def lines(told: dict[str, Any]) -> list[str]:
         f" {told['consumed']} consumed",
     ]
     for feature, counts in told.get("exercised", {}).items():
-        listed = (f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
+        listed = (
+            f"{count} {name.replace('acks_one', 'acks=1').replace('_', ' ')}"
+            for name, count in counts.items()
+        )
         found.append(f"{feature}: {', '.join(listed)}")
     for name, what in (
         ("failover_s", "acknowledgement gap after a failover, excluding session expiry"),

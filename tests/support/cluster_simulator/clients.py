@@ -179,6 +179,8 @@ class Workloads:
         self.cluster, self.topics, self.rng = cluster, topics, cluster.rng
         self.stopping = False
         self.history, self.sent, self.moved = [], [], []
+        self.unreplicated = []
+        """Acknowledged acks=1 records, each with its broker."""
         self.endings = Counter()
         self._numbers = count()
 
@@ -215,7 +217,8 @@ class Workloads:
             if response := await client.attempt(
                 place, "Produce", 9, _produce_request(place, records, 1)
             ):
-                sent.offset, sent.answered_s = _base_offset(response), 1
+                sent.offset, sent.answered_s = _base_offset(response), self.cluster.loop.time()
+                self.unreplicated.append((sent, await client.route(place)))
 
     async def _send(self, producer, topic, partition, keys, transaction=""):
         """Send one batch of (key, tombstone) records."""
