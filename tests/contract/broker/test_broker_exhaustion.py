@@ -16,7 +16,7 @@ from broker_harness.cluster_fake import RealJoining, crude_cluster
 from broker_harness.kafka_raw import RawClient, fetch_errors, produce_errors
 from broker_harness.logs import batch
 from broker_harness.nodes import fetch_request
-from raw_batches import altered
+from broker_harness.raw_batches import altered
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess

@@ -3,7 +3,7 @@
 import pytest
 from broker_harness.logs import NOW_MS, batch
 from broker_harness.nodes import Node
-from raw_batches import altered
+from broker_harness.raw_batches import altered
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
