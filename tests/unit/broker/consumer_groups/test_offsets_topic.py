@@ -25,6 +25,7 @@ from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated import offset_commit, offset_fetch
 from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
 from orderwire.broker.wire.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
+from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
 from orderwire.broker.wire.generated.sync_group import SyncGroupRequest
 from orderwire.broker.wire.records import Record, build_batch, read_records
 from orderwire.kernel import NS_PER_MS, NS_PER_S
@@ -104,6 +105,14 @@ def test_clients_read_kafkas_records_and_cannot_write_any():
     assert stored == [(key, value), (key, None), (b"\0\2\0\1g", None)]
     refused = node.produce(GROUPS_TOPIC, build_batch([Record(value, key)]))
     assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
+
+
+def test_metadata_marks_the_topic_as_internal_and_resolves_ids_as_java_sends_them():
+    node, _ = start()
+    commit(node, 7)
+    asked = [MetadataRequestTopic(each.topic_id, "") for each in node.broker.topics]
+    found = node.ask(ApiKey.METADATA, 12, MetadataRequest(asked)).topics
+    assert [(each.name, each.is_internal) for each in found] == [(GROUPS_TOPIC, True), ("t", False)]
 
 
 def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first():
