@@ -191,7 +191,7 @@ def _wanted(
     create: bool,
 ) -> MetadataResponseTopic:
     name, topic_id = ask.name, ask.topic_id
-    if name is None:
+    if name is None or (not name and any(topic_id)):  # Java sends an empty name with an id
         by_id = broker.topics.by_id(bytes(topic_id))
         if by_id is None:
             error = ErrorCode.UNKNOWN_TOPIC_ID
@@ -230,6 +230,7 @@ def description(broker: BrokerState, request: Request) -> _Described:
         return MetadataResponseTopic(
             name=topic.name,
             topic_id=topic.topic_id,
+            is_internal=topic.name in INTERNAL_TOPICS,
             partitions=[
                 MetadataResponsePartition(
                     partition_index=index,

@@ -46,9 +46,9 @@ def _metadata(broker: BrokerState, request: Request) -> Iterable[Named]:
         return [Named(topic.name, None, here=False) for topic in broker.topics]
     makes = body.allow_auto_topic_creation and broker.topics.auto_create
     return [
-        Named(bytes(one.topic_id) if one.name is None else one.name, None, here=False)
+        Named(one.name or bytes(one.topic_id), None, here=False)
         for one in body.topics
-        if one.name is None or not makes or broker.topics.get(one.name) is not None
+        if not one.name or not makes or broker.topics.get(one.name) is not None
     ]
 
 
