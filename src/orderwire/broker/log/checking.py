@@ -32,6 +32,8 @@ class Checked(NamedTuple):
     position: int
     offset: int
     """The first batch that is not whole, or wrong, or follows."""
+    has_empty: bool = False
+    """Whether compaction left an empty batch among them."""
 
 
 def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHistory) -> Checked:
@@ -43,6 +45,7 @@ def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHi
     epoch_now, epoch_until = epochs.at(offset), epochs.next_change(offset)
     wanted = PIECE_BYTES
     start = position
+    has_empty = False
     while position < end:
         data = file.read(position, min(wanted, end - position))
         size = len(data)
@@ -54,10 +57,12 @@ def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHi
         with memoryview(data) as view:
             while at + HEADER_BYTES <= size:
                 base, length, epoch, magic, crc, delta = unpack(data, at)
-                if base != offset or magic != MAGIC or length < _LEAST or delta < 0:
-                    said = f"no batch of offset {offset} (offset {base}, length {length})"
-                    said = f"at byte {position + at}: {said}"
-                    return Checked(None, said, position + at, offset)
+                if base != offset or magic != MAGIC or length <= _LEAST or delta < 0:
+                    has_empty = (base, magic, length) == (offset, MAGIC, _LEAST) and delta >= 0
+                    if not has_empty:
+                        said = f"no batch of offset {offset} (offset {base}, length {length})"
+                        said = f"at byte {position + at}: {said}"
+                        return Checked(None, said, position + at, offset)
                 behind = at + length + LENGTH_OVERHEAD
                 if behind > size:
                     wanted = max(behind - at, PIECE_BYTES)
@@ -74,7 +79,9 @@ def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHi
                 offset += delta + 1
                 at = behind
         if position + size >= end:
-            return Checked(data if position == start else None, None, position + at, offset)
+            return Checked(
+                data if position == start else None, None, position + at, offset, has_empty
+            )
         position += at
     return Checked(b"", None, position, offset)
 

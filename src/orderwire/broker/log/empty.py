@@ -5,7 +5,14 @@ empty batch with a producer id keeps that producer's sequence numbers, and its o
 One without is a *filler*: it may span many former batches, and can be split at any offset.
 """
 
-from orderwire.broker.wire.batch import CONTROL, HEADER_BYTES, NO_PRODUCER, BatchHeader, pack_batch
+from orderwire.broker.wire.batch import (
+    CONTROL,
+    HEADER_BYTES,
+    NO_PRODUCER,
+    BatchHeader,
+    pack_batch,
+    walk,
+)
 from orderwire.broker.wire.record_scan import NO_TIMESTAMP
 
 SPAN_MAX = (1 << 31) - 1
@@ -41,3 +48,12 @@ def clip_filler(header: BatchHeader, start: int, end: int) -> bytes:
     """Return the part of a filler from `start` up to `end`."""
     last = min(header.last_offset, end - 1)
     return empty_batch(max(header.base_offset, start), last, header.leader_epoch)
+
+
+def without_empty(data: bytes) -> bytes:
+    """Return the whole batches that have records, or else the last empty one.
+
+    Consumers accept gaps, but some misread consecutive empty batches.
+    """
+    batches = [(data[at : at + each.size_bytes], each.count) for at, each in walk(data)]
+    return b"".join(batch for batch, count in batches if count) or batches[-1][0]

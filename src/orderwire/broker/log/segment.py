@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import suppress
 
+from orderwire.broker.log.empty import is_compacted, is_empty
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.producers import ProducerTable
@@ -15,7 +16,10 @@ from orderwire.broker.wire.batch import (
     LENGTH_OVERHEAD,
     MAGIC,
     BatchHeader,
+    crc_matches,
 )
+from orderwire.broker.wire.records import records_of_batch
+from orderwire.kernel.errors import RemoteProtocolError
 
 LOG = ".log"
 INDEX = ".index"
@@ -53,8 +57,19 @@ class Segment:
         """When its first batch was appended, as far as we know."""
         self.written_ms = began_ms
         """The time of the last append, by the broker's clock."""
+        self.has_empty = False
+        """Whether a consumer's read has left out an empty batch."""
         self._index = index
         self._saved = False
+
+    def has_records_from(self, position: int, header: BatchHeader, offset: int) -> bool:
+        """False if compaction removed all of this batch's records from `offset` on."""
+        if offset > header.base_offset and is_compacted(header):
+            data = self.file.read(position, header.size_bytes)
+            if crc_matches(data, 0, len(data), header.crc):
+                with suppress(RemoteProtocolError):
+                    return any(record.offset >= offset for record in records_of_batch(data))
+        return not is_empty(header)
 
     @property
     def size(self) -> int:

@@ -14,7 +14,7 @@ from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.batch import LOG_APPEND_TIME, pack_batch, read_header
+from orderwire.broker.wire.batch import LOG_APPEND_TIME, pack_batch, read_header, walk
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.generated.incremental_alter_configs import (
     AlterableConfig,
@@ -218,6 +218,21 @@ def test_survivors_keep_codec_headers_and_timestamps(codec):
     log.check(1 << 20)
     assert log.offset_for_time(0) == TimedOffset(NOW_MS + 1, 1)
     assert log.newest_record() == TimedOffset(NOW_MS + 2, 2)
+
+
+def test_consumers_get_empty_batches_only_at_the_end_of_the_log():
+    batches = ["a=1 b=1 b=2 c=1", "c=2", "c=3", "c=4", "d=1", "d"]
+    written = [keyed(*pairs.split(), producer=(n, 0, 0)) for n, pairs in enumerate(batches)]
+    log = closed_log(MemoryStorage(), *written, delete_retention_ms=0)
+    assert compact(log, log.end_offset, NOW_MS)
+    assert compact(log, log.end_offset, NOW_MS)  # the tombstone expires
+
+    def fetched(offset):
+        return [(each.base_offset, each.count) for _, each in walk(log.read(offset, 1 << 20))]
+
+    assert fetched(0) == fetched(2) == [(0, 2), (6, 1)]
+    assert fetched(3) == fetched(4) == [(6, 1)]
+    assert fetched(7) == [(8, 0)]
 
 
 def test_a_rewritten_batch_keeps_its_append_time():
