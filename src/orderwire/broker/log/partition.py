@@ -24,7 +24,7 @@ from orderwire.broker.log.cutting import (
     note_epoch,
     producers_of,
 )
-from orderwire.broker.log.empty import clip_filler, is_empty, is_filler
+from orderwire.broker.log.empty import clip_filler, is_empty, is_filler, without_empty
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import (
@@ -265,7 +265,7 @@ class PartitionLog:
 
         Empty when there is nothing below `upper` yet.  Never crosses a segment's end.  The last
         batch may be cut off, but the first is whole even when it is larger than `max_bytes`.
-        Leading empty batches are skipped, because some clients do not advance past them.
+        Offsets that compaction emptied are left out, unless no record follows them.
         Raises LogDamaged.
         """
         return self._read(offset, max_bytes, upper, for_replica=False)
@@ -301,6 +301,8 @@ class PartitionLog:
     def read_end(self, offset: int, size: int) -> int:
         """Return an upper bound for the offsets in `size` bytes that were read from `offset`."""
         segment, index, position, _ = self._locate(offset, skip_below=self.end_offset)
+        if segment.has_empty:  # the bytes may reach further than their number suggests
+            return segment.next_offset
         after = bisect_right(index.positions, position + size - 1)
         return index.offsets[after] if after < len(index.offsets) else segment.next_offset
 
@@ -362,12 +364,17 @@ class PartitionLog:
     def _locate(
         self, offset: int, skip_below: int
     ) -> tuple[Segment, SparseIndex, int, BatchHeader]:
-        """Find the batch at an offset; if it is empty, the next with records below `skip_below`."""
+        """Find the batch at an offset; if no record is left there, the next below `skip_below`."""
         segment = self._segment_of(offset)
         index = segment.index(self.epochs, self.config.index_interval_bytes)
         position, header = segment.find(offset, index.before_offset(offset), self.epochs)
-        if not header.count and offset < skip_below:
-            for later in islice(self.batches(offset, skip_below), _SKIPPED_BATCHES_MAX):
+        if (
+            header.count <= header.last_offset_delta
+            and offset < skip_below
+            and not segment.has_records_from(position, header, offset)
+        ):
+            following = self.batches(header.last_offset + 1, skip_below)
+            for later in islice(following, _SKIPPED_BATCHES_MAX):
                 if not is_empty(later):
                     return self._locate(later.base_offset, 0)
         return segment, index, position, header
@@ -396,6 +403,9 @@ class PartitionLog:
             raise LogDamaged(f"{segment_name(segment.base_offset, LOG)} {found.fault}")
         if clips:
             return clip_filler(header, offset, limit)
+        if found.has_empty and not for_replica:
+            segment.has_empty = True
+            return without_empty(found.data or segment.file.read(position, end - position))
         few = PIECE_BYTES if for_replica else IN_MEMORY_BYTES
         if found.data is not None and len(found.data) <= few:
             return found.data
