@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from loopback import free_members
 from playwright.sync_api import expect
-from web_console import chromium, console
+from web_harness.console import chromium, console
 
 from orderwire import Fifo, Topic, Trace, Unordered
 from orderwire.aio.launch.broker import BrokerProcess

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from certificates import Authority
 from confluent_kafka.admin import AdminClient, NewTopic
-from web_console import Api, serving
+from web_harness.console import Api, serving
 
 from orderwire import Fifo, SelectiveTotal, Topic
 from orderwire.sync import Participant

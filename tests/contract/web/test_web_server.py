@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from view_cluster import until
-from web_console import Api, console
+from web_harness.console import Api, console
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
