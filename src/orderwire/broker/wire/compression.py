@@ -19,6 +19,9 @@ UNPACKED_BYTES_MAX = 128 << 20
 _XERIAL = b"\x82SNAPPY\x00" + b"\x00\x00\x00\x01" * 2
 _XERIAL_MAGIC = _XERIAL[:8]
 _XERIAL_BLOCK_BYTES = 32 * 1024
+_LZ4_HEADER = bytes.fromhex("04224d18604082")
+"""Magic, independent blocks without checksums, 64 KiB per block, and the header's checksum."""
+_LZ4_CHECKSUMMED = bytes.fromhex("04224d187040ad")
 _LENGTH = Struct(">I")
 _OUTPUT_FULL = "write whole buffer"
 """How cramjam says that the output, and not the input, is at fault."""
@@ -51,10 +54,7 @@ def compress(codec: Compression, data: bytes, level: int | None = None) -> bytes
         case Compression.SNAPPY:
             return _snappy_frames(data)
         case Compression.LZ4:
-            # Kafka's Java client reads only frames of independent blocks.
-            frame = cramjam.lz4.Compressor(level, content_checksum=False, block_linked=False)
-            frame.compress(data)
-            return bytes(frame.finish())
+            return _lz4_frame(data, level)
         case Compression.ZSTD:
             return bytes(cramjam.zstd.compress(data, level=level))
 
@@ -100,6 +100,19 @@ def _bounded(unpack: Callable[[Buffer, bytearray], int], data: Buffer, limit: in
             room *= 8
         else:
             return bytes(memoryview(output)[:size])
+
+
+def _lz4_frame(data: bytes, level: int | None) -> bytes:
+    """Java needs independent blocks, and lz4js misreads the block checksums of cramjam's frames."""
+    compressor = cramjam.lz4.Compressor(level, content_checksum=False, block_linked=False)
+    compressor.compress(data)
+    frame = bytes(compressor.finish())
+    assert frame.startswith(_LZ4_CHECKSUMMED), "cramjam has changed its frame options"
+    parts, at = [_LZ4_HEADER], len(_LZ4_HEADER)
+    while size := int.from_bytes(frame[at : at + 4], "little") & 0x7FFF_FFFF:
+        parts.append(frame[at : at + 4 + size])
+        at += 4 + size + 4
+    return b"".join([*parts, bytes(4)])
 
 
 def _snappy_frames(data: bytes) -> bytes:
