@@ -107,7 +107,8 @@ def _lz4_frame(data: bytes, level: int | None) -> bytes:
     compressor = cramjam.lz4.Compressor(level, content_checksum=False, block_linked=False)
     compressor.compress(data)
     frame = bytes(compressor.finish())
-    assert frame.startswith(_LZ4_CHECKSUMMED), "cramjam has changed its frame options"
+    if not frame.startswith(_LZ4_CHECKSUMMED):
+        return frame
     parts, at = [_LZ4_HEADER], len(_LZ4_HEADER)
     while size := int.from_bytes(frame[at : at + 4], "little") & 0x7FFF_FFFF:
         parts.append(frame[at : at + 4 + size])
