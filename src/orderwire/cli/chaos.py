@@ -251,4 +251,6 @@ def lines(told: dict[str, Any]) -> list[str]:
         if of["count"]:
             found.append(f"{what}: median {of['median']} s, longest {of['max']} s ({of['count']})")
     found += [f"anomaly: {each}" for each in told["odd"]]
+    if told["odd"]:
+        found.append(f"with these anomalies, the run is {told['verdict'].value}")
     return found
