@@ -193,7 +193,8 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Allow non-loopback listeners without encryption and authentication.",
+    help="Allow non-loopback listeners without encryption and authentication, and SASL PLAIN "
+    "without TLS.",
 )
 @click.option(
     "--loop",
@@ -243,7 +244,9 @@ def command(
             "--insecure"
         )
     listeners = listeners_of(listener, insecure=insecure)
-    security = secured.settings(sasl_elsewhere=any(one.mechanisms for one in listeners))
+    security = secured.settings(
+        sasl_elsewhere=any(one.mechanisms for one in listeners), insecure=insecure
+    )
     users = secured.accounts()
     defaults = pairs(topic_config, "--topic-config")
     refusal = check_configs(defaults)

@@ -61,6 +61,19 @@ def test_each_listener_has_its_own_address_and_security(tmp_path):
             BrokerProcess.start(tmp_path / "b", f"--listener=name=x,listen=127.0.0.1:{secure}")
 
 
+def test_insecure_allows_plain_logins_without_tls(tmp_path):
+    (tmp_path / "users").write_text("root=root-password\n")
+    (tmp_path / "users").chmod(0o600)
+    second = free_address()
+    options = [f"--users={tmp_path}/users", "--sasl=PLAIN", "--insecure"]
+    options.append(f"--listener=name=second,listen={second},sasl=PLAIN")
+    with BrokerProcess.start(tmp_path / "data", *options) as broker:
+        for address in (broker.address, second):
+            assert brokers_of(released.login(address, "root") | {"sasl.mechanism": "PLAIN"}) == {
+                1: address
+            }
+
+
 @pytest.mark.extended
 def test_a_cluster_refers_clients_to_their_listener_and_spreads_replicas_over_racks(tmp_path):
     outside = {number: free_address() for number in range(3)}

@@ -117,7 +117,7 @@ class Login:
     def __init__(
         self, accounts: Accounts, mechanisms: tuple[Mechanism, ...], nonce: Callable[[], str]
     ) -> None:
-        """`mechanisms` are those of the listener: PLAIN only where it is encrypted."""
+        """`mechanisms` are those of the listener."""
         self._accounts = accounts
         self._mechanisms = mechanisms
         self._nonce = nonce

@@ -59,7 +59,9 @@ class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
         """Whether strangers learn nothing: encrypted, and asked who they are."""
         return self.tls_cert is not None and bool(self.sasl)
 
-    def settings(self, *, sasl_elsewhere: bool = False) -> SecuritySettings | None:
+    def settings(
+        self, *, sasl_elsewhere: bool = False, insecure: bool = False
+    ) -> SecuritySettings | None:
         """Return what is demanded; None: nothing.  Raises click.UsageError."""
         if self.allow_without_acl and not self.authorize:
             raise click.UsageError("--allow-without-acl requires --authorize")
@@ -69,9 +71,10 @@ class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
                 raise click.UsageError("--authorize, --users and --super-user require --sasl")
             return None
         mechanisms = tuple(Mechanism(name) for name in self.sasl)
-        if Mechanism.PLAIN in mechanisms and self.tls_cert is None:
+        if Mechanism.PLAIN in mechanisms and self.tls_cert is None and not insecure:
             raise click.UsageError(
-                "--sasl PLAIN sends passwords in clear text and requires --tls-cert and --tls-key"
+                "--sasl PLAIN sends passwords in clear text; pass --tls-cert and --tls-key, "
+                "or --insecure"
             )
         for principal in self.super_user:
             kind, _, name = principal.partition(":")

@@ -91,9 +91,11 @@ def _listener(name: str, settings: Settings, *, insecure: bool) -> Listener:
     choices = click.Choice([mechanism.value for mechanism in Mechanism])
     mechanisms = tuple(Mechanism(choices(text)) for key, text in settings if key == "sasl")
     tls = server_tls(values.get("tls-cert"), values.get("tls-key"), option="tls")
-    if Mechanism.PLAIN in mechanisms and tls is None:
-        raise click.UsageError("PLAIN sends passwords in clear text; set tls-cert and tls-key")
     insecure = click.BOOL(values.get("insecure", "false")) or insecure
+    if Mechanism.PLAIN in mechanisms and tls is None and not insecure:
+        raise click.UsageError(
+            "PLAIN sends passwords in clear text; set tls-cert and tls-key, or insecure=true"
+        )
     if not (insecure or is_loopback(host) or (tls and mechanisms)):
         raise click.UsageError(
             f"{values['listen']} is reachable from other machines without both encryption and "
