@@ -287,10 +287,7 @@ class Workloads:
                 self.history.append(OffsetStaged(transaction, name, number))
                 await self._end(producer, transaction, ending)
             except Refused as error:
-                if not {ErrorCode.INVALID_PRODUCER_EPOCH, ErrorCode.PRODUCER_FENCED} & {
-                    *error.args
-                }:
-                    self.cluster.note(f"{transaction} failed: {error}")
+                self.cluster.note(f"{transaction} failed: {error}")
                 ending = "failed"
                 await producer.initialise(name)
             found = await producer.call(

@@ -55,6 +55,7 @@ class Scenario:
         """In other runs, acks=1 is checked too."""
         self.counts = Counter()
         self.targets = {}
+        self.uncertain = set()
         self.disturbed = []
         self.topic_ids = {}
         self.phase = "startup"
@@ -162,7 +163,7 @@ class Scenario:
                     "partitions": [{"partition_index": place[1], "replicas": target}],
                 }
                 self.cluster.note(f"reassign {place} to {target}")
-                client.timeouts, self.targets[place] = 0, None
+                self.targets[place] = None
                 try:
                     done = await client.attempt(
                         None, "AlterPartitionReassignments", 0, {"topics": [topic]}
@@ -179,7 +180,7 @@ class Scenario:
                     self.targets[place] = target
                     self.counts["cancelled" if cancels else "reassigned"] += 1
                 else:  # It may take effect at any later time.
-                    self.counts[place] += 1
+                    self.uncertain.add(place)
 
     def unsettled(self):
         return {
@@ -189,7 +190,7 @@ class Scenario:
             or any(one["adding"] or one["removing"] for one in replicas.values())
             or (
                 self.targets.get(place)
-                and not self.counts[place]
+                and place not in self.uncertain
                 and {*replicas} != {*self.targets[place]}
             )
         }
