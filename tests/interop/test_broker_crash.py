@@ -204,7 +204,8 @@ def test_torn_tail_is_cut_and_commits_never_point_behind_the_end(tmp_path: Path)
             assert producer.flush(SECONDS_MAX) == 0
         commit(address, "ahead", TopicPartition("torn", 0, 20))
         broker.kill()
-    segment = next((tmp_path / "data" / "topics").glob("*/0/*.log"))
+    logs = (tmp_path / "data" / "topics").glob("*/0/*.log")
+    (segment,) = (path for path in logs if b"ahead" not in path.read_bytes())
     with segment.open("r+b") as file:
         file.truncate(segment.stat().st_size - 10)
     with BrokerProcess.start(tmp_path / "data", listen=address):

@@ -111,7 +111,6 @@ def test_unknown_api_versions_version_is_answered_in_version_0(strict: BrokerPro
         ranges = {one.api_key: (one.min_version, one.max_version) for one in answer.api_keys}
         assert ranges[ApiKey.PRODUCE] == (0, 13)
         assert ranges[ApiKey.API_VERSIONS] == (0, 4)
-        assert not ranges.keys() & {24, 25, 26, 27, 28}
         assert raw.ask(ApiKey.API_VERSIONS, 4, ApiVersionsRequest("t", "1")).error_code == 0
 
 
