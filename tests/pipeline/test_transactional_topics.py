@@ -1,15 +1,20 @@
 """Spark's source and the ingest on a topic with committed, aborted and open transactions."""
 
+import json
+from contextlib import closing
+
 import pytest
 from broker_harness.transactional import SECONDS, begin, producer
 
+from orderwire.pipeline.errors import PipelineError, TopicChangedError
 from orderwire.pipeline.ingest import TopicSource, ingest
+from orderwire.pipeline.ingestion import resume
+from orderwire.pipeline.ingestion.log import IngestLog
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.typed.ingest import ingest_table
 
-pytestmark = pytest.mark.spark
 
-
+@pytest.mark.spark
 def test_only_committed_records_reach_the_lake(spark, servers, new_topic, tmp_path):
     topic, lake = new_topic("transactional", 1), Lake(tmp_path / "lake")
     source, writer = TopicSource(bootstrap=servers), producer(servers, topic)
@@ -30,3 +35,27 @@ def test_only_committed_records_reach_the_lake(spark, servers, new_topic, tmp_pa
     assert sorted(row.offset for row in uncommitted.batch(spark, topic).collect()) == [0, 2, 4]
     writer.commit_transaction(SECONDS)
     assert landed() == ([0, 4], [1, 3])
+
+
+def test_a_position_inside_an_open_transaction_is_not_a_truncation(
+    servers, new_topic, tmp_path, monkeypatch
+):
+    topic = new_topic("open", 1)
+    writer, log = producer(servers, topic), IngestLog(Lake(tmp_path), topic, trace=False)
+    begin(writer, topic, b"a", 1)
+
+    def resume_at(offset):
+        recovery = resume.Recovery(accept_changed_topic=offset == 1)
+        with closing(TopicSource(bootstrap=servers).probe(None, topic)) as probe:
+            plan = resume.resume(log, probe, json.dumps({topic: {"0": offset}}), recovery)
+        return plan.state.partitions[0].end
+
+    with pytest.raises(TopicChangedError):
+        resume_at(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(resume, "TRANSACTION_WAIT_SECONDS", 0)
+        with pytest.raises(PipelineError, match="open transaction"):
+            resume_at(1)
+    commits = [writer.commit_transaction]
+    monkeypatch.setattr(resume, "sleep", lambda _: commits and commits.pop()(SECONDS))
+    assert resume_at(1) == 1

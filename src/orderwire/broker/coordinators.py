@@ -22,7 +22,6 @@ from orderwire.broker.consumer_groups.log_records import decode_record, encode_r
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.internal_topics import INTERNAL_CONFIGS as GROUPS_CONFIGS
 from orderwire.broker.internal_topics import (
     RELOAD_NS,
     SNAPSHOT_FROM_BYTES,
@@ -37,6 +36,7 @@ from orderwire.broker.internal_topics import (
 from orderwire.broker.log import Storage
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS as GROUPS_CONFIGS
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Request

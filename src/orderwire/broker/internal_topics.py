@@ -19,7 +19,7 @@ from orderwire.broker.log import Appended, LogDamaged, Refused, StorageError, St
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
-from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
@@ -40,15 +40,6 @@ _FULL_DISK_SNAPSHOT_FROM_BYTES = 32 << 10
 """The same for a standalone broker on a full disk, which must reuse the little space it has."""
 RELOAD_NS = NS_PER_S
 """Delay before a shard that failed to write is replayed."""
-INTERNAL_CONFIGS = {
-    "orderwire.mode": "active-standby",
-    "cleanup.policy": "delete",
-    "retention.ms": "-1",
-    "retention.bytes": "-1",
-    "max.message.bytes": str(64 << 20),
-    "segment.bytes": str(8 << 20),
-}
-"""The settings of an internal topic."""
 
 Failed: TypeAlias = Callable[[ErrorCode], msgspec.Struct]
 """Builds the response to a request whose changes were not committed."""
@@ -477,7 +468,7 @@ class StateShards(Generic[S]):
 
     def recovered(self, partition: Partition, now: Instant) -> None:
         """Take over a partition that this broker now leads."""
-        if partition.topic == self.topic:
+        if partition.topic == self.topic and partition.of.is_internal:
             self._drop(partition.index)
             self._shards[partition.index] = self._make(partition)
             self.advanced(partition, now)

@@ -175,6 +175,9 @@ class ConsumerGroup:
             return ErrorCode.UNKNOWN_MEMBER_ID
         return ErrorCode.NONE if known == member_id else ErrorCode.FENCED_INSTANCE_ID
 
+    def _holder_of(self, instance_id: str | None) -> ConsumerMember | None:
+        return None if instance_id is None else self.members.get(self._static.get(instance_id, ""))
+
     def _is_full_for(self, member_id: str, instance_id: str | None) -> bool:
         is_new = member_id not in self.members and instance_id not in self._static
         return is_new and len(self.members) >= self._settings.group_members_max
@@ -202,7 +205,7 @@ class ConsumerGroup:
         if self._is_full_for(request.member_id, request.instance_id):
             message = f"the group has reached its limit of {len(self.members)} members"
             return HeartbeatResult(ErrorCode.GROUP_MAX_SIZE_REACHED, message)
-        holder = self.members.get(self._static.get(request.instance_id or "", ""))
+        holder = self._holder_of(request.instance_id)
         if holder is None or holder.member_id == request.member_id:
             return None
         if holder.epoch == AWAY_EPOCH or holder.classic is not None:
@@ -226,7 +229,7 @@ class ConsumerGroup:
             return known
         if known is not None:
             self._expel(member_id, now, effects)
-        old = self.members.get(self._static.get(instance_id or "", ""))
+        old = self._holder_of(instance_id)
         if old is None:
             self._bump(now, effects)
             member = ConsumerMember(self.group_id, member_id, instance_id)

@@ -51,11 +51,14 @@ class Journal:
         return not {_SNAPSHOT, _journal_name(0)}.isdisjoint(self._files.names())
 
     def remove(self) -> None:
-        """Delete the files after `recover`. An interrupted call leaves all records or none."""
-        self.replace([])
-        self._files.sync_directory()
-        self._files.remove(_SNAPSHOT)
-        self._files.sync_directory()
+        """Delete the files after `recover`, without needing disk space.
+
+        An interrupted call leaves all records or none: only journal 0 counts without a snapshot.
+        """
+        self._files.sync_directory()  # `recover` removed the previous journal
+        for name in (_SNAPSHOT, _journal_name(self._number)):
+            self._files.remove(name)
+            self._files.sync_directory()
 
     def recover(self) -> list[DurableRecord]:
         """Return every record in order, and cut off a torn tail.  Raises SnapshotDamaged."""

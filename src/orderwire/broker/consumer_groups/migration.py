@@ -208,7 +208,8 @@ class MigratingGroup(ConsumerGroup):
         effects: GroupEffects = []
         results = []
         for member_id, instance_id in leaving:
-            known = member_id or self._static.get(instance_id or "", "")
+            holder = self._holder_of(instance_id)
+            known = member_id or (holder.member_id if holder else "")
             error = self._identity_error(known, instance_id)
             if not error:
                 self._expel(known, now, effects)

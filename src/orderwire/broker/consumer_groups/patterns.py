@@ -4,7 +4,6 @@ from typing import Any
 
 import re2  # type: ignore[import-untyped]
 
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.metadata.topics import TopicStore
 
 PATTERN_CHARACTERS_MAX = 8_192
@@ -69,7 +68,7 @@ class PatternMatcher:
         """Return the names that match a valid pattern in full, or None during a scan."""
         if self._version != self._topics.version:
             self._version = self._topics.version
-            self._names = [each.name for each in self._topics if each.name not in INTERNAL_TOPICS]
+            self._names = [each.name for each in self._topics if not each.is_internal]
         scan = self._scans[pattern] = self._scans.pop(pattern, _Scan())  # most recently used last
         if len(self._scans) > _PATTERNS_MAX:
             del self._scans[next(iter(self._scans))]

@@ -23,6 +23,9 @@ from orderwire.broker.wire.generated.consumer_group_heartbeat import (
 )
 from orderwire.kernel import NS_PER_MS, Instant
 
+_NAME_BYTES_MAX = 32_767
+"""The longest string that older versions of ListGroups and DescribeGroups can return."""
+
 
 def consumer_group_heartbeat(
     broker: BrokerState, request: Request, now: Instant
@@ -75,6 +78,10 @@ def _malformation(request: Request) -> str | None:
     joins = body.member_epoch == JOIN_EPOCH
     if "" in (body.group_id, body.instance_id, body.rack_id):
         return "the group id, instance id and rack id must not be empty"
+    ids = body.group_id, body.member_id, body.instance_id or ""
+    longest = max(len(each.encode()) for each in (*ids, *(body.subscribed_topic_names or ())))
+    if longest > _NAME_BYTES_MAX:
+        return f"an id or topic name has {longest} bytes; the limit is {_NAME_BYTES_MAX}"
     if not body.member_id and (request.version >= 1 or not joins):
         return "the member id must not be empty"
     if body.member_epoch < AWAY_EPOCH or (body.member_epoch == AWAY_EPOCH and not body.instance_id):

@@ -204,11 +204,11 @@ def txn_offset_commit(broker: BrokerState, request: Request, now: Instant) -> Re
     kind = ResourceType.TRANSACTIONAL_ID
     if not may(broker, request.client, Operation.WRITE, kind, body.transactional_id):
         return reply(request, respond({}, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED))
-    if not broker.upgraded:
-        return reply(request, respond({}, ErrorCode.UNSUPPORTED_VERSION))
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _elsewhere(request, respond({}, at))
+    if not broker.upgraded:
+        return reply(request, respond({}, ErrorCode.UNSUPPORTED_VERSION))
     producer = body.producer_id, body.producer_epoch
 
     def verified(refused: Refused | None, later: Instant) -> Reply | Outcome:

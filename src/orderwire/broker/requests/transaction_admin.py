@@ -160,7 +160,9 @@ def _abort(
         return None
     if known.epoch != asked.producer_epoch:
         return Refusal(ErrorCode.INVALID_PRODUCER_EPOCH, "")
-    marker = Marker(asked.producer_id, known.epoch, False, asked.coordinator_epoch)
+    # A higher epoch would fence the coordinator's markers for this producer's later transactions.
+    coordinator_epoch = min(asked.coordinator_epoch, max(known.coordinator_epoch, 0))
+    marker = Marker(asked.producer_id, known.epoch, False, coordinator_epoch)
 
     def begin(done: Done) -> None:
         def written(result: int | Refused) -> None:

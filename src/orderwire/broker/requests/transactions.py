@@ -12,7 +12,7 @@ from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import Operation, may_group, may_topic, may_transaction
 from orderwire.broker.requests.verification import Suspended
 from orderwire.broker.state import BrokerState
-from orderwire.broker.transactions.model import ID_CHARACTERS_MAX
+from orderwire.broker.transactions.model import ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnResponse
 from orderwire.broker.wire.generated.add_partitions_to_txn import (
@@ -45,6 +45,13 @@ def transactions_refusal(
         if not broker.replicas.cluster.is_sure():
             error = ErrorCode.COORDINATOR_NOT_AVAILABLE
         return needs_upgrade("transactional.id", error)
+    if (topic := broker.topics.get(TRANSACTIONS_TOPIC)) and not topic.is_internal:
+        message = (
+            f"transactions need the topic name {topic.name}, which a client's topic has;"
+            " copy that topic's records elsewhere and delete it"
+        )
+        broker.warnings.add("reserved name", message, now)
+        return Refusal(error, message)
     broker.transactions.open_standalone(now)
     return None
 

@@ -113,6 +113,7 @@ class Classic:
     def __init__(self, world, protocol_type="consumer", user_data=None):
         self.world, self.protocol_type, self.user_data = world, protocol_type, user_data
         self.member_id, self.epoch, self.owned = "", -1, set()
+        self.instance_id = None
 
     def beat(self):
         request = HeartbeatRequest("g", self.epoch, self.member_id)
@@ -124,10 +125,10 @@ class Classic:
         subscription = embedded.ConsumerProtocolSubscription(["t"], None, owned)
         metadata = b"\0\1" + embedded.encode_consumer_protocol_subscription(subscription, 1)
         request = JoinGroupRequest(
-            "g", 30_000, 20_000, self.member_id, None, self.protocol_type,
+            "g", 30_000, 20_000, self.member_id, self.instance_id, self.protocol_type,
             [JoinGroupRequestProtocol("sticky", metadata)],
         )  # fmt: skip
-        joined = self.world.ask(ApiKey.JOIN_GROUP, 3, request)
+        joined = self.world.ask(ApiKey.JOIN_GROUP, 3 if self.instance_id is None else 5, request)
         if joined.error_code:
             return joined.error_code
         self.member_id, self.epoch = joined.member_id, joined.generation_id
@@ -410,3 +411,23 @@ def test_no_partition_has_two_owners_under_churn_lost_responses_and_restarts(wor
         member.beat(full=True)
     assert sum(settle(*members)) == 11
     assert world.describe().group_state == "Stable"
+
+
+def test_an_empty_instance_id_is_not_taken_over_by_a_dynamic_member(world):
+    a, old, b = Member(world, "a"), Classic(world), Member(world, "b")
+    old.instance_id = ""
+    assert settle(a, old) == [2, 2]
+    b.beat()
+    assert_exclusive([a, old, b])
+    assert sorted(settle(a, old, b)) == [1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    "field", ["group_id", "member_id", "instance_id", "subscribed_topic_names"]
+)
+def test_a_name_that_older_responses_cannot_hold_is_refused(world, field):
+    name = "é" * 16_384
+    response = Member(world, "a").send(**{field: [name] if field.endswith("names") else name})
+    world.ask(ApiKey.LIST_GROUPS, 2, ListGroupsRequest())
+    world.ask(ApiKey.DESCRIBE_GROUPS, 4, DescribeGroupsRequest(["g"]))
+    assert response.error_code == ErrorCode.INVALID_REQUEST

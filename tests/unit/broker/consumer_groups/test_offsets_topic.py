@@ -130,6 +130,16 @@ def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first()
     assert (fetch(node), fetch(node, "h")) == (5, 5)
 
 
+def test_an_imported_journal_is_removed_from_a_full_disk():
+    node, _ = start()
+    commit(node, 1)
+    Journal(node.files).replace([frame(model.OffsetRecord("g", "t", 0, COMMITTED))])
+    node.files.disk.room_bytes = 0
+    node = restart(node)
+    assert fetch(node) == 5
+    assert (commit(node, 9), fetch(restart(node))) == (ErrorCode.NONE, 9)
+
+
 def test_cluster_recover_converts_a_released_journal(tmp_path):
     (journal,) = unpack("standalone", tmp_path).rglob("groups-0.journal")
     directory = StoppedDirectory(journal.parent, None, 3)

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from zipfile import ZipFile
 
 import pytest
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import MemoryStorage
+from orderwire.broker.log import MemoryStorage, Refused
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.replies import Reply
@@ -35,6 +36,11 @@ from orderwire.broker.wire.generated.end_txn import EndTxnRequest
 from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
 from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
 from orderwire.broker.wire.generated.list_transactions import ListTransactionsRequest
+from orderwire.broker.wire.generated.txn_offset_commit import (
+    TxnOffsetCommitRequest,
+    TxnOffsetCommitRequestPartition,
+    TxnOffsetCommitRequestTopic,
+)
 from orderwire.broker.wire.marker import Marker
 from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kernel import NS_PER_MS, NS_PER_S
@@ -105,9 +111,11 @@ class Session:
         body = EndTxnRequest("x", *self.producer, commit)
         return self.ask(ApiKey.END_TXN, version, body).error_code
 
-    def abort_by_marker(self, epoch=0, commit=False):
+    def abort_by_marker(self, epoch=0, commit=False, coordinator=0):
         topics = [write_txn_markers.WritableTxnMarkerTopic("t", [0])]
-        marker = write_txn_markers.WritableTxnMarker(self.producer[0], epoch, commit, topics, 0)
+        marker = write_txn_markers.WritableTxnMarker(
+            self.producer[0], epoch, commit, topics, coordinator
+        )
         body = write_txn_markers.WriteTxnMarkersRequest([marker])
         (result,) = self.ask(ApiKey.WRITE_TXN_MARKERS, 1, body).markers
         return result.topics[0].partitions[0].error_code
@@ -243,6 +251,13 @@ def test_an_operator_can_only_abort_and_only_in_the_current_epoch():
     assert [session.outcome(0), session.outcome(1)] == ["aborted", "open"]
 
 
+def test_an_operators_marker_does_not_fence_the_coordinator():
+    session = opened()
+    assert session.abort_by_marker(coordinator=99) == session.end(commit=False) == ErrorCode.NONE
+    assert session.add(0) == [session.write(0, 1)] == [session.end(commit=True)] == [0]
+    assert session.outcome(0) != "open"
+
+
 def test_transactions_are_listed_by_state_producer_and_duration():
     session = opened()
     session.node.advance(2 * NS_PER_S)
@@ -310,6 +325,26 @@ def test_a_marker_for_another_leader_epoch_is_not_written():
         )
         assert len(world.replica.asked) == written
     assert [each.error for each in results] == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
+
+
+@pytest.mark.parametrize("exhausted", [False, True])
+def test_a_marker_may_use_the_reserve_of_a_full_disk(exhausted):
+    world, results = World("active-standby"), []
+    full = Refused(ErrorCode.KAFKA_STORAGE_ERROR, "the disk is full")
+    world.broker.space = SimpleNamespace(full=full, refusal=lambda _: full, exhausted=exhausted)
+    markers = world.broker.transactions.markers
+    markers.write(Marker(1, 0, True, 0), world.partition, results.append, world.now)
+    assert (results, len(world.replica.asked)) == (([full], 0) if exhausted else ([], 1))
+
+
+def test_offsets_may_be_retried_at_a_broker_that_has_no_zookeeper_session_yet():
+    world = World("active-standby")
+    world.cluster.upgraded = world.cluster.sure = False
+    topics = [TxnOffsetCommitRequestTopic("t", [TxnOffsetCommitRequestPartition(0, 1)])]
+    body = TxnOffsetCommitRequest("x", "g", 1, 0, topics=topics)
+    _, reply = world.send(ApiKey.TXN_OFFSET_COMMIT, 3, body)
+    (topic,) = decode(ApiKey.TXN_OFFSET_COMMIT, 3, reply).topics
+    assert topic.partitions[0].error_code == ErrorCode.COORDINATOR_NOT_AVAILABLE
 
 
 def test_a_snapshot_keeps_an_open_transaction(monkeypatch):
