@@ -27,7 +27,7 @@ from orderwire.broker.log import (
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.log.storage import LogOutdated
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, Cluster
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Cluster
 from orderwire.broker.metadata.dynamic_config import DynamicConfig
 from orderwire.broker.metadata.producer_ids import ProducerIds
 from orderwire.broker.metadata.topics import Topic, TopicStore
@@ -318,7 +318,7 @@ class BrokerState:
         """Return what the topic's configuration means to its logs."""
         config = log_config(self.topics, topic)
         # Group records take their timestamps from the broker's monotonic clock.
-        offset_ms = 0 if topic.name in INTERNAL_TOPICS else self._clock_offset_ms
+        offset_ms = 0 if topic.is_internal else self._clock_offset_ms
         config = msgspec.structs.replace(
             config,
             clock_offset_ms=offset_ms,
@@ -406,7 +406,7 @@ def log_config(topics: TopicStore, topic: Topic) -> LogConfig:
         return int(topics.config(topic, name))
 
     policy = {each.strip() for each in topics.config(topic, "cleanup.policy").split(",")}
-    if topic.name in INTERNAL_TOPICS:  # their coordinators trim them
+    if topic.is_internal:  # their coordinators trim them
         policy = {"delete"}
     interval = min(max(number("index.interval.bytes"), 1), _INDEX_INTERVAL_BYTES_MAX)
     index_entries = max(number("segment.index.bytes") // 8, 1)

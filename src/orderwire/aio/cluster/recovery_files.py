@@ -25,11 +25,11 @@ from orderwire.broker.coordination.directory import RECORD_VERSION, DirectoryRec
 from orderwire.broker.coordination.layout import CONFIG, USERS
 from orderwire.broker.coordination.recovery import RecoveryRefused, summarize_replica
 from orderwire.broker.coordination.recovery_plan import DirectorySummary
-from orderwire.broker.internal_topics import INTERNAL_CONFIGS, standalone_topic
+from orderwire.broker.internal_topics import standalone_topic
 from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
 from orderwire.broker.metadata.dynamic_config import DYNAMIC_FILE
-from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic, TopicSettings, TopicStore
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId

@@ -13,7 +13,7 @@ from orderwire.broker.coordination.recovery import (
     rebuild_partition,
 )
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
-from orderwire.broker.metadata.topics import Topic, name_error
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic, name_error
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId, Move
 
@@ -96,7 +96,10 @@ def plan_recovery(
             raise RecoveryRefused(error or f"topic name {name!r} is in use; choose another")
         taken.add(name)
         topic = replace(topic, name=name)
-        if name not in INTERNAL_TOPICS and not any(key in each.topics for each in saved):
+        is_recorded = any(key in each.topics for each in saved)
+        if not is_recorded and name in INTERNAL_TOPICS:
+            topic = replace(topic, configs=topic.configs | INTERNAL_CONFIGS)
+        elif not is_recorded:
             topic = replace(topic, configs=topic.configs | _NO_RETENTION)
             mode = topic.configs.get("orderwire.mode", Mode.ACTIVE_STANDBY.value)
             plan.warnings.append(

@@ -32,6 +32,15 @@ _VERSION = 1
 _GROUPS_TOPIC = "__consumer_offsets"
 INTERNAL_TOPICS = frozenset({_GROUPS_TOPIC, "__transaction_state"})
 """Written only by coordinators."""
+INTERNAL_CONFIGS = {
+    "orderwire.mode": "active-standby",
+    "cleanup.policy": "delete",
+    "retention.ms": "-1",
+    "retention.bytes": "-1",
+    "max.message.bytes": str(64 << 20),
+    "segment.bytes": str(8 << 20),
+}
+"""The settings of an internal topic. Stored topics are recognised by them, so they must stay."""
 
 
 class TopicsDamaged(OrderwireError):
@@ -74,6 +83,13 @@ class Topic(msgspec.Struct, frozen=True, omit_defaults=True):
     """Reassignments in progress, by partition. `replicas` lists both old and new brokers."""
     removed: dict[int, tuple[int, ...]] = {}
     """Former replicas, by partition: the only brokers that may delete its log."""
+
+    @property
+    def is_internal(self) -> bool:
+        """Whether coordinators own the topic. In 0.1.0 clients could use `__transaction_state`."""
+        return self.name in INTERNAL_TOPICS and (
+            self.name == _GROUPS_TOPIC or INTERNAL_CONFIGS.items() <= self.configs.items()
+        )
 
     def target(self, index: int) -> tuple[int, ...]:
         """Return a partition's replicas as they will be when its move, if any, has finished."""
@@ -176,7 +192,7 @@ class TopicStore:
         # Any other mode is stored at creation.  A new default must not reinterpret the files.
         # Nor must it change how the broker's own records are stored.
         if (topic.replicas and name == "orderwire.mode") or (
-            topic.name in INTERNAL_TOPICS and name in RECORD_FORMAT
+            topic.is_internal and name in RECORD_FORMAT
         ):
             return self._defaults[name][-1:]
         return self._defaults[name]

@@ -44,7 +44,7 @@ from orderwire.broker.replication.effects import (
     Tell,
 )
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import MARKER_CONNECTION, Replica
 from orderwire.broker.replication.settings import (
     Coordination,
     Distribution,
@@ -177,7 +177,7 @@ class Replicas:
         ):
             asker.answered(position, _TOO_EARLY)
             return number
-        refusal = self._space_refusal(partition, len(records))
+        refusal = self._space_refusal(partition, len(records), connection)
         if self._in_doubt and self.is_original(partition):
             refusal = _IN_DOUBT
         if refusal is not None:
@@ -228,9 +228,13 @@ class Replicas:
             return
         self.carry_out(partition, effects, now)
 
-    def _space_refusal(self, partition: Partition, size: int) -> Refused | None:
+    def _space_refusal(self, partition: Partition, size: int, connection: int) -> Refused | None:
         space = self._broker.space
-        if space is None or (partition.topic in INTERNAL_TOPICS and not space.exhausted):
+        # Consumers need their offsets and transaction markers in order to read from a full disk.
+        is_needed = connection == MARKER_CONNECTION or (
+            partition.topic in INTERNAL_TOPICS and partition.of.is_internal
+        )
+        if space is None or (is_needed and not space.exhausted):
             return None
         refusal = space.refusal(size)
         if refusal is not None and partition.replica and not partition.replica.takes_produce:

@@ -8,10 +8,15 @@ from zlib import crc32
 import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.internal_topics import INTERNAL_CONFIGS
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Done, eligible_brokers, placed
-from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.cluster import (
+    GROUPS_TOPIC,
+    INTERNAL_TOPICS,
+    Done,
+    eligible_brokers,
+    placed,
+)
+from orderwire.broker.metadata.topic_config import Refusal, needs_upgrade
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.state import BrokerState
@@ -198,7 +203,8 @@ def warn_of_single_replica(broker: BrokerState, topic: Topic, now: Instant) -> N
 
 def of_the_cluster(broker: BrokerState, name: str) -> Refusal | None:
     """Refuse what a client wants to do to the topic that keeps the groups: they would be lost."""
-    if name not in INTERNAL_TOPICS:
+    topic = broker.topics.get(name)
+    if not (name in INTERNAL_TOPICS if topic is None else topic.is_internal):
         return None
     return Refusal(ErrorCode.INVALID_TOPIC_EXCEPTION, f"{name} is an internal topic")
 
@@ -220,6 +226,8 @@ def made_by_itself(broker: BrokerState, name: str, now: Instant) -> Topic | Refu
         return made
     partitions, configs = -1, dict[str, str]()
     if name in INTERNAL_TOPICS:
+        if name != GROUPS_TOPIC and not broker.upgraded:  # 0.1.0 would let clients write to it
+            return needs_upgrade(f"topic {name}", ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         partitions, configs = broker.settings.group_partitions, INTERNAL_CONFIGS
     checked = broker.topics.create(name, partitions, configs, dry_run=True)
     if isinstance(checked, Refusal):

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
-    INTERNAL_TOPICS,
     BrokerAddress,
     group_partition,
     named_leader,
@@ -230,7 +229,7 @@ def description(broker: BrokerState, request: Request) -> _Described:
         return MetadataResponseTopic(
             name=topic.name,
             topic_id=topic.topic_id,
-            is_internal=topic.name in INTERNAL_TOPICS,
+            is_internal=topic.is_internal,
             partitions=[
                 MetadataResponsePartition(
                     partition_index=index,
@@ -268,7 +267,7 @@ class _Replicated:
         return MetadataResponseTopic(
             name=topic.name,
             topic_id=topic.topic_id,
-            is_internal=topic.name in INTERNAL_TOPICS,
+            is_internal=topic.is_internal,
             partitions=[
                 self._partition(index, members, self._view(topic, index), lanes=lanes)
                 for index, members in enumerate(topic.replicas)

@@ -105,7 +105,7 @@ def produce(
                     of = known.topic_id if known else bytes(topic.topic_id) if by_id else name
                     broker.refused.absent(of, data.index, data.records)
                 answer = PartitionProduceResponse(data.index, error, -1)
-            elif partition.topic in INTERNAL_TOPICS:
+            elif partition.topic in INTERNAL_TOPICS and partition.of.is_internal:
                 answer = PartitionProduceResponse(data.index, ErrorCode.INVALID_TOPIC_EXCEPTION, -1)
             elif unconverted and (name, data.index) in unconverted:
                 answer = produced(partition, unconverted[name, data.index], now)

@@ -7,13 +7,14 @@ import logging
 import os
 from bisect import bisect_left
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
+from time import monotonic, sleep
 
 import msgspec
 from msgspec.structs import replace
 
 from orderwire.pipeline.checkpoints import CHECKPOINTS, applications_of, end_offsets, last_batch
-from orderwire.pipeline.errors import DataLossError, LakeError, TopicChangedError
+from orderwire.pipeline.errors import DataLossError, LakeError, PipelineError, TopicChangedError
 from orderwire.pipeline.ingestion.lineage import EXPIRED, effective_commit
 from orderwire.pipeline.ingestion.log import IngestCommit, IngestLog, Position, Skipped, Tally
 from orderwire.pipeline.ingestion.rows import stored_digests, tally_files
@@ -26,6 +27,8 @@ from orderwire.trace.locations import (
 
 _LOG = logging.getLogger(__name__)
 _GAPS_SHOWN_MAX = 10
+TRANSACTION_WAIT_SECONDS = 90
+"""Exceeds the default `transaction.timeout.ms` of producers."""
 
 
 class Recovery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -65,6 +68,8 @@ def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery)
         state = replace(base, files={}) if _deletion_accepted(log, removals, recovery) else base
     else:
         state = (_trace_state if log.trace else _raw_state)(log, base, recovery)
+    if not (state.topic_id and topic_id) or state.topic_id == topic_id:
+        bounds = _after_open_transactions(state, probe, bounds)
     positions = _checked_positions(log, state, probe, topic_id, bounds, recovery)
     gaps = _gaps(log.topic, positions, bounds, recovery)
     for gap in gaps:
@@ -189,6 +194,35 @@ def _after_rows(log: IngestLog, partition: int, tally: Tally) -> Position:
         )
     last = stored_digests(log.lake, log.topic, partition, tally.highest)[-1]
     return Position(tally.lowest, end, end, last)
+
+
+def _after_open_transactions(
+    state: IngestCommit, probe: TopicProbe, bounds: dict[int, Watermarks]
+) -> dict[int, Watermarks]:
+    """Return the bounds once no open transaction precedes a position.
+
+    An ingest with read_uncommitted, the default of 0.1.0, may have passed the last stable offset.
+    """
+
+    def beyond(marks: Mapping[int, Watermarks]) -> set[int]:
+        return {n for n, at in state.partitions.items() if n in marks and marks[n].high < at.end}
+
+    if not beyond(bounds):
+        return bounds
+    with closing(probe.uncommitted()) as everything:
+        truncated = beyond(everything.bounds())
+    deadline = monotonic() + TRANSACTION_WAIT_SECONDS
+    while waiting := beyond(bounds) - truncated:
+        if monotonic() >= deadline:
+            number = min(waiting)
+            raise PipelineError(
+                f"{state.topic}/{number} has an open transaction at offset {bounds[number].high}, "
+                f"before the table's position {state.partitions[number].end}. Run the ingest again "
+                "when it has ended, or abort it with kafka-transactions"
+            )
+        sleep(0.5)
+        bounds = probe.bounds()
+    return bounds
 
 
 def _checked_positions(

@@ -15,6 +15,7 @@ from orderwire.pipeline.source.offsets import OffsetRange, Watermarks, refuse_un
 
 _NO_TOPIC_ID = "A" * 22
 """The zero UUID in base64: brokers without topic ids report it."""
+_UNCOMMITTED = {"isolation.level": "read_uncommitted"}
 
 
 class RecordDigest(msgspec.Struct, frozen=True):
@@ -50,6 +51,10 @@ class TopicProbe(Protocol):
         """Return the digest of the record at a committed offset; None if there is no record."""
         ...
 
+    def uncommitted(self) -> "TopicProbe":
+        """Return a new probe whose bounds include open transactions."""
+        ...
+
     def close(self) -> None:
         """Close the connections."""
         ...
@@ -61,7 +66,7 @@ class NativeProbe:
     def __init__(self, topic: str, settings: Mapping[str, str]) -> None:
         from confluent_kafka.admin import AdminClient
 
-        self._topic = topic
+        self._topic, self._settings = topic, settings
         self._servers = settings["bootstrap.servers"]
         # Brokers return the first batch whatever its size, and no more is needed.
         self._client = KafkaClient({**settings, "max.partition.fetch.bytes": "1024"}.items())
@@ -96,6 +101,10 @@ class NativeProbe:
             return RecordDigest.of(offset, record.timestamp()[1], record.key(), record.value())
         return None
 
+    def uncommitted(self) -> "NativeProbe":
+        """Return a new probe whose bounds include open transactions."""
+        return NativeProbe(self._topic, {**self._settings, **_UNCOMMITTED})
+
     def close(self) -> None:
         """Close the connections."""
         self._client.close()
@@ -107,6 +116,7 @@ class JavaProbe:
 
     def __init__(self, jvm: Any, topic: str, settings: Mapping[str, str]) -> None:
         self._jvm, self._kafka, self._topic = jvm, jvm.org.apache.kafka, topic
+        self._settings = settings
         config = {
             **settings,
             "enable.auto.commit": "false",
@@ -152,6 +162,10 @@ class JavaProbe:
                 if records.count() and (first := records.records(name)[0]).offset() == offset:
                     return RecordDigest.of(offset, first.timestamp(), first.key(), first.value())
         return None
+
+    def uncommitted(self) -> "JavaProbe":
+        """Return a new probe whose bounds include open transactions."""
+        return JavaProbe(self._jvm, self._topic, {**self._settings, **_UNCOMMITTED})
 
     def close(self) -> None:
         """Close the connections."""
