@@ -176,7 +176,10 @@ def test_kio_reads_and_writes_the_same_bytes(api: Api, version: int, direction: 
         assert encode(again, version) == data
 
 
-@pytest.mark.parametrize(("api", "version", "direction"), CASES)
+@pytest.mark.parametrize(
+    ("api", "version", "direction"),
+    [case for case in CASES if not case.id.startswith("ConsumerGroup")],  # it lacks KIP-848
+)
 def test_kafka_python_reads_and_writes_the_same_bytes(
     api: Api, version: int, direction: str
 ) -> None:
