@@ -233,7 +233,8 @@ class ClusterHost:
             self.metadata.on_mismatch = server.fail
             self._broker.replicas.has_seen_peers |= self.metadata.has_peers
         guard = server.broker.users
-        if guard is not None:
+        # Without security, a driver does not have to store users.
+        if guard is not None and (not guard.dormant or hasattr(self.driver, "secure")):
             await self.driver.secure(guard, self._settle)
         if history is not None:
             history.start(server.broker, self.cluster_id, server.address)
