@@ -14,6 +14,8 @@ WINDOWS = 3
 """The medians of the last three windows are compared with those of the three before."""
 TOLERANCE = 0.1
 JIT_SHARE_MAX = 0.05
+NATIVE_LIMIT_S = 8.0
+"""Warm-up limit of a server without a JIT compiler, which more time does not make faster."""
 
 
 class Window(Measured, frozen=True, kw_only=True):
@@ -67,6 +69,7 @@ def settled(windows: Sequence[Window]) -> bool:
 def warm_up(run: Callable[[float], Window], limit_s: float, *, jvm: bool) -> tuple[bool, float]:
     """Run windows until they settle or the limit passes; return which, and the time taken."""
     windows: list[Window] = []
+    limit_s = limit_s if jvm else min(limit_s, NATIVE_LIMIT_S)
     while (elapsed_s := sum(each.wall_s for each in windows)) < limit_s and not settled(windows):
         windows.append(run(JVM_WINDOW_S if jvm else WINDOW_S))
     return settled(windows), elapsed_s
