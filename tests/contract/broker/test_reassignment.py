@@ -202,7 +202,7 @@ def test_a_move_survives_the_loss_of_its_leaders_session(cluster):
 
 
 def test_many_new_partitions_start_with_their_preferred_leaders_and_move_together(cluster):
-    make(cluster.bootstrap, NewTopic("many", 300, 3))
+    make(cluster.bootstrap, NewTopic("many", 300, 3, config={"orderwire.mode": "active-active"}))
 
     def partitions():
         return cluster.topic("many").partitions

@@ -312,9 +312,12 @@ class Office:
         the request may be lost."""
         view = self.view
         if self._wait_until is not None and now >= self._wait_until and view is not None:
-            if view.epoch < 0 and view.preferred is not None and self._reaches(view.preferred):
-                self._first_until = self._first_until or Instant(now + FIRST_PRECEDENCE_NS)
-                if now < self._first_until:
+            if view.epoch < 0 and view.preferred is not None:
+                if self._first_until is None:  # Just opened, so connections may not be known yet.
+                    self._first_until = Instant(now + FIRST_PRECEDENCE_NS)
+                    self._wait_until = Instant(now + PRECEDENCE_NS)
+                    return []
+                if now < self._first_until and self._reaches(view.preferred):
                     self._wait_until = self._first_until
                     return []
             self._wait_until = None

@@ -1,15 +1,19 @@
 """The steps of a reassignment: the topic's changes, and the leader's decision to switch."""
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from broker_harness.logs import batch
 from msgspec.structs import replace
 
+from orderwire.aio.storage.files import BrokerFiles
 from orderwire.broker.coordination.layout import Malformed, decode_topic, encode_topic
 from orderwire.broker.coordination.reassignment import finish_moves, merge_changes, start_moves
-from orderwire.broker.log import MemoryStorage
+from orderwire.broker.log import DiskStorage, MemoryStorage
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replica_manager.maintenance import filled_up
+from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.effects import Elect, Resign, Switch
 from orderwire.broker.replication.leadership import FIRST_PRECEDENCE_NS, PRECEDENCE_NS, Office
@@ -114,13 +118,27 @@ def test_a_dead_replica_is_replaced_without_an_election_even_if_another_is_dead(
     assert office.leaving is None
 
 
-@pytest.mark.parametrize(("reached", "wait_ns"), [({1}, FIRST_PRECEDENCE_NS), (set(), 0)])
+@pytest.mark.parametrize(
+    ("reached", "wait_ns"), [({1}, FIRST_PRECEDENCE_NS), (set(), PRECEDENCE_NS)]
+)
 def test_the_first_election_waits_for_a_preferred_leader_that_is_connected(reached, wait_ns):
     office = Office(0, NS_PER_S, Kept(MemoryStorage()), reached.__contains__)
     view = PartitionView(-1, None, (0, 1), 0, (0, 1), 1)
     opened = NOW + 60 * NS_PER_S  # Long after the first view, which came with the request to open.
     assert office.viewed(view, NOW) == office.viewed(view, opened) == []
     assert office.next_deadline() == NOW + PRECEDENCE_NS
-    if wait_ns:
-        assert office.wake(opened) == office.wake(opened + wait_ns - 1) == []
+    assert office.wake(opened) == office.wake(opened + wait_ns - 1) == []
     assert office.wake(opened + wait_ns) == [Elect(-1)]
+
+
+@pytest.mark.parametrize("orphans", [0, 1])
+def test_a_removed_replicas_orphans_are_kept_and_reported(tmp_path, caplog, orphans):
+    with closing(BrokerFiles(tmp_path)) as files:
+        store = Orphans(files.storage_of(TOPIC, 0))
+        for _ in range(orphans):
+            store.set_aside(batch(b"acknowledged"))
+        store.sync()
+        files.remove_replica(TOPIC, 0)
+    assert not any(tmp_path.glob("topics/*/*"))
+    assert [len(Orphans(DiskStorage(each))) for each in tmp_path.glob("removed/*")] == [1] * orphans
+    assert ("held 1 uncommitted or orphaned" in caplog.text) == bool(orphans)
