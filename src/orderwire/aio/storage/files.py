@@ -10,7 +10,9 @@ import os
 import re
 import shlex
 import shutil
+import time
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -22,9 +24,19 @@ from orderwire.broker.coordination.directory import (
     MetadataMismatch,
     decode_record,
 )
-from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog, StorageError, descriptors
+from orderwire.broker.coordination.recovery import summarize_replica
+from orderwire.broker.log import (
+    DiskStorage,
+    LogConfig,
+    LogDamaged,
+    PartitionLog,
+    StorageError,
+    descriptors,
+)
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.replication.active.orphans import Orphans
+from orderwire.broker.replication.active.pending_journal import PendingJournal
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import OrderwireError
 
@@ -86,6 +98,17 @@ def _check_standalone(directory: Path) -> None:
             f"{directory} holds logs but no topics.json. Restore that file, add --zookeeper if this"
             f" was a cluster member, or build a cluster from the logs: {recover_command(directory)}"
         )
+
+
+def _unreplicated_batches(partition: Path) -> int:
+    """Count the batches that an active-active replica holds outside its log."""
+    if not any(partition.glob("pending-*")) and not any(partition.glob("orphans-*")):
+        return 0
+    storage = DiskStorage(partition)
+    with suppress(LogDamaged):
+        end = summarize_replica(storage).end
+        return len(Orphans(storage)) + len(PendingJournal(storage, 0, end))
+    return 0
 
 
 class DataDirectoryInUse(OrderwireError):
@@ -153,6 +176,22 @@ class BrokerFiles:
     def remove_replica(self, topic: Topic, index: int) -> None:
         """Delete a partition's directory, if it exists. Blocks. Raises StorageError."""
         path = self._topics / topic.topic_id.hex() / str(index)
+        if count := _unreplicated_batches(path):
+            kept = self._topics.parent / "removed" / f"{path.parent.name}-{index}-{time.time_ns()}"
+            DiskStorage(kept)  # creates it durably
+            try:
+                for file in (*path.glob("pending-*"), *path.glob("orphans-*")):
+                    file.replace(kept / file.name)
+            except OSError as error:
+                raise StorageError(f"cannot move files to {kept}: {error.strerror}") from error
+            _LOG.warning(
+                "%s-%d was reassigned while this replica held %d uncommitted or orphaned batches,"
+                " which may be acks=1 records that the partition lacks; they are kept in %s",
+                topic.name,
+                index,
+                count,
+                kept,
+            )
         aside = self._set_aside(path, f"{path.parent.name}-{index}")
         if aside is not None:
             _LOG.info("deleting %s-%d: it was reassigned to other brokers", topic.name, index)
