@@ -47,6 +47,10 @@ def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path
     with ClusterProcess.start(tmp_path) as cluster:
         admin = AdminClient({"bootstrap.servers": cluster.address, "log_level": 0})
         admin.create_topics([NewTopic("t", 1, 3)])["t"].result(60)
+        scram = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
+        user = UserScramCredentialUpsertion("ann", scram, b"secret", b"salt")
+        admin.alter_user_scram_credentials([user])["ann"].result(60)
+        assert list(admin.describe_user_scram_credentials().result(60)) == ["ann"]
         clients = [RawClient(each.address) for each in cluster.brokers]
         for number, raw in enumerate(clients * 5):  # concurrent writes of one znode
             entity = [quotas.EntityData("user", f"u{number}")]
