@@ -55,23 +55,24 @@ class ClusterSecurity:
 
         Raises AclsDamaged, and what ZooKeeper raises.
         """
+        guard.store = self
+        self._guard = guard
+        self._told_users(set(self._users.znodes))
+        self._users.listeners.append(self._told_users)
+        if guard.dormant:  # it needs neither the secret nor ACLs, so startup waits for nothing
+            return
         try:
             await self._config.put(_SECRET, secrets.token_bytes(SECRET_BYTES), None)
         except ZnodeExists:
             await self._config.read(_SECRET)
-        in_use = not guard.dormant or self._users.znodes
-        if in_use and await self._config.scope.client.is_public(self._users.path):
+        if await self._config.scope.client.is_public(self._users.path):
             _LOG.warning(
                 "any client of ZooKeeper can read the SCRAM credentials and change users and ACLs;"
                 " restart all brokers with --zookeeper-user to restrict access"
             )
         guard.accounts.secret = self._config.znodes[_SECRET].data
-        guard.store = self
-        self._guard = guard
         guard.told_rules(await self._acls.load())
-        self._told_users(set(self._users.znodes))
         self._config.listeners.append(self._told_config)
-        self._users.listeners.append(self._told_users)
 
     def close(self) -> None:
         """Leave off what is under way."""
