@@ -31,6 +31,8 @@ LATENCIES_MAX = 128
 """Latest deliveries of each reader that latency is computed from."""
 READERS_MAX = 2_048
 """Readers in one report, which must fit a frame."""
+_DROPS = tuple(name for name in COPIES_DROPPED if name != "unclaimed")
+"""An unclaimed message is no loss: the participant had no reader for it."""
 
 
 class Latency(msgspec.Struct, frozen=True):
@@ -182,7 +184,7 @@ class Reporter:
         if unrestricted:
             counters = self._counters()
             report.payload_bytes = counters.payload_bytes
-            report.drops = _nonzero(counters, COPIES_DROPPED)
+            report.drops = _nonzero(counters, _DROPS)
         if peers := self._clocks.measured().values():
             report.offset_ns = -median_low(each.offset_ns for each in peers)
             report.skew_ns = max(each.skew_ns for each in peers)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import matplotlib as mpl
 import numpy as np
+import pyarrow.compute as pc
 from matplotlib.figure import Figure
 
 from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S
@@ -19,6 +20,7 @@ from orderwire.report.space_time import (
     causal_chain,
     message_figure,
     space_time_figure,
+    timeline_figure,
 )
 from orderwire.report.style import ALARM, GREY, ORDERED, styled
 from orderwire.trace.events import Event, EventKind
@@ -49,6 +51,9 @@ CHAIN_EVENTS_MAX = 100_000
 """Events searched for the causal chain between two messages."""
 LOOK_BACK_NS = 60 * NS_PER_S
 """Assumed lifetime of a run without one. A diagram reads two lifetimes around its violation."""
+TIMELINE_EVENTS_MAX = 6
+"""Events per process in the diagram of a violation that concerns no message."""
+_OWN_KINDS = ("boot", "adopt", "update", "leave", "gone")
 _LABEL_MAX = 40
 
 
@@ -139,18 +144,44 @@ class Diagrams:
         return figure
 
 
-def is_drawable(violation: Mapping[str, Any]) -> bool:
+def is_about_message(violation: Mapping[str, Any]) -> bool:
     """Whether one of `example_rows` is about a message at a process."""
     about_message = {"process", "source", "number"} <= violation.keys()
     return about_message and violation["check"] not in ("W1", *DISCOVERY_CHECKS)
+
+
+def _draw_events(source: TraceSource, violation: Mapping[str, Any]) -> Figure | None:
+    """Draw the events around a violation: at its process and, in discovery, at the peer."""
+    if "process" not in violation:
+        return None
+
+    def nearest(process: int, kinds: Sequence[str], by: str, peer_id: int | None = None) -> Any:
+        columns = ("position", "kind", "time_ns", "peer_id")
+        table = source.of_kinds(kinds, columns, violation["run_id"], (process, process + 1))
+        if peer_id is not None:
+            table = table.filter(pc.field("peer_id") == (peer_id + 2**63) % 2**64 - 2**63)
+        order = np.argsort(np.abs(table[by].to_numpy() - violation.get(by, 0)), kind="stable")
+        return table.take(order[:TIMELINE_EVENTS_MAX]).to_pylist()
+
+    process = violation["process"]
+    if violation["check"] in DISCOVERY_CHECKS:
+        peer = violation.get("source", process)
+        timelines = {peer: nearest(peer, _OWN_KINDS, "time_ns")}
+        if peer_id := violation.get("detail", {}).get("peer_id"):
+            seen = nearest(process, ("learn", "expire"), "time_ns", int(peer_id))
+            timelines.setdefault(process, []).extend(seen)
+        timelines.setdefault(process, [])
+    else:
+        timelines = {process: nearest(process, KINDS, "position")}
+    return timeline_figure(timelines, violation) if any(timelines.values()) else None
 
 
 def draw_violation(
     source: TraceSource, run: RunReport, violation: Mapping[str, Any]
 ) -> Figure | None:
     """Draw one of a trace's `example_rows`. Return None if its events are missing."""
-    if not is_drawable(violation):
-        return None
+    if not is_about_message(violation):
+        return _draw_events(source, violation)
     is_inversion = violation["check"] in DRAWN_CHECKS
     low, high = TIME_MIN, TIME_MAX
     if (settings := run.settings) and settings.clock == "shared" and "time_ns" in violation:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from matplotlib.figure import Figure
 
@@ -242,4 +242,35 @@ def message_figure(events: Sequence[Event], process: int, violation: str) -> Fig
         axes.tick_params(axis="y", length=0)
         axes.set_xlabel(f"milliseconds since the {'first event' if send is None else 'send'}")
         axes.set_title(f"{key} at process {process}: {violation}")
+    return figure
+
+
+def timeline_figure(
+    timelines: Mapping[int, Sequence[Mapping[str, Any]]], violation: Mapping[str, Any]
+) -> Figure:
+    """Draw some trace rows of each process in the order of their times, and mark a violation."""
+    process, when = violation["process"], (violation.get("position"), violation.get("time_ns"))
+    marks = []
+    for each, events in timelines.items():
+        for event in events:
+            text = f"{event['kind']}\n#{event['position']}"
+            wrong = (each, event["position"], event["time_ns"]) == (process, *when)
+            marks.append((event["time_ns"], event["position"], each, text, wrong))
+    if not any(wrong for *_, wrong in marks):  # the violation is an event that did not happen
+        last = max(marks)[:2]
+        marks.append((violation.get("time_ns", last[0]), last[1], process, violation["kind"], True))
+    row = {each: -at for at, each in enumerate(timelines)}
+    with styled():
+        figure = Figure(figsize=(9.5, 1.1 + 0.7 * len(row)))
+        axes = figure.add_subplot()
+        axes.hlines(list(row.values()), -0.5, len(marks) - 0.5, color=GREY, lw=1)
+        for x, (_, _, each, text, wrong) in enumerate(sorted(marks)):
+            colour = ALARM if wrong else INK
+            axes.plot(x, row[each], "x" if wrong else "o", color=colour, ms=6, mew=2)
+            axes.text(x, row[each] + 0.15, text, color=colour, ha="center", fontsize=8.5)
+        axes.set_yticks(list(row.values()), [f"process {each}" for each in row])
+        axes.set(xticks=[], ylim=(0.6 - len(row), 0.8), xlabel="order of events →")
+        axes.grid(visible=False)
+        axes.spines["left"].set_visible(False)
+        axes.set_title(f"process {process}: {violation['kind']}")
     return figure

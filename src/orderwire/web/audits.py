@@ -1,21 +1,35 @@
 """Audit results for the console. Everything here blocks, and imports Arrow and Matplotlib."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+from itertools import accumulate
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
+from orderwire.kernel import LocalProtocolError
 from orderwire.pipeline.audit.replication_source import is_history_source, read_histories
 from orderwire.pipeline.audit.source import find_source
-from orderwire.pipeline.named_source import Named
-from orderwire.report.audit_page import DRAWN_CHECKS, draw_violation, is_drawable, svg_of
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.named_source import EVENTS, Named, NamedTopic
+from orderwire.pipeline.source.client import ReadLimits
+from orderwire.pipeline.source.kafka_client import KafkaClient
+from orderwire.pipeline.source.offsets import OffsetRange
+from orderwire.report.audit_page import DRAWN_CHECKS, draw_violation, is_about_message, svg_of
 from orderwire.report.space_time import MessageKey
+from orderwire.trace.errors import TraceError
+from orderwire.trace.locations import locate, open_input
+from orderwire.trace.reader import trace_files
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.replicated.audit import HistoryCheck, audit_table
-from orderwire.verify.report import CheckReport, example_rows
+from orderwire.verify.report import DISCOVERY_CHECKS, CheckReport, example_rows
 from orderwire.web.polling import Row
+
+EVENTS_MAX = 2_000_000
+"""Events in one audit, all of which the console holds in memory."""
 
 
 def _check_row(run: str, check: CheckReport | HistoryCheck) -> Row:
@@ -25,8 +39,10 @@ def _check_row(run: str, check: CheckReport | HistoryCheck) -> Row:
 
 def _describe(violation: Mapping[str, Any]) -> str:
     process, kind = f"Process {violation.get('process', '?')}", violation["kind"]
-    if not is_drawable(violation):
-        return f"{process}: {kind}"
+    if not is_about_message(violation):
+        is_about_peer = violation["check"] in DISCOVERY_CHECKS and "source" in violation
+        peer = f", peer {violation['source']}" if is_about_peer else ""
+        return f"{process}{peer}: {kind}"
     message = MessageKey(violation["source"], violation["number"])
     witness = MessageKey(violation.get("witness_source", -1), violation.get("witness_number", -1))
     if witness == message or -1 in witness:
@@ -59,7 +75,7 @@ class TraceAudit:
         """Return some violations of a check, and how many are available."""
         found = self._of(run, check)
         rows = [
-            {"text": _describe(row), "detail": row.get("detail"), "drawable": is_drawable(row)}
+            {"text": _describe(row), "detail": row.get("detail"), "drawable": "process" in row}
             for row in example_rows(found.slice(start, count))
         ]
         return rows, found.num_rows
@@ -97,6 +113,32 @@ class HistoryAudit:
         """Return None: these violations are about logs, not about messages between processes."""
 
 
+def _event_counts(source: Named) -> Iterator[int]:
+    """Yield the size of each batch without keeping it. The audit reports what is unreadable."""
+    if isinstance(source, NamedTopic):
+        with closing(KafkaClient(source.client)) as client, suppress(pa.ArrowInvalid):
+            for place, marks in client.bounds(client.partitions([source.topic])).items():
+                wanted = OffsetRange(place.topic, place.partition, marks.low, marks.high)
+                for messages in client.read(wanted, ReadLimits()):
+                    for value in filter(None, (message.value() for message in messages)):
+                        yield from map(len, pa.ipc.open_stream(value))
+        return
+    for path in source.files(EVENTS) if isinstance(source, Lake) else trace_files(source):
+        with open_input(locate(path)) as file, suppress(pa.ArrowInvalid, OSError):
+            if file.read(8).startswith(b"PAR1"):
+                yield pq.read_metadata(file).num_rows
+            else:  # after its magic number, an Arrow file is a stream
+                yield from map(len, pa.ipc.open_stream(file))
+
+
 def run_audit(source: Named) -> TraceAudit | HistoryAudit:
     """Audit a trace or a replication history. Raises OrderwireError, OSError."""
-    return HistoryAudit(source) if is_history_source(source) else TraceAudit(source)
+    if any(total > EVENTS_MAX for total in accumulate(_event_counts(source))):
+        raise LocalProtocolError(
+            f"this source has more than {EVENTS_MAX:,} events, the console's limit; "
+            "check it with `orderwire audit`"
+        )
+    try:
+        return HistoryAudit(source) if is_history_source(source) else TraceAudit(source)
+    except pa.ArrowInvalid as error:
+        raise TraceError(f"{source} is corrupt: {error}") from None

@@ -3,10 +3,19 @@
 from random import Random
 
 import pyarrow.parquet as pq
+import pytest
 from broker_harness.replication_histories import broken, history
+from confluent_kafka import Producer
 
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.kernel import LocalProtocolError
+from orderwire.pipeline.named_source import NamedTopic
+from orderwire.trace.errors import TraceError
+from orderwire.trace.reader import record_bytes, write_trace
+from orderwire.verify.generators import discovery_synthetic as discovery
 from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.replicated.history import write_history
+from orderwire.web import audits
 from orderwire.web.audits import run_audit
 
 
@@ -26,3 +35,44 @@ def test_a_replication_history_lists_its_violations(tmp_path):
     assert result.summary["verdict"].value == "INVALID"
     rows, total = result.violations("replication", "I1", 0, 1)
     assert (total > 0, rows[0]["text"][:7], rows[0]["drawable"]) == (True, "log-0: ", False)
+
+
+def test_discovery_and_trace_format_violations_are_drawn(tmp_path):
+    faults = discovery.DomainFaults(**dict.fromkeys(discovery.DomainFaults.__struct_fields__, 0.3))
+    table = discovery.synthetic_domain(discovery.DomainSettings(participants=20, faults=faults))
+    pq.write_table(table, tmp_path / "domain.parquet")
+    table = synthetic_group(GroupTraceSettings(messages=10, members=4))
+    pq.write_table(
+        table.take([at for at in range(table.num_rows) if at != 20]), tmp_path / "group.parquet"
+    )
+    result = run_audit(tmp_path)
+    for run, check in (("domain", "D1"), ("domain", "D3"), ("group", "W1")):
+        (row,), _ = result.violations(run, check, 0, 1)
+        assert row["drawable"]
+        assert row["text"].rpartition(": ")[2].encode() in result.diagram(run, check, 0)
+
+
+@pytest.mark.network
+def test_a_source_beyond_the_limit_is_refused(tmp_path, monkeypatch):
+    table = synthetic_group(GroupTraceSettings(messages=10, members=4))
+    files = [tmp_path / "trace.parquet", tmp_path / "trace.arrow"]
+    for path in files:
+        write_trace(path, table)
+    with BrokerProcess.start(tmp_path / "broker") as broker:
+        producer = Producer({"bootstrap.servers": broker.address})
+        for batch in table.to_batches(20):
+            producer.produce("trace", record_bytes(batch))
+        assert producer.flush(60) == 0
+        del producer
+        for source in (*files, NamedTopic("trace", broker.address)):
+            monkeypatch.setattr(audits, "EVENTS_MAX", table.num_rows)
+            assert run_audit(source).summary["scope"]["Events"] == table.num_rows
+            monkeypatch.setattr(audits, "EVENTS_MAX", table.num_rows - 1)
+            with pytest.raises(LocalProtocolError, match="orderwire audit"):
+                run_audit(source)
+
+
+def test_a_corrupt_file_is_reported(tmp_path):
+    (path := tmp_path / "trace.arrow").write_bytes(b"ARROW1\0\0not a stream")
+    with pytest.raises(TraceError, match="corrupt"):
+        run_audit(path)

@@ -131,6 +131,32 @@ async def test_the_console_is_no_member_reader_or_traced_peer(tmp_path, interest
 
 
 @in_a_loop
+async def test_participants_are_found_through_a_seed():
+    seed = free_members("ana")["ana"]
+    async with Participant("ana", seeds=[seed], listen=seed), watching(seeds=(seed,)) as source:
+        await polled(source, lambda s: s.summary["participants"] == 1)
+        async with Participant("ben", seeds=[seed]):
+            snapshot = await polled(source, lambda s: s.summary["participants"] == 2)
+    assert snapshot.summary["unreachable"] == 0
+
+
+@in_a_loop
+async def test_a_message_that_no_reader_wants_is_no_drop():
+    topic, members = Topic("t", Fifo()), free_members("ana", "ben")
+    async with (
+        Participant("ana", members=members) as ana,
+        Participant("ben", members=members) as ben,
+        watching(members) as source,
+    ):
+        reader, writer = ben.reader(topic), ana.writer(topic)
+        await writer.wait_matched(timeout_s=60)
+        reader.close()
+        writer.write(b"x")
+        await until(lambda: ben.counters.unclaimed == 1)
+        assert by_name(await source.poll())["ben"]["drops"] == {}
+
+
+@in_a_loop
 async def test_an_empty_local_domain_stays_free_for_a_deployment():
     async with watching() as source:
         await source.poll()

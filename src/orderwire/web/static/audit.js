@@ -15,7 +15,9 @@ function violations(source, check, time) {
     return h("article", { class: "violation" },
       h("h3", {}, h("span", { class: "muted" }, `${count(index + 1)}. `), row.text),
       row.detail ? h("p", { class: "muted" }, Object.entries(row.detail).map(([key, value]) => `${key}: ${JSON.stringify(value)}`).join(", ")) : null,
-      row.drawable && h("div", { class: "scroll diagram" }, h("img", { src, alt: `Space-time diagram: ${row.text}`, onerror })),
+      row.drawable
+        ? h("div", { class: "scroll diagram" }, h("img", { src, alt: `Space-time diagram: ${row.text}`, onerror }))
+        : missing("No diagram: this violation concerns a log or a whole run, not the events of a process."),
     );
   }
   async function show(page) {
