@@ -31,7 +31,6 @@ from orderwire.broker.metadata.topics import TopicStore
 from orderwire.kernel import NS_PER_MS, Instant
 
 JOIN_EPOCH = 0
-LEAVE_EPOCH = -1
 AWAY_EPOCH = -2
 """A static member leaves, and its partitions wait for its successor until the session ends."""
 _WAITING_INTERVAL_NS = 250 * NS_PER_MS
