@@ -61,8 +61,9 @@ def page(browser):
     problems = []
 
     def logged(message):
-        # Plotly tries to add the style sheet of its maps, which the console does not use.
-        if "Content Security Policy" in message.text and "plotly.js" not in message.location["url"]:
+        # Plotly loads a style sheet and, in version 6, an image for maps, which are not used.
+        for_maps = "plotly.js" in message.location["url"] or "data:image/webp" in message.text
+        if "Content Security Policy" in message.text and not for_maps:
             problems.append(message.text)
 
     with browser.new_page() as opened:
@@ -98,6 +99,7 @@ def test_charts_and_lag(page, system):
     page.goto(system.url + "#traffic")
     expect(page.locator(".plot .scatterlayer")).to_have_count(4)
     expect(page.locator(".plot .js-line").first).to_be_attached()
+    expect(page.locator(".plot .main-svg").first).to_have_css("position", "absolute")
     expect(card(page, "Participants")).to_contain_text(MARKUP)
     page.get_by_role("link", name="Consumers").click()
     page.get_by_role("link", name=MARKUP).click()
