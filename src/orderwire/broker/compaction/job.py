@@ -108,9 +108,12 @@ class Compaction:
             at = 0
             while segments := self._segments(at, current.end):
                 group = self._group(segments)
-                end = group[-1].next_offset
                 del segments
-                if (yield from self._rewrite(group, current, expired)):
+                purge_markers = False
+                if group[0].base_offset < max(expired, file.state.purged):
+                    purge_markers = yield from self._keep_snapshot(group)
+                end = group[-1].next_offset
+                if (yield from self._rewrite(group, current, purge_markers=purge_markers)):
                     at = end
             self._record(current, expired)
             yield file.save
@@ -157,8 +160,26 @@ class Compaction:
         while more:
             yield work
 
+    def _keep_snapshot(self, group: list[Segment]) -> Generator[Work, None, bool]:
+        """Shorten a group until a durable producer snapshot follows it; return whether one does.
+
+        Without a marker, only the next snapshot shows recovery that its transaction ended, and
+        merging deletes the snapshots inside the group.
+        """
+        kept = False
+
+        def work() -> None:
+            nonlocal kept
+            kept = keep_producers(self._log.storage, group[-1].next_offset)
+
+        yield work
+        while not kept and len(group) > 1:
+            group.pop()
+            yield work
+        return kept
+
     def _rewrite(
-        self, group: list[Segment], current: Pass, expired: int
+        self, group: list[Segment], current: Pass, *, purge_markers: bool
     ) -> Generator[Work, None, bool]:
         """Replace a group of segments. Return False if retention took a part of it meanwhile."""
         log, storage = self._log, self._log.storage
@@ -173,12 +194,6 @@ class Compaction:
         )
         new.written_ms = group[-1].written_ms
         writer = SegmentWriter(new, log.config.index_interval_bytes, self._spare_bytes())
-        purge_markers = False
-
-        def keep_snapshot() -> None:
-            # Without a marker, only the next snapshot shows recovery that its transaction ended.
-            nonlocal purge_markers
-            purge_markers = keep_producers(storage, end)
 
         def finish() -> None:
             writer.close_gap()
@@ -187,8 +202,6 @@ class Compaction:
             new.file.sync()
             storage.sync_directory()
 
-        if base < expired:
-            yield keep_snapshot
         changes = current.changes
         for segment in group:
             copy = partial(current.copy, writer=writer, purge_markers=purge_markers)

@@ -41,6 +41,8 @@ class CompactionState(msgspec.Struct, frozen=True, array_like=True):
     """The base and end offset of the segments that COMPACTING replaces."""
     swaps: int = 0
     """Completed swaps. A checkpoint with another count describes other files."""
+    source_mapped: int = 0
+    """Copied batches may lack records in favour of later ones below this offset."""
 
 
 class CompactionFile:
@@ -93,13 +95,21 @@ class CompactionFile:
                 self._storage.remove(name)
         self._storage.remove(segment_name(base, INDEX))
 
-    def truncating(self, offset: int) -> None:
-        """Record, durably, that the log loses everything from this offset on."""
+    def truncating(self, offset: int, *, everywhere: bool = False) -> None:
+        """Record, durably, that this log, or every replica, loses all from this offset on."""
         state = self.state
-        if offset < max(state.cleaned, state.mapped, state.copied, state.purged):
+        source = state.source_mapped if everywhere else 0
+        if offset < max(state.cleaned, state.mapped, state.copied, state.purged, source):
             purged = min(state.purged, offset)
-            self.state = CompactionState(purged=purged, incomplete=True, swaps=state.swaps)
+            self.state = CompactionState(
+                purged=purged, incomplete=True, swap=state.swap, swaps=state.swaps
+            )
             self.save()
+
+    def require_complete(self) -> None:
+        """Raise LogOutdated if the log lacks values that its leader may have."""
+        if self.state.incomplete:
+            raise LogOutdated("records that replaced compacted ones have been lost")
 
     def clear(self) -> None:
         """Record, durably, that the log is empty."""
@@ -120,13 +130,13 @@ class CompactionFile:
         Otherwise this raises LogOutdated.
         """
         state = self.state
+        if compacted > position and compacted > state.source_mapped:
+            self.update(source_mapped=compacted)
         if empty:
             self.update(copied=compacted, purged=purged, incomplete=False)
         elif state.incomplete:
-            raise LogOutdated("it was truncated below its compacted offset")
-        elif position >= state.copied and position >= purged:
-            return
-        else:
+            self.require_complete()
+        elif position < state.copied or position < purged:
             position = max(position, state.cleaned)
             if purged > max(position, state.copied):
                 raise LogOutdated(
@@ -136,5 +146,5 @@ class CompactionFile:
                 copied=min(state.copied, max(compacted, position)),
                 purged=purged if purged > position else min(state.purged, position),
             )
-        if self.state != state:
+        if self.state is not state:
             self.save()

@@ -10,17 +10,26 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, StorageFull, TimedOffset
 from orderwire.broker.log.compaction_state import COMPACTING, COMPACTION, CompactionState
+from orderwire.broker.log.cutting import keep_producers
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch
+from orderwire.broker.log.segment import PRODUCERS, segment_name
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.batch import LOG_APPEND_TIME, pack_batch, read_header, walk
+from orderwire.broker.wire.batch import (
+    LOG_APPEND_TIME,
+    TRANSACTIONAL,
+    pack_batch,
+    read_header,
+    walk,
+)
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.generated.incremental_alter_configs import (
     AlterableConfig,
     AlterConfigsResource,
     IncrementalAlterConfigsRequest,
 )
+from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.broker.wire.parts import FileSlice
 from orderwire.broker.wire.records import Record, build_batch, read_records
 from orderwire.kernel import NS_PER_MS, NS_PER_S
@@ -272,3 +281,42 @@ def test_the_state_file_of_version_1_is_read_and_a_corrupt_one_refused():
     storage.replace_file(COMPACTION, stored[:-1])
     with pytest.raises(LogDamaged, match="compaction fails its checksum"):
         open_log(storage)
+
+
+def test_merging_keeps_the_only_snapshot_that_shows_a_purged_marker():
+    storage = MemoryStorage()
+    log = closed_log(storage, segment_bytes=1_000, delete_retention_ms=0)
+
+    def write_segment(records):
+        log.producers.transactions.verdict = 9, 0
+        log.append(records, 0, NOW_MS, internal=True)
+        log.roll_if_older(NOW_MS)
+        log.sync()
+
+    write_segment(keyed("a=" + "x" * 900, producer=(9, 0, 0), attributes=TRANSACTIONAL))
+    write_segment(build_marker(Marker(9, 0, True, 0), NOW_MS))
+    for _ in range(2):
+        assert compact(log, log.end_offset, NOW_MS)
+    assert log.compaction.state.purged == 2
+    write_segment(keyed("b=1"))
+    storage.remove(segment_name(3, PRODUCERS))  # not written on a full disk
+    assert compact(log, log.end_offset, NOW_MS)
+    assert list(visible(open_log(storage))) == [0, 2]
+
+
+def test_the_worker_and_retention_secure_the_same_snapshot_at_once(tmp_path, monkeypatch):
+    log = closed_log(DiskStorage(tmp_path), keyed("a=1"))
+    worker = [lambda: keep_producers(log.storage, 1)]
+    monkeypatch.setattr("orderwire.broker.log.file.sync_data", lambda _: worker and worker.pop()())
+    assert log.delete_records(1, NOW_MS) == 1
+    assert not worker
+
+
+def test_a_loss_during_a_swap_leaves_the_swap_to_be_completed():
+    storage = MemoryStorage()
+    log = closed_log(storage, keyed("a=1"), keyed("a=2"), segment_bytes=1_000)
+    job = Compaction(log, log.end_offset, NOW_MS)
+    while log.compaction.state.swap is None:
+        job.step(NOW_MS)()
+    log.compaction.truncating(1, everywhere=True)
+    assert list(visible(open_log(storage))) == [1]

@@ -10,9 +10,10 @@ from orderwire.broker.compaction.job import compact
 from orderwire.broker.coordination.recovery import summarize_replica
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, MemoryStorage
+from orderwire.broker.log.compaction_state import CompactionFile
 from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.replication.damage import open_or_set_aside
-from orderwire.broker.replication.effects import Orphaned, Republished
+from orderwire.broker.replication.effects import Orphaned, Replace, Republished
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import NS_PER_MS
 
@@ -27,7 +28,7 @@ every_mode = pytest.mark.parametrize("mode", list(Mode))
 
 
 class Group(ReplicaGroup):
-    def __init__(self, mode):
+    def __init__(self, mode, **settings):
         def make(me, storage, _, settings, now):
             replica, _ = open_or_set_aside(
                 storage, lambda: CORES[mode](me, storage, settings, now), 1 << 20, self.outdated
@@ -36,7 +37,7 @@ class Group(ReplicaGroup):
             return replica
 
         self.outdated = None
-        super().__init__(make=make, message_bytes_max=200)
+        super().__init__(make=make, message_bytes_max=200, **settings)
 
     def send(self, records):
         self._token += 1
@@ -139,3 +140,69 @@ def test_cluster_recovery_does_not_mistake_compaction_for_divergence(mode):
     compacted, whole = (summarize_replica(group.files[each]) for each in (0, 1))
     assert compacted.covers(whole, ())
     assert whole.covers(compacted, ())
+
+
+def elect_uncleanly(group, broker):
+    """Stop the running replicas and replace the ISR by a stopped one."""
+    for each in list(group.replicas):
+        group.crash(each)
+    group.start(broker)
+    view = group.znodes.view()
+    assert group.znodes.replace(Replace(broker, view.version, view.epoch))
+    group.look()
+    group.pass_time(5_000)
+    assert group.original == broker
+
+
+@every_mode
+@pytest.mark.parametrize("state", ["compacted", "copying", "catching up"])
+def test_a_value_whose_successor_was_lost_survives_on_every_replica(mode, state):
+    group = Group(mode, min_insync_replicas=1)
+    first, (stale, other) = group.original, group.others
+    group.write("kept=1")
+    if state != "compacted":
+        group.crash(other)
+    if state == "copying":
+        group.files[other] = MemoryStorage()
+    group.write("a=1", *(f"k{n}=1" for n in range(8)))
+    group.at(stale).close()
+    group.crash(stale)
+    group.write("a=2")
+    group.compact()
+    if state != "compacted":
+        group.held.add((first, other))
+        group.start(other)
+        while group.at(other).log.end_offset < 2:
+            group.run()
+            group.deliver(first, other) if group.queues[first, other] else group.pass_time(100)
+        assert group.at(other).log.end_offset < 10
+        group.crash(other)
+        group.held.clear()
+    elect_uncleanly(group, stale)
+    survivors = table(visible(group.at(stale).log))
+    assert survivors["a"] == (1, "1")
+    with pytest.raises(LogOutdated, match="have been lost") as raised:
+        group.rejoin(other)
+    group.crash(other)
+    group.outdated = str(raised.value)
+    assert group.rejoin(other) == survivors
+
+
+@every_mode
+def test_an_uncleanly_elected_leader_keeps_its_partial_copy_as_a_follower(mode):
+    group = Group(mode, min_insync_replicas=1)
+    stale, other = group.others
+    group.write("a=1", "b=1")
+    group.crash(other)
+    group.files[other] = MemoryStorage()
+    group.at(stale).close()
+    group.crash(stale)
+    group.write("lost=1")
+    CompactionFile(group.files[stale]).accept_copy(0, 100, 0, empty=True)
+    elect_uncleanly(group, stale)
+    group.rejoin(other)
+    group.write("c=1")
+    group.crash(stale)
+    group.pass_time(5_000)
+    group.write("d=1")
+    assert group.rejoin(stale).keys() == {"a", "b", "c", "d"}
