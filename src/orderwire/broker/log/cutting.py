@@ -119,7 +119,8 @@ def keep_producers(storage: Storage, base: int) -> bool:
     snapshot = storage.read_file(name)
     if snapshot is None or ProducerTable.from_bytes(snapshot, base) is None:
         return False
-    storage.replace_file(name, snapshot)
+    storage.open(name).sync()  # not rewritten: the cleaner's thread may do this at the same time
+    storage.sync_directory()
     return True
 
 

@@ -167,7 +167,6 @@ class PartitionLog:
         for base, position, length, _ in admitted.batches:
             _place(records, position, base, length, leader_epoch)
         if leader_epoch != self._epoch:
-            self.compaction.truncating(first)  # an unclean election may end a partial copy
             self._begin_epoch(leader_epoch)
         self._write(self._segment_for(len(records), now_ms), records, admitted, now_ms)
         return Appended(first, admitted.next_offset - 1)

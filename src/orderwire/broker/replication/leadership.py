@@ -187,17 +187,25 @@ class Office:
         """S + 1 after losses that are news to us; None: it stays.  Raises StorageError.
 
         A log that has batches of an epoch follows an original of then, whatever we have noted: a
-        power failure may have taken the note.
+        power failure may have taken the note.  Raises LogOutdated if compaction has removed records
+        in favour of lost ones.
         """
         losses = () if self.view is None else self.view.losses
         kept = self._kept
         heard = max(kept.lost_epoch, kept.moved_epoch, log.epochs.latest)
         new = [loss for loss in losses if loss.epoch > heard]
-        if not new:
+        low = min((loss.start for loss in new), default=None)
+        if low is not None:
+            log.compaction.truncating(low, everywhere=True)
+        if self.epoch is not None and log.compaction.state.incomplete:
+            log.compaction.update(incomplete=False)  # The leader's log is the reference.
+            log.compaction.save()
+        elif self.original not in (None, self.me):
+            log.compaction.require_complete()
+        if low is None:
             if losses:
                 kept.lost_epoch = max(kept.lost_epoch, losses[-1].epoch)
             return None
-        low = min(loss.start for loss in new)
         kept.lose(new[-1].epoch, min(kept.high_watermark, low, high_watermark))
         return low if low < high_watermark else None
 
