@@ -432,6 +432,11 @@ class StateShards(Generic[S]):
             if not isinstance(shard, ErrorCode):
                 yield shard
 
+    @property
+    def is_loading(self) -> bool:
+        """Whether iteration misses a shard that this broker leads."""
+        return any(self.at(each) is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS for each in self._shards)
+
     def index_of(self, key: str) -> int | None:
         """Return the partition that holds a key; None until the topic exists."""
         topic = self._broker.topics.get(self.topic)

@@ -145,7 +145,7 @@ class BrokerServer:
             guard=guard,
             aside=self._open_aside,
             space=files.space,
-            remove_replica=files.remove_replica,
+            remove_replica=partial(files.remove_replica, node_id=settings.node_id),
         )
         self.broker.compress_aside = partial(self._open_aside, worker=self._compressor)
         self.broker.loggers = ProcessLoggers()

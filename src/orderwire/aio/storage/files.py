@@ -37,6 +37,9 @@ from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.active.pending_journal import PendingJournal
+from orderwire.broker.replication.lanes.cuts import CutHistory
+from orderwire.broker.replication.lanes.lane import Lane
+from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import OrderwireError
 
@@ -100,15 +103,23 @@ def _check_standalone(directory: Path) -> None:
         )
 
 
-def _unreplicated_batches(partition: Path) -> int:
-    """Count the batches that an active-active replica holds outside its log."""
-    if not any(partition.glob("pending-*")) and not any(partition.glob("orphans-*")):
-        return 0
+def _has_unreplicated_batches(partition: Path, node_id: int) -> bool:
+    """Whether an active-active replica holds batches outside its committed log."""
+    if not _beside_log(partition):
+        return False
     storage = DiskStorage(partition)
     with suppress(LogDamaged):
-        end = summarize_replica(storage).end
-        return len(Orphans(storage)) + len(PendingJournal(storage, 0, end))
-    return 0
+        log = summarize_replica(storage)
+        if log.mode is not Mode.ACTIVE_ACTIVE_LANES:
+            return bool(len(Orphans(storage)) or len(PendingJournal(storage, 0, log.end)))
+        cuts = CutHistory(storage, log.end).records
+        committed = [cut.end_of(node_id) for cut in cuts if cut.end_offset <= log.committed]
+        return Lane(storage, max(committed, default=0)).uncommitted_bytes > 0
+    return True
+
+
+def _beside_log(partition: Path) -> list[Path]:
+    return [path for kind in ("pending", "orphans", "lane") for path in partition.glob(f"{kind}-*")]
 
 
 class DataDirectoryInUse(OrderwireError):
@@ -173,23 +184,22 @@ class BrokerFiles:
         """Rename a deleted topic's directory; returns what `discard` may delete."""
         return self._set_aside(self._topics / topic.topic_id.hex())
 
-    def remove_replica(self, topic: Topic, index: int) -> None:
+    def remove_replica(self, topic: Topic, index: int, node_id: int) -> None:
         """Delete a partition's directory, if it exists. Blocks. Raises StorageError."""
         path = self._topics / topic.topic_id.hex() / str(index)
-        if count := _unreplicated_batches(path):
+        if _has_unreplicated_batches(path, node_id):
             kept = self._topics.parent / "removed" / f"{path.parent.name}-{index}-{time.time_ns()}"
             DiskStorage(kept)  # creates it durably
             try:
-                for file in (*path.glob("pending-*"), *path.glob("orphans-*")):
+                for file in _beside_log(path):
                     file.replace(kept / file.name)
             except OSError as error:
                 raise StorageError(f"cannot move files to {kept}: {error.strerror}") from error
             _LOG.warning(
-                "%s-%d was reassigned while this replica held %d uncommitted or orphaned batches,"
+                "%s-%d was reassigned while this replica held uncommitted or orphaned batches,"
                 " which may be acks=1 records that the partition lacks; they are kept in %s",
                 topic.name,
                 index,
-                count,
                 kept,
             )
         aside = self._set_aside(path, f"{path.parent.name}-{index}")

@@ -258,12 +258,13 @@ def _alter_topic(
     topic = _topic(broker, name)
     # AlterConfigs keeps the replication settings, which a Kafka client does not know of.
     kept = {k: v for k, v in topic.configs.items() if not replaces or k.startswith("orderwire.")}
-    configs = of_the_cluster(broker, name) or _edited(
-        kept, edits, TOPIC_KEYS, broker.topics.default_config
-    )
+    configs = _edited(kept, edits, TOPIC_KEYS, broker.topics.default_config)
     if isinstance(configs, Refusal):
         return configs
     changes = {k: configs.get(k) for k, _ in configs.items() ^ topic.configs.items()}
+    only_throttles = all(key.endswith(".replication.throttled.replicas") for key in changes)
+    if not only_throttles and (reserved := of_the_cluster(broker, name)):
+        return reserved
     changed = broker.topics.configure(topic, changes, dry_run=True)
     if isinstance(changed, Refusal):
         return changed

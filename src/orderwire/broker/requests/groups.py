@@ -456,6 +456,9 @@ def _description(
 
 def list_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """List all groups, or those of some states and types."""
+    if broker.shards.is_loading:
+        loading = ListGroupsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
+        return reply(request, loading, delay_ns=RETRY_DELAY_NS)
     states = {each.lower() for each in request.body.states_filter}
     types = {each.lower() for each in request.body.types_filter}
     sees_all = may_cluster(broker, request, Operation.DESCRIBE)

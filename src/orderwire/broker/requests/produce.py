@@ -27,7 +27,11 @@ from orderwire.broker.requests.produce_waiting import (
     refused_single,
 )
 from orderwire.broker.requests.recompression import Refusals, recompress
-from orderwire.broker.requests.verification import verifies_produce
+from orderwire.broker.requests.verification import (
+    is_transactional,
+    transactional_batches,
+    verifies_produce,
+)
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.produce import (
     PartitionProduceData,
@@ -79,7 +83,10 @@ def produce(
     whole = ErrorCode.NONE
     if acks not in _ACKS:
         whole = ErrorCode.INVALID_REQUIRED_ACKS
-    elif body.transactional_id is not None and not verified:
+    elif body.transactional_id is None:
+        if broker.guard is not None and any(transactional_batches(broker, request, now)):
+            whole = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    elif not verified:
         if not may_transaction(broker, request, Operation.WRITE, body.transactional_id):
             whole = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         elif acks == 0:
@@ -208,7 +215,10 @@ def produce_single(
         return None
     if partition.replica is not None and not partition.replica.takes_produce:
         return None  # it may be held until ours does
-    if not may(broker, client, Operation.WRITE, ResourceType.TOPIC, name):
+    if broker.guard is not None and (
+        is_transactional(records)
+        or not may(broker, client, Operation.WRITE, ResourceType.TOPIC, name)
+    ):
         return None
     if partition.replica is not None:
         waiting = SingleWaiting(broker, token, version, correlation_id, topic, partition)

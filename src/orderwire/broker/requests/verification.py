@@ -15,6 +15,7 @@ from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import Producer, TopicPartition
 from orderwire.broker.wire.batch import HEADER_BYTES, TRANSACTIONAL, read_header
 from orderwire.broker.wire.generated.produce import TopicProduceData
+from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.single_produce import BY_ID_FROM
 from orderwire.kernel import Instant
 
@@ -70,7 +71,7 @@ def verifies_produce(
     """Park a Produce request that opens a transaction in a partition; False if it opens none."""
     opening = [
         (partition, producer)
-        for partition, producer in _transactional(broker, request, now)
+        for partition, producer in transactional_batches(broker, request, now)
         if not partition.log.producers.transactions.is_open(*producer)
         and (partition.replica is None or partition.replica.takes_produce)
     ]
@@ -88,7 +89,7 @@ def verifies_produce(
         if refused is not None and refused.error is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
             refused = retry
         indexes = []
-        for partition, _ in _transactional(broker, request, later):
+        for partition, _ in transactional_batches(broker, request, later):
             indexes.append(index := partition.log.producers.transactions)
             index.verdict = (refused or producer) if partition in checked else retry
         try:
@@ -102,7 +103,12 @@ def verifies_produce(
     return True
 
 
-def _transactional(
+def is_transactional(records: Buffer) -> bool:
+    """Whether the first batch belongs to a transaction."""
+    return len(records) >= HEADER_BYTES and bool(read_header(records).attributes & TRANSACTIONAL)
+
+
+def transactional_batches(
     broker: BrokerState, request: Request, now: Instant
 ) -> Iterator[tuple[Partition, Producer]]:
     """Yield the transactional batches for local partitions that support transactions."""
@@ -112,11 +118,9 @@ def _transactional(
             name = known.name
         for data in topic.partition_data:
             partition = broker.partition(name, data.index)
-            if partition is None or len(data.records or b"") < HEADER_BYTES:
+            if partition is None or not is_transactional(data.records or b""):
                 continue
             header = read_header(data.records)
-            if not header.attributes & TRANSACTIONAL:
-                continue
             if partition.mode in (None, Mode.ACTIVE_STANDBY):
                 yield partition, (header.producer_id, header.producer_epoch)
             else:  # the log refuses it, but some clients do not show the reason

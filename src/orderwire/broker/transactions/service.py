@@ -69,11 +69,6 @@ class Transactions(StateShards[TransactionShard]):
         """The ongoing and prepared transactions that this broker coordinates."""
         return sum(len(shard.coordinator.active) for shard in self)
 
-    @property
-    def is_loading(self) -> bool:
-        """Whether a shard that this broker leads is not replayed yet."""
-        return any(self.at(i) is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS for i in self._shards)
-
     def verify(
         self,
         transactional_id: str,

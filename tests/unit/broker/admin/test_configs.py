@@ -240,3 +240,10 @@ def test_index_settings_bound_a_segment_and_a_fetch_does_not_wait_at_its_end(nod
     )
     _, last = node.send(ApiKey.FETCH, 12, fetch_request("t", [(0, 2)], wait_ms=500, min_bytes=400))
     assert last is Outcome.PARKED
+
+
+def test_an_internal_topic_accepts_only_replication_throttles(node):
+    node.broker.shards.open_standalone(START)
+    name = "__consumer_offsets"
+    assert alter(node, {"leader.replication.throttled.replicas": "0:1"}, name=name) == 0
+    assert alter(node, {"retention.ms": "1"}, name=name) == ErrorCode.INVALID_TOPIC_EXCEPTION

@@ -25,6 +25,7 @@ from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated import offset_commit, offset_fetch
 from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
 from orderwire.broker.wire.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
+from orderwire.broker.wire.generated.list_groups import ListGroupsRequest
 from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
 from orderwire.broker.wire.generated.sync_group import SyncGroupRequest
 from orderwire.broker.wire.records import Record, build_batch, read_records
@@ -123,6 +124,8 @@ def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first()
     disk.disk.room_bytes = 100
     node = restart(node)
     assert (fetch(node), journal.exists) == (-ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, True)
+    listed = node.ask(ApiKey.LIST_GROUPS, 4, ListGroupsRequest())
+    assert listed.error_code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     disk.disk.room_bytes = None
     node.advance(internal_topics.RELOAD_NS)
     assert not [name for name in node.files.names() if name.startswith("groups")]

@@ -16,6 +16,9 @@ from orderwire.broker.replica_manager.maintenance import filled_up
 from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.effects import Elect, Resign, Switch
+from orderwire.broker.replication.lanes.cuts import CutHistory
+from orderwire.broker.replication.lanes.lane import Lane
+from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.leadership import FIRST_PRECEDENCE_NS, PRECEDENCE_NS, Office
 from orderwire.broker.replication.view import Move, PartitionView
 from orderwire.kernel import NS_PER_S
@@ -138,7 +141,21 @@ def test_a_removed_replicas_orphans_are_kept_and_reported(tmp_path, caplog, orph
         for _ in range(orphans):
             store.set_aside(batch(b"acknowledged"))
         store.sync()
-        files.remove_replica(TOPIC, 0)
+        files.remove_replica(TOPIC, 0, 1)
     assert not any(tmp_path.glob("topics/*/*"))
     assert [len(Orphans(DiskStorage(each))) for each in tmp_path.glob("removed/*")] == [1] * orphans
-    assert ("held 1 uncommitted or orphaned" in caplog.text) == bool(orphans)
+    assert ("held uncommitted or orphaned" in caplog.text) == bool(orphans)
+
+
+@pytest.mark.parametrize("committed", [False, True])
+def test_a_removed_replicas_lane_is_kept_unless_all_of_it_is_committed(tmp_path, committed):
+    records = bytes(batch(b"acknowledged"))
+    with closing(BrokerFiles(tmp_path)) as files:
+        storage = files.storage_of(TOPIC, 0)
+        cuts, lane = CutHistory(storage, 0), Lane(storage, 0)
+        lane.begin(0)
+        lane.append(records)
+        cuts.append(CutRecord(0, 1, 0, ((1, lane.end if committed else 0), (2, lane.end)), 0))
+        files.remove_replica(TOPIC, 0, 1)
+    kept = [each.read_bytes() for each in tmp_path.glob("removed/*/lane-[0-9]*")]
+    assert kept == ([] if committed else [records])

@@ -292,6 +292,7 @@ def test_every_request_checks_its_acl():
     assert found.error_code == session.init().error_code == describe().error_code == denied
     assert session.add(0) == [denied]
     assert session.write(0, 1) == add_offsets() == session.end(commit=True) == denied
+    assert session.write(0, 1, None) == denied
     listed = session.ask(ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest())
     assert not listed.transaction_states
     assert session.abort_by_marker() == ErrorCode.CLUSTER_AUTHORIZATION_FAILED
