@@ -40,6 +40,8 @@ def _folder(nodeid: str) -> str:
 class _Scheduler(LoadFileScheduling):
     def _split_scope(self, nodeid: str) -> str:
         folder, file = _folder(nodeid), super()._split_scope(nodeid)
+        if folder == "interop" and file.count("/") > 2:  # a subfolder starts its own servers
+            return file.rpartition("/")[0]
         return folder if folder in SHARING_SERVERS and not file.endswith(ON_THEIR_OWN) else file
 
 

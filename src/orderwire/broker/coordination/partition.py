@@ -49,7 +49,7 @@ class Seen(msgspec.Struct, frozen=True):
     """Id of the last reassignment that the ISR has switched to."""
 
     def view(self, replicas: tuple[int, ...], move: Move | None = None) -> PartitionView:
-        """Return it as the replicas are told. The topic's revision must be at least `switched`."""
+        """Return the view for the replicas. The topic's revision must be at least `switched`."""
         if move is not None and move.id == self.switched:
             replicas, move = move.target, None
         original = None if self.original is None else self.original.id

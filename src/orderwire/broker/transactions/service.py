@@ -139,13 +139,14 @@ class Transactions(StateShards[TransactionShard]):
         """Serve another broker's VERIFY or WRITE_MARKER."""
         kind = _Verification if question is Question.VERIFY else Marker
         try:
-            asked: _Verification | Marker = msgspec.msgpack.decode(detail, type=kind)
+            asked = msgspec.msgpack.decode(detail, type=kind)
         except UNREADABLE as error:
             done(Refused(ErrorCode.INVALID_REQUEST, f"cannot decode {question.name}: {error}"))
             return
         if isinstance(asked, _Verification):
             self._verify_here(asked, done, now)
         elif partition is not None and partition.leader_epoch == leader_epoch:
+            assert isinstance(asked, Marker)
             self.markers.write(asked, partition, done, now)
         else:  # a delayed marker must not end a later transaction
             done(NOT_LEADER)
