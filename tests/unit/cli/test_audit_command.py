@@ -132,3 +132,8 @@ def test_unknown_verdict_comes_with_a_reason(tmp_path: Path) -> None:
     write_trace(tmp_path / "t.arrow", table.filter(pc.field("kind") != "end"))
     result = CliRunner().invoke(command, [str(tmp_path)])
     assert "O1 is UNKNOWN: the trace of a process lacks its start or end" in result.stdout
+
+
+def test_a_corrupt_arrow_file_is_reported(tmp_path):
+    (path := tmp_path / "trace.arrow").write_bytes(b"ARROW1\0\0not a stream")
+    assert "is a corrupt Arrow file" in CliRunner().invoke(command, [str(path)]).output

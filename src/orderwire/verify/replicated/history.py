@@ -1,6 +1,7 @@
 """Events of replication to Arrow rows and back, to files and records and back."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
@@ -443,10 +444,12 @@ def _is_ipc(path: Location) -> bool:
 
 def _schema_of(path: Location) -> pa.Schema:
     if _is_ipc(path):
-        try:
+        with suppress(pa.ArrowInvalid):
             return pa.ipc.open_file(open_input(path)).schema
-        except pa.ArrowInvalid:
+        try:
             return pa.ipc.open_stream(pa.py_buffer(path.read_bytes()).slice(8)).schema
+        except (pa.ArrowInvalid, OSError, IndexError) as error:
+            raise TraceError(f"{path} is a corrupt Arrow file: {error}") from None
     import pyarrow.parquet as pq
 
     try:
