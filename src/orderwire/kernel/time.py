@@ -27,3 +27,12 @@ def exact_ns(value: float, unit_ns: int, name: str) -> int:
     if abs(scaled - rounded) > 1e-6:
         raise ValueError(f"{name}={value!r} is not a whole number of nanoseconds")
     return rounded
+
+
+def earliest(*deadlines: Instant | None) -> Instant | None:
+    """Return the first deadline that is set."""
+    first = None
+    for deadline in deadlines:
+        if deadline is not None and (first is None or deadline < first):
+            first = deadline
+    return first

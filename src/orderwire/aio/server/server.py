@@ -445,20 +445,6 @@ class BrokerServer:
     def after_turn(self) -> None:
         """Answer what has become possible, and keep the timer right."""
         broker = self.broker
-        for aside in broker.parked.take_asides():
-            self._look_aside(aside)
-        piece = broker.scrub.take()
-        if piece is not None:
-            self._read_aside(piece)
-        while broker.warnings.pending:
-            _LOG.warning("%s", broker.warnings.pending.popitem()[1])
-        for partition, reason in broker.take_damages():
-            _LOG.error(
-                "%s-%d is corrupt and offline: %s",
-                partition.topic,
-                partition.index,
-                reason,
-            )
         filled: dict[Connection, None] = {}
         while broker.parked.has_ready:
             for token, reply in broker.parked.ready():
@@ -478,6 +464,20 @@ class BrokerServer:
             self._commit_soon()
         if self.host is not None:
             self.host.flush()
+        for aside in broker.parked.take_asides():
+            self._look_aside(aside)
+        piece = broker.scrub.take()
+        if piece is not None:
+            self._read_aside(piece)
+        while broker.warnings.pending:
+            _LOG.warning("%s", broker.warnings.pending.popitem()[1])
+        for partition, reason in broker.take_damages():
+            _LOG.error(
+                "%s-%d is corrupt and offline: %s",
+                partition.topic,
+                partition.index,
+                reason,
+            )
         self._timer.rearm()
 
     def _look_aside(self, aside: Aside) -> None:

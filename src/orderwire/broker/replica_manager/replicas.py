@@ -56,6 +56,7 @@ from orderwire.broker.replication.settings import (
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel.time import earliest
 
 ELECTIONS_MAX = 100
 """Requests that wait for one partition's original."""
@@ -337,11 +338,13 @@ class Replicas:
         """When `wake` is next due."""
         if self._touched:
             self._arm()
-        due = [each.next_deadline() for each in (self.questions, self.upkeep, self.settling)]
-        due.append(self._throttle.due)
-        if self._due:
-            due.append(self._due[0][0])
-        return min((each for each in due if each is not None), default=None)
+        return earliest(
+            self.questions.next_deadline(),
+            self.upkeep.next_deadline(),
+            self.settling.next_deadline(),
+            self._throttle.due,
+            self._due[0][0] if self._due else None,
+        )
 
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`, each once."""

@@ -22,6 +22,7 @@ from orderwire.broker.replication.effects import (
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
+from orderwire.kernel.time import earliest
 
 PRECEDENCE_NS = 250 * NS_PER_MS
 """So long the others leave an election to the preferred original, where they reach it."""
@@ -343,14 +344,12 @@ class Office:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        due = [
+        return earliest(
             self._wait_until,
             self._switch_at,
             None if self.leaving is None else self.leaving.until,
-        ]
-        if self._changing is not None:
-            due.append(Instant(self._asked_at + self.retry_ns))
-        return min((each for each in due if each is not None), default=None)
+            None if self._changing is None else Instant(self._asked_at + self.retry_ns),
+        )
 
 
 def _age(view: PartitionView) -> tuple[int, int, bool]:

@@ -55,6 +55,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
+from orderwire.kernel.time import earliest
 
 
 class ActiveStandby:
@@ -411,7 +412,9 @@ class ActiveStandby:
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
         """Take a message of another replica.  Raises RemoteProtocolError, StorageError."""
         match message:
-            case Lead() | Follow() | Records():
+            case Stored() | Position():
+                return self._answered(source, message, now)
+            case Records() | Lead() | Follow():
                 return self._led(source, message, now)
             case Here(epoch):
                 term = self._term
@@ -422,8 +425,6 @@ class ActiveStandby:
                 follower = term.followers.get(source)
                 # Who has a replica since now may know it before us.
                 return [] if follower is None else term.ask(follower, now)
-            case Position() | Stored():
-                return self._answered(source, message, now)
             case Contend(epoch):
                 self._called = epoch >= self._kept.known_epoch
                 return []
@@ -554,12 +555,12 @@ class ActiveStandby:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        dues = [self._office.next_deadline(), self._contend_at]
+        due = None
         if self._recovery is not None:
-            dues.append(self._recovery.next_deadline())
+            due = self._recovery.next_deadline()
         elif self._term is not None and not self._office.changing:
-            dues.append(self._term.next_late(self._office.isr))
-        return min((due for due in dues if due is not None), default=None)
+            due = self._term.next_late(self._office.isr)
+        return earliest(self._office.next_deadline(), self._contend_at, due)
 
     def close(self) -> None:
         """Close the files properly."""
