@@ -1,5 +1,6 @@
 """Small files of the log: MessagePack behind a checksum."""
 
+from threading import Lock
 from typing import TypeVar
 
 import msgspec
@@ -8,6 +9,8 @@ from crc32c import crc32c
 from orderwire.kernel.parsing import UNREADABLE
 
 T = TypeVar("T", bound=msgspec.Struct)
+_DECODING = Lock()
+"""Logs open in several threads, and msgspec can crash if two decode a type for the first time."""
 
 
 def seal(content: msgspec.Struct) -> bytes:
@@ -21,6 +24,7 @@ def unseal(data: bytes | None, kind: type[T]) -> T | None:
     if data is None or len(data) < 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
         return None
     try:
-        return msgspec.msgpack.decode(data[4:], type=kind)
+        with _DECODING:
+            return msgspec.msgpack.decode(data[4:], type=kind)
     except UNREADABLE:
         return None
