@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, count
+from queue import Empty, SimpleQueue
 from random import Random
 from typing import Any, TypeVar
 
@@ -227,7 +228,7 @@ class Workloads:
                     if self._send(producer, records, transaction):
                         offsets = [TopicPartition(TRANSACTIONAL, 0, number)]
                         group = consumer.consumer_group_metadata()
-                        producer.send_offsets_to_transaction(offsets, group, _CALL_S)
+                        _bounded(partial(producer.send_offsets_to_transaction, offsets, group))
                         self._record(OffsetStaged(transaction, name, number))
                     else:
                         ending = "aborted"
@@ -323,6 +324,26 @@ class Workloads:
                         self._record(Read(name, partition, 0, end, tuple(read[partition]), True))
         if ends:
             self.errors.append(f"{name} did not reach the high watermarks {ends}")
+
+
+def _bounded(call: Callable[[float], object]) -> None:
+    """Enforce a call's timeout. librdkafka can miss it while it waits for a group coordinator."""
+    outcomes: SimpleQueue[Exception | None] = SimpleQueue()
+
+    def run() -> None:
+        try:
+            call(_CALL_S)
+            outcomes.put(None)
+        except Exception as error:
+            outcomes.put(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    try:
+        error = outcomes.get(timeout=2 * _CALL_S)
+    except Empty:
+        error = KafkaException(KafkaError(KafkaError._TIMED_OUT))
+    if error is not None:
+        raise error
 
 
 def _stable_offset(consumer: Consumer) -> int:
