@@ -25,7 +25,7 @@ def test_every_check_id_is_defined_once_under_its_printed_name() -> None:
     ("prefix", "defined", "undefined"),
     [
         ("S000:", "def.2", "def.9"),
-        ("S004:", "4.6", "4.9"),
+        ("S004:", "4.6", "4.99"),
         ("S004:", "9.10, 10.4", "9.10, 10.40"),
         ("FDP/1 ", "R9 R11.1", "R9 R11.6"),
         ("", "R10", "R11"),

@@ -1,6 +1,6 @@
 """Simulated partitions keep their acknowledged records when ZooKeeper loses its data."""
 
-from itertools import chain
+from contextlib import suppress
 
 import pytest
 from broker_harness.replication_cores import CORES
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from orderwire.broker.coordination.directory import DirectoryRecord
 from orderwire.broker.replication.settings import Mode
+from orderwire.kernel import RemoteProtocolError
 from orderwire.sim.replication.run import Faults, run_replication
 
 OTHERS = Faults(crashes=2, power_failures=1, partings=2, expiries=1, deletions=1)
@@ -27,5 +28,9 @@ def test_recovery_keeps_every_guarantee(mode: Mode, fault: str, seeds: range) ->
 def test_accepting_a_restored_zookeeper_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DirectoryRecord, "mismatch", lambda *_: None)
     mode, faults = Mode.ACTIVE_STANDBY, replace(OTHERS, zookeeper_restores=3)
-    runs = (run_replication(CORES[mode], aimed_run(n, mode, faults=faults), n) for n in range(40))
-    assert any(chain.from_iterable(run.breaches for run in runs))
+
+    def breaches(seed):
+        with suppress(RemoteProtocolError):  # a follower may refuse the repeated epoch first
+            return run_replication(CORES[mode], aimed_run(seed, mode, faults=faults), seed).breaches
+
+    assert any(map(breaches, range(40)))

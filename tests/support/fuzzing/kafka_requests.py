@@ -22,7 +22,7 @@ def filled(kind):
         return [filled(typing.get_args(kind)[0])]
     if issubclass(kind, msgspec.Struct):
         return kind(**{field.name: filled(field.type) for field in msgspec.structs.fields(kind)})
-    return {int: 1, bool: True, str: "name"}.get(kind, bytes(range(16)))
+    return {int: 1, float: 1.0, bool: True, str: "name"}.get(kind, bytes(range(16)))
 
 
 def seeds():

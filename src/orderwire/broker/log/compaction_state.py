@@ -66,6 +66,12 @@ class CompactionFile:
             self.update(swap=None, swaps=state.swaps + 1)
             self.save()
 
+    def __getstate__(self) -> dict[str, Any]:  # the model checker pickles replicas
+        return vars(self) | {"_lock": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _lock=Lock())
+
     def update(self, **changes: Any) -> None:
         """Change the state in memory."""
         self.state = msgspec.structs.replace(self.state, **changes)
