@@ -86,4 +86,5 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         (selected if runs else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     # The longest units of work start first.
-    items[:] = sorted(selected, key=lambda item: _folder(item.nodeid) not in SHARING_SERVERS)
+    first = {folder: rank for rank, folder in enumerate(SHARING_SERVERS)}
+    items[:] = sorted(selected, key=lambda item: first.get(_folder(item.nodeid), len(first)))

@@ -137,7 +137,8 @@ def test_recovery_keeps_transactions_and_the_tool_aborts_a_hanging_one(tmp_path)
     data, backup = tmp_path / "data", tmp_path / "backup"
     with BrokerProcess.start(data) as broker:
         address = broker.address
-        kept, lost = producer(address, "kept"), producer(address, "lost")
+        patient = {"transaction.timeout.ms": 900_000}  # stays open while the tools run
+        kept, lost = (producer(address, name, **patient) for name in ("kept", "lost"))
         begin(kept, create(address, "t", 1), b"aborted", 1)
         kept.abort_transaction(SECONDS)
         begin(kept, "t", b"committed", 1)
