@@ -183,7 +183,8 @@ class Connection(BufferedProtocol):
                 self._outbox = Outbox(loop, descriptor, sent=self._sent, broken=self._send_failed)
             except OSError as error:  # a burst of connections took the last descriptor
                 self._server.dismiss(self)
-                self._server.refused(self, OrderwireError(error.strerror))
+                why = f"{error.strerror}; raise the hard limit (ulimit -Hn, LimitNOFILE)"
+                self._server.refused(self, OrderwireError(why))
                 self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
