@@ -66,8 +66,7 @@ def traffic(cluster, topic, **settings) -> Iterator[Acked]:
     assert writer.errors == []
     # Without idempotence, a retry may store a record twice.
     found = read_all(cluster.bootstrap, topic, max(writer.at) + 1 if settings else writer.sent)
-    assert writer.at.items() <= found.items()
-    assert len(writer.at) == writer.sent
+    writer.assert_all_in(found)
 
 
 @every_mode

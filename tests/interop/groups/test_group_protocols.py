@@ -71,6 +71,9 @@ class Group(ExitStack):
         self.members, self.values, self.errors, self.revocations = [], [], [], 0
 
     def join(self, protocol="consumer", topic=None, **settings):
+        # Even with Kafka, a member that has yet to poll its first assignment can apply it after
+        # the coordinator has given a part to a newer member.
+        self.until(lambda: all(self.shares()))
         if protocol == "classic":
             settings["heartbeat_interval_ms"] = 100
         settings |= {"auto_offset_reset": "earliest", "fetch_wait_max_ms": 20}

@@ -71,6 +71,8 @@ class Acked:
         self.producer = Producer(told)
         self.topic = topic
         self.at: dict[int, bytes] = {}
+        self.implicit: list[bytes] = []
+        """Without an offset: with idempotence, librdkafka infers success from a later batch's."""
         self.times: list[float] = []
         self.errors: list[str] = []
         self.sent = 0
@@ -86,6 +88,11 @@ class Acked:
     def flush(self) -> None:
         assert self.producer.flush(SECONDS_MAX) == 0
 
+    def assert_all_in(self, found: dict[int, bytes]) -> None:
+        assert len(self.at) + len(self.implicit) == self.sent, self.errors
+        assert self.at.items() <= found.items()
+        assert set(self.implicit) <= set(found.values())
+
     def largest_gap_s(self, since: float) -> float:
         """The longest time without an acknowledgement from then on."""
         times = [since, *(at for at in self.times if at > since)]
@@ -95,8 +102,11 @@ class Acked:
         if error is not None:
             self.errors.append(str(error))
             return
-        assert message.offset() not in self.at, "two messages were told the same offset"
-        self.at[message.offset()] = message.value()
+        if message.offset() is None:
+            self.implicit.append(message.value())
+        else:
+            assert message.offset() not in self.at, "two messages were told the same offset"
+            self.at[message.offset()] = message.value()
         self.times.append(time.monotonic())
 
 
