@@ -260,8 +260,8 @@ def kafka(version: str | None, jars: Path | None) -> Iterator[Fleet]:
         yield Fleet(",".join(f"127.0.0.1:{port}" for port in ports[:3]), pids)
 
 
-def make_topic(fleet: Fleet, *, spread: bool = True) -> None:
-    """Make the topics, with three replicas, once three brokers are there."""
+def make_topic(fleet: Fleet, partitions: int = 1) -> None:
+    """Create a topic with three replicas, once three brokers are running."""
     admin = AdminClient({"bootstrap.servers": fleet.bootstrap, "log_level": 0})
     until = time.monotonic() + START_SECONDS_MAX
     while True:
@@ -271,13 +271,9 @@ def make_topic(fleet: Fleet, *, spread: bool = True) -> None:
         if time.monotonic() > until:
             raise RunError(f"three brokers did not start within {START_SECONDS_MAX:g} s")
         time.sleep(0.5)
-    topics = [NewTopic(TOPIC, 1, 3, config=RETENTION)]
-    if spread:
-        topics.append(NewTopic(SPREAD, PARTITIONS, 3))
-    for future in admin.create_topics(topics, operation_timeout=60).values():
-        future.result(60)
-    for partitions in (1, PARTITIONS) if spread else (1,):
-        produce(fleet, 1_000, 100, "all", batched=True, partitions=partitions)
+    topic = NewTopic(TOPIC if partitions == 1 else SPREAD, partitions, 3, config=RETENTION)
+    admin.create_topics([topic], operation_timeout=60)[topic.topic].result(60)
+    produce(fleet, 1_000, 100, "all", batched=True, partitions=partitions)
 
 
 def rows(options: argparse.Namespace) -> dict[str, tuple[int, str, bool, int]]:
@@ -286,8 +282,8 @@ def rows(options: argparse.Namespace) -> dict[str, tuple[int, str, bool, int]]:
     for kind in ("unbatched", "batched"):
         for size, acks in product(options.sizes, options.acks) if kind in options.workloads else ():
             found[f"{size} B, acks={acks}, {kind}"] = (size, acks, kind == "batched", 1)
-        if "spread" in options.workloads:
-            found[f"100 B, acks=all, {kind}, spread"] = (100, "all", kind == "batched", PARTITIONS)
+    for kind in ("unbatched", "batched") if "spread" in options.workloads else ():
+        found[f"100 B, acks=all, {kind}, spread"] = (100, "all", kind == "batched", PARTITIONS)
     return found
 
 
@@ -309,17 +305,21 @@ def workloads(
         kafka(options.kafka, options.kafka_jars) if system == "kafka" else orderwire(Mode(system))
     )
     with servers as fleet:
-        make_topic(fleet, spread="spread" in options.workloads)
-        for row, settings in rows(options).items():
-            if not settings[2]:
-                yield row, fleet.pids, Producers(fleet, *settings).run
-        # After the unbatched rows, which warm a JVM fastest, and before the batched ones, which
-        # leave gigabytes for the kernel to write back.
+
+        def throughput(batched: bool, partitions: int) -> Iterator[tuple[str, list[int], Workload]]:
+            for row, settings in rows(options).items():
+                if settings[2:] == (batched, partitions):
+                    yield row, fleet.pids, Producers(fleet, *settings).run
+
+        make_topic(fleet)
+        yield from throughput(False, 1)  # first, because these rows warm a JVM fastest
         if "latency" in options.workloads:
             yield "latency", fleet.pids, PacedProducer(fleet).run
-        for row, settings in rows(options).items():
-            if settings[2]:
-                yield row, fleet.pids, Producers(fleet, *settings).run
+        yield from throughput(True, 1)
+        if "spread" in options.workloads:  # last, because idle partitions slow Kafka's replication
+            make_topic(fleet, PARTITIONS)
+            yield from throughput(False, PARTITIONS)
+            yield from throughput(True, PARTITIONS)
 
 
 def window(pids: list[int], workload: Workload, seconds: float) -> Window:
@@ -393,6 +393,7 @@ def main() -> None:
         with contextlib.closing(workloads(system, options)) as started:
             for row, pids, workload in started:
                 print(f"{system}, {row}: warming up", file=sys.stderr)
+                os.sync()  # the previous row may have left gigabytes to write back
                 run = partial(window, pids, workload)
                 settled, warm_up_s = warm_up(run, options.warm_up_max, jvm=system == "kafka")
                 print(
