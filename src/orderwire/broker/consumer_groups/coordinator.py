@@ -13,6 +13,7 @@ import msgspec
 from orderwire.broker.consumer_groups.consumer_group import JOIN_EPOCH, Match
 from orderwire.broker.consumer_groups.group import ClassicGroup
 from orderwire.broker.consumer_groups.group_model import (
+    NAME_BYTES_MAX,
     Answer,
     CommittedOffset,
     ConsumerGroupRecord,
@@ -194,8 +195,11 @@ class GroupCoordinator:
 
     def _join_refusal(self, request: JoinGroup) -> ErrorCode:
         settings = self._settings
-        if not request.group_id:
+        if not 0 < len(request.group_id.encode()) <= NAME_BYTES_MAX:
             return ErrorCode.INVALID_GROUP_ID
+        names = request.instance_id or "", request.protocol_type, *dict(request.protocols)
+        if max(len(name.encode()) for name in names) > NAME_BYTES_MAX:
+            return ErrorCode.INVALID_REQUEST
         timeout_ns = request.session_timeout_ns
         if not settings.session_timeout_min_ns <= timeout_ns <= settings.session_timeout_max_ns:
             return ErrorCode.INVALID_SESSION_TIMEOUT
@@ -215,7 +219,7 @@ class GroupCoordinator:
         group = self._groups.get(group_id)
         if group is not None:
             return group.commit_error(member_id, instance_id, generation)
-        if not group_id:
+        if not 0 < len(group_id.encode()) <= NAME_BYTES_MAX:
             return ErrorCode.INVALID_GROUP_ID
         if generation >= 0:
             return ErrorCode.ILLEGAL_GENERATION

@@ -253,9 +253,8 @@ class ClassicGroup:
     def _join_without_id(
         self, request: JoinGroup, token: int, now: Instant, effects: GroupEffects
     ) -> None:
-        member_id = (
-            f"{request.instance_id or request.client_id}-{self._chance.getrandbits(128):032x}"
-        )
+        prefix = (request.instance_id or request.client_id)[:1_000]  # within NAME_BYTES_MAX
+        member_id = f"{prefix}-{self._chance.getrandbits(128):032x}"
         if request.instance_id is not None and request.instance_id in self._static:
             self._replace_static(member_id, request, token, now, effects)
         elif request.instance_id is None and request.id_required:

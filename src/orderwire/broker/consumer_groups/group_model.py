@@ -9,6 +9,9 @@ import msgspec
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
+NAME_BYTES_MAX = 32_767
+"""The longest string that older versions of ListGroups and DescribeGroups can return."""
+
 
 class GroupSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Limits and delays of the group coordinator."""

@@ -3,6 +3,7 @@
 from orderwire.broker.consumer_groups.assignors import ASSIGNORS
 from orderwire.broker.consumer_groups.consumer_group import AWAY_EPOCH, JOIN_EPOCH
 from orderwire.broker.consumer_groups.group_model import (
+    NAME_BYTES_MAX,
     ConsumerHeartbeat,
     HeartbeatResult,
     PartitionId,
@@ -22,9 +23,6 @@ from orderwire.broker.wire.generated.consumer_group_heartbeat import (
     TopicPartitions,
 )
 from orderwire.kernel import NS_PER_MS, Instant
-
-_NAME_BYTES_MAX = 32_767
-"""The longest string that older versions of ListGroups and DescribeGroups can return."""
 
 
 def consumer_group_heartbeat(
@@ -80,8 +78,8 @@ def _malformation(request: Request) -> str | None:
         return "the group id, instance id and rack id must not be empty"
     ids = body.group_id, body.member_id, body.instance_id or ""
     longest = max(len(each.encode()) for each in (*ids, *(body.subscribed_topic_names or ())))
-    if longest > _NAME_BYTES_MAX:
-        return f"an id or topic name has {longest} bytes; the limit is {_NAME_BYTES_MAX}"
+    if longest > NAME_BYTES_MAX:
+        return f"an id or topic name has {longest} bytes; the limit is {NAME_BYTES_MAX}"
     if not body.member_id and (request.version >= 1 or not joins):
         return "the member id must not be empty"
     if body.member_epoch < AWAY_EPOCH or (body.member_epoch == AWAY_EPOCH and not body.instance_id):

@@ -251,6 +251,8 @@ def test_wrong_generation_member_and_state_are_told_apart() -> None:
     ("fields", "error"),
     [
         ({"group": ""}, ErrorCode.INVALID_GROUP_ID),
+        ({"group": "é" * 16_384}, ErrorCode.INVALID_GROUP_ID),
+        ({"protocols": (("p" * 32_768, b""),)}, ErrorCode.INVALID_REQUEST),
         ({"session_ns": 1}, ErrorCode.INVALID_SESSION_TIMEOUT),
         ({"session_ns": 10**15}, ErrorCode.INVALID_SESSION_TIMEOUT),
         ({"protocols": ()}, ErrorCode.INCONSISTENT_GROUP_PROTOCOL),
@@ -333,6 +335,11 @@ def test_group_size_is_limited_waiting_ids_included() -> None:
     world.join()
     refused = world.joined(world.join(id_required=True))
     assert refused.error is ErrorCode.GROUP_MAX_SIZE_REACHED
+
+
+def test_a_commit_cannot_create_a_group_that_old_clients_could_not_list() -> None:
+    assert World().groups.commit_error("g" * 32_767, "", None, -1) is ErrorCode.NONE
+    assert World().groups.commit_error("g" * 32_768, "", None, -1) is ErrorCode.INVALID_GROUP_ID
 
 
 def test_number_of_groups_is_limited() -> None:
