@@ -510,7 +510,14 @@ class ClusterHost:
         self, topic_id: bytes, index: int, source: BrokerId, message: msgspec.Struct
     ) -> None:
         """A message came; `settled` of its link follows.  Raises RemoteProtocolError."""
-        self._work(lambda replicas, now: replicas.receive(topic_id, index, source, message, now))
+        server = self._server  # `_work`, inlined for the most frequent call
+        if server is not None and not server.failed.done():
+            replicas = server.broker.replicas
+            assert replicas is not None
+            try:
+                replicas.receive(topic_id, index, source, message, server.clock.now())
+            except StorageError as error:
+                server.fail(error)
 
     # -- status -----------------------------------------------------------------------------
 

@@ -361,6 +361,8 @@ class ActiveStandby:
             effects.append(Answer(token, result))
         else:
             self._waiting.add(token, acks, result)
+            if acks != 1 and len(view.isr) > 1 and not result.duplicate:
+                return effects  # nothing is due before a follower answers
         return effects + self._move(now)
 
     def forget(self, token: int) -> None:
@@ -481,12 +483,12 @@ class ActiveStandby:
         mine = self._own.durable_end
         if len(view.isr) >= self.settings.min_insync_replicas:
             # ZooKeeper may have made the change already, or never will: both sets have to have it.
-            members = {*view.isr, *(self._asked_isr if self._office.changing else ())}
+            members = (*view.isr, *self._asked_isr) if self._office.changing else view.isr
             effects += self._own.advance(term.everybody_has(members, mine), now)
             if effects:
                 effects += self._push_all(term)
         effects += self._waiting.due(self._own.high_watermark, mine)
-        return effects + self._leave(now)
+        return effects if self._office.leaving is None else effects + self._leave(now)
 
     def _tend(self, now: Instant, *, woken: bool = False) -> Effects:
         """Change the in-sync set, should somebody have caught up or, where we are `woken`, be too
