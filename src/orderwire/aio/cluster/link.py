@@ -29,6 +29,8 @@ SILENCE_S = 10.0
 DEFER_S = 0.01
 """Longest that a deferred frame waits."""
 _JOIN_BYTES_MAX = 128 << 10
+_BUFFER_BYTES_MAX = 10 << 20
+"""The receive buffer that a link keeps; it holds a replica's largest usual message."""
 
 
 class Link(BufferedProtocol):
@@ -65,7 +67,7 @@ class Link(BufferedProtocol):
         self._ended = ended
         self._loop = asyncio.get_running_loop()
         self._transport: Transport | None = None
-        self._buffer = FrameBuffer(HEADER, HELLO_BYTES_MAX)
+        self._buffer = FrameBuffer(HEADER, HELLO_BYTES_MAX, preallocate_bytes_max=_BUFFER_BYTES_MAX)
         self._out: list[bytes | bytearray] = []
         self._out_bytes = 0
         self.deferred: dict[Hashable, Callable[[], bytearray]] = {}

@@ -5,9 +5,6 @@ from struct import Struct
 
 from orderwire.kernel import RemoteProtocolError
 
-_PREALLOCATE_BYTES_MAX = 4 << 20
-"""Beyond this, the buffer grows only as bytes arrive, and shrinks when it is empty again."""
-
 
 class FrameBuffer:
     """A receive buffer that splits a stream into (kind, content) frames.
@@ -23,13 +20,19 @@ class FrameBuffer:
         length_includes_kind: bool = True,
         size_bytes: int = 256 << 10,
         check: Callable[[int, int], None] | None = None,
+        preallocate_bytes_max: int = 4 << 20,
     ) -> None:
-        """`header` unpacks to (length, kind); `check` may reject these before the content comes."""
+        """`header` unpacks to (length, kind); `check` may reject these before the content comes.
+
+        Beyond `preallocate_bytes_max` the buffer grows only as bytes arrive, and shrinks when it is
+        empty again.
+        """
         self.length_max = length_max
         self._header = header
         self._length_min = int(length_includes_kind)
         self._check = check
         self._size_bytes = size_bytes
+        self._preallocate_max = preallocate_bytes_max
         self._view = memoryview(bytearray(size_bytes))
         self._start = self._end = 0
         self._needed = header.size
@@ -44,12 +47,12 @@ class FrameBuffer:
         held, size = self._end - self._start, len(self._view)
         if not held:
             self._start = self._end = 0
-            if size > _PREALLOCATE_BYTES_MAX:
+            if size > self._preallocate_max:
                 self._view = memoryview(bytearray(self._size_bytes))
         elif self._start + self._needed > size:
             partial = self._view[self._start : self._end]
-            if self._needed > size and (held == size or size < _PREALLOCATE_BYTES_MAX):
-                grown = min(self._needed, max(_PREALLOCATE_BYTES_MAX, 2 * size))
+            if self._needed > size and (held == size or size < self._preallocate_max):
+                grown = min(self._needed, max(self._preallocate_max, 2 * size))
                 self._view = memoryview(bytearray(grown))
             self._view[:held] = partial
             self._start, self._end = 0, held

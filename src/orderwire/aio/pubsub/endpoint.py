@@ -10,6 +10,7 @@ from functools import partial
 from typing import Self
 
 from orderwire.aio.net.accepting import accept_no_more
+from orderwire.aio.net.allocator import retain_freed_memory
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.datagram import (
     Address,
@@ -27,7 +28,6 @@ from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.connections import Connections
 from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind, Way
 from orderwire.aio.pubsub.link import WINDOW_BYTES_MAX, Counters, Lane, Link
-from orderwire.aio.pubsub.packet import retain_freed_memory
 from orderwire.aio.pubsub.path import Path
 from orderwire.aio.pubsub.presence import Presence
 from orderwire.aio.pubsub.stream import Hello

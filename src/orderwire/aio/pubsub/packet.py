@@ -9,15 +9,6 @@ LARGE_BYTES = 64 << 10
 """Larger messages are sent one at a time, and smaller ones overtake them."""
 
 
-def retain_freed_memory(size: int) -> None:
-    """Keep glibc from returning acknowledged packets to the kernel and faulting them in again.
-
-    Freeing a mapped block raises the trim threshold to twice its size, unless the application has
-    set one; see mallopt(3). The block's pages are never touched.
-    """
-    bytes(size)
-
-
 class Gathered(bytes):
     """Headers and a large `body` that follows them, which is sent without being copied.
 

@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeAlias
 
 from orderwire.aio.cluster.advertising import without_wildcard
 from orderwire.aio.net.accepting import accept_no_more, turns
+from orderwire.aio.net.allocator import retain_freed_memory
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.aio.net.tls_listener import TlsListener
@@ -54,6 +55,8 @@ _TICK_S = 1.0
 """How often time limits of connections and free disk space are checked."""
 _OPENERS = 8
 """Threads that open logs. Creating one waits for five syncs, which the disk can overlap."""
+_RETAINED_BYTES = 24 << 20
+"""Covers the copies of one replication message. glibc ignores blocks above 32 MiB."""
 _DRAIN_S = 2.0
 """How long a stopping broker waits for clients to take replies that are on their way."""
 _LATE_NS = 20 * NS_PER_MS
@@ -204,6 +207,7 @@ class BrokerServer:
         if security is None and any(listener.mechanisms for listener in listeners):
             security = SecuritySettings()
         descriptors.raise_limit()
+        retain_freed_memory(_RETAINED_BYTES)
         files = BrokerFiles(data, alone=cluster is None)
         member: ClusterHost | None = None
         server: BrokerServer | None = None

@@ -164,6 +164,12 @@ class BatchStore:
 
         Raises BesideDamaged.
         """
+        if len(places) == 1:  # without a copy
+            number, position = places[0].file, places[0].position
+            header = self._files[number].kept[position]
+            whole = self._files[number].file.read(position, header.size_bytes)
+            self._check(memoryview(whole), header, number, position)
+            return whole
         found: list[memoryview] = []
         first = 0
         while first < len(places):

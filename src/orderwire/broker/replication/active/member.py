@@ -343,19 +343,21 @@ class Member:
 
     def _write_pulled(self, copying: _Copying, at: int, now: Instant) -> bool:
         for source, each in copying.sources.items():
-            run: list[memoryview] = []
+            runs: list[tuple[bytes, int, int]] = []
             end = at
             while each.pieces and each.pieces[0][0] <= end:
                 first, behind, records, start, stop = each.pieces.popleft()
                 if first == end:
-                    run.append(memoryview(records)[start:stop])
+                    if runs and runs[-1][0] is records and runs[-1][2] == start:
+                        start = runs.pop()[1]
+                    runs.append((records, start, stop))
                     end = behind
-            if not run:
-                continue
-            refused = self.files.settle(b"".join(run), now)
-            if refused is not None:
-                self._fail(copying, source)
-            return True
+            for records, start, stop in runs:
+                if self.files.settle(memoryview(records)[start:stop], now) is not None:
+                    self._fail(copying, source)
+                    break
+            if runs:
+                return True
         return False
 
     def durable(self, end: int) -> bool:
