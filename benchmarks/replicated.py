@@ -7,7 +7,8 @@ measured for --seconds. CPU time covers all servers, including ZooKeeper and Kaf
 
 unbatched  three librdkafka producers, one message per request, 64 requests in flight
 batched    the same with librdkafka's default batching
-latency    one producer, 1,000 messages of 100 bytes per second, acks=all, linger.ms=0
+latency    one producer, 1,000 messages of 100 bytes per second, acks=all, linger.ms=0; Kafka and
+           active-standby are also measured in alternating seconds
 spread     batched and unbatched, round-robin over 200 partitions instead of one
 
 JetStream has no batches and acknowledges once a majority has a message. It runs pipelined
@@ -336,6 +337,25 @@ def window(pids: list[int], workload: Workload, seconds: float) -> Window:
     return measured
 
 
+def alternating_latency(pids: list[int], workload: Workload, seconds: int) -> dict[str, float]:
+    """Measure a running Kafka and a new active-standby cluster in turn, one second each.
+
+    A virtual machine's wake-up latency drifts within minutes by more than these two differ.
+    """
+    with orderwire(Mode.ACTIVE_STANDBY) as fleet:
+        make_topic(fleet)
+        ours = partial(window, fleet.pids, PacedProducer(fleet).run)
+        ours(2)  # warm-up
+        pairs = [
+            (ours(1).median_ms(), window(pids, workload, 1).median_ms()) for _ in range(seconds)
+        ]
+    return {
+        "active-standby_p50_ms": round(statistics.median(each for each, _ in pairs), 3),
+        "kafka_p50_ms": round(statistics.median(each for _, each in pairs), 3),
+        "ratio": round(statistics.median(first / second for first, second in pairs), 3),
+    }
+
+
 def arguments() -> argparse.Namespace:
     modes = [mode.value for mode in Mode]
     parser = harness.arguments(__doc__, repeats=3)
@@ -411,6 +431,9 @@ def main() -> None:
                         "p50_ms": round(statistics.median(times), 3),
                         "p99_ms": round(times[len(times) * 99 // 100], 3),
                     }
+                    if system == "kafka" and Mode.ACTIVE_STANDBY.value in options.modes:
+                        turns = 2 * options.seconds
+                        delays["alternating"] = alternating_latency(pids, workload, turns)
                 else:
                     runs.setdefault(row, {})[system] = list(windows)
     summary = {
