@@ -43,9 +43,9 @@ def test_many_seeds(mode, seed):
 
 @pytest.mark.extended
 def test_a_seed_repeats_its_run():
-    first, second = (simulate(Mode.ACTIVE_STANDBY, 2, seconds=5) for _ in range(2))
+    first, second = (simulate(Mode.ACTIVE_STANDBY, 5, seconds=5) for _ in range(2))
     assert first == second
-    assert first.timeline
+    assert first.counts["stop"], "a clean stop iterates over sets of connections and tasks"
 
 
 def read_past_open_transactions(patch):

@@ -21,6 +21,7 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.transactions.markers import MarkerWriter
 from orderwire.kernel import NS_PER_S
 
 SESSION_S = 1.5
@@ -62,7 +63,7 @@ class Machine:
             joining, configs = ClusterJoining(options, self.number), {"orderwire.mode": mode.value}
         settings = BrokerSettings(
             node_id=self.number,
-            flush=self.cluster.flush,
+            flush=self.cluster.flush_policy,
             topics=TopicSettings(configs=configs),
             cleaner_interval_ns=int(self.cluster.rng.uniform(0.1, 2) * NS_PER_S),
             cleaner_keys_max=self.cluster.rng.choice((3, 1_000)),
@@ -139,6 +140,15 @@ class _Files(BrokerFiles):
         return self.machine.storage(self._topics / topic.topic_id.hex() / str(index))
 
 
+def _send_marker(*arguments, send=MarkerWriter.send):
+    machine = PROCESS.get().machine
+    fault, machine.cluster.on_lost_marker = machine.cluster.on_lost_marker, None
+    if fault is None:
+        send(*arguments)
+    else:
+        fault(machine)
+
+
 class Cluster(logging.Handler):
     """Four brokers, or a standalone one if `mode` is None."""
 
@@ -148,7 +158,9 @@ class Cluster(logging.Handler):
         self.zookeeper = zookeeper.Zookeeper(loop)
         self.machines = [Machine(self, number) for number in range(4 if mode else 1)]
         self.power_failed = False
-        self.flush = self.rng.choice(
+        self.on_lost_marker = None
+        """If set, the next transaction marker is lost, and this is called with its sender."""
+        self.flush_policy = self.rng.choice(
             (Flush.GROUP, Flush.GROUP, Flush.GROUP, Flush.MESSAGE, Flush.NONE)
         )
         self.errors = []
@@ -185,6 +197,9 @@ class Cluster(logging.Handler):
             "os.fdatasync": lambda _: None,
             "secrets.token_bytes": rng.randbytes,
             "orderwire.broker.log.space.DiskSpace.refresh": lambda *_: None,
+            "orderwire.broker.transactions.markers.MarkerWriter.send": _send_marker,
+            "orderwire.aio.cluster.link.Link.__hash__": lambda link: loop.serial(link),
+            "orderwire.aio.server.connection.Connection.__hash__": lambda one: loop.serial(one),
             "orderwire.aio.server.connection.Outbox": Outbox,
             "orderwire.aio.server.server.BrokerFiles": _Files,
             "orderwire.aio.server.server.GroupClock": lambda: clock,

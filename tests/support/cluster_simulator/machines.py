@@ -121,6 +121,11 @@ class Outbox:
         pass
 
 
+class Task(asyncio.Task):
+    def __hash__(self):
+        return self.get_loop().serial(self)
+
+
 class Loop(VirtualLoop):
     def __init__(self, rng):
         super().__init__()
@@ -132,6 +137,12 @@ class Loop(VirtualLoop):
         self.tasks = []
         """Kept, so that the garbage collector does not run a dead process's `finally` blocks."""
         self._ports = count(10_000)
+        self._serials = {}
+        self.set_task_factory(lambda loop, coro, **options: Task(coro, loop=loop, **options))
+
+    def serial(self, value):
+        """Hash by first use: the order of a set must not depend on memory addresses."""
+        return self._serials.setdefault(id(value), (len(self._serials), value))[0]
 
     def latency(self):
         return self.rng.expovariate(1 / (0.03 if self.rng.random() < 0.02 else 0.001))

@@ -31,7 +31,7 @@ from orderwire.verify.replicated.audit import judge_partition
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visibility
 
 FEATURES = ("compaction", "transactions", "reassignment")
-_FAULTS = (*("crash", "write", "cut") * 2, "all", "stop", "freeze", "reset", "slow")
+_FAULTS = (*("crash", "write", "cut", "marker") * 2, "all", "stop", "freeze", "reset", "slow")
 _RECOVERY_S = 90
 
 
@@ -51,7 +51,7 @@ class Scenario:
             self.topics.append(TRANSACTIONAL)
         self.reassigns = "reassignment" in features and cluster.mode is not None
         self.workloads = Workloads(cluster, self.topics)
-        self.power_fails = self.rng.random() < 0.7 and cluster.flush is not Flush.NONE
+        self.power_fails = self.rng.random() < 0.7 and cluster.flush_policy is not Flush.NONE
         """In other runs, acks=1 is checked too."""
         self.counts = Counter()
         self.targets = {}
@@ -115,13 +115,17 @@ class Scenario:
     @contextlib.contextmanager
     def _fault(self, fault, machine):
         cluster, rng, process = self.cluster, self.rng, machine.process
-        power, links = self.power_fails and rng.random() < 0.7, set()
+        power, links, timers = self.power_fails and rng.random() < 0.7, set(), []
         cluster.note(f"fault {fault} at broker {machine.number}")
         if fault in ("crash", "all"):
             for each in cluster.machines if fault == "all" else [machine]:
                 each.crash(power=power)
         elif fault == "write":
             machine.crash_at_disk_operation(rng.randrange(100), power=power)
+        elif fault == "marker":  # A coordinator dies with only some of its markers written.
+            cluster.on_lost_marker = lambda coordinator: timers.append(
+                self.loop.call_later(0.1, lambda: coordinator.crash(power=power))
+            )
         elif fault == "stop":
             machine.stop()
         elif fault == "reset":
@@ -141,6 +145,9 @@ class Scenario:
         cluster.note(f"end of {fault} at broker {machine.number}")
         self.loop.down -= links
         self.loop.thaw(process)
+        cluster.on_lost_marker = None
+        for timer in timers:
+            timer.cancel()
         machine.doom, process.disk_delay_s = None, 0.002
         for each in cluster.machines:
             if not each.process.alive:
