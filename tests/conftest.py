@@ -1,6 +1,7 @@
 """Settings for all tests. Hypothesis profiles: `ci` is deterministic, `explore` is random."""
 
 import os
+import signal
 import sys
 import uuid
 from collections.abc import Iterator
@@ -22,6 +23,15 @@ settings.register_profile(
 )
 settings.register_profile("explore", deadline=None, max_examples=2_000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer(settings):
+    """Repeat the alarm of a timeout, because an event loop can swallow its exception."""
+    result = yield
+    if settings.method == "signal":
+        signal.setitimer(signal.ITIMER_REAL, settings.timeout, min(settings.timeout, 20))
+    return result
 
 
 @pytest.fixture(scope="session", autouse=True)
