@@ -1,7 +1,10 @@
 """Memory, file and faulty storage behave alike, alone and under a log."""
 
+import os
+import threading
 from collections.abc import Callable
 from pathlib import Path
+from queue import SimpleQueue
 from random import Random
 
 import pytest
@@ -122,3 +125,32 @@ def test_a_log_ends_the_same_on_each(seed: int, tmp_path: Path) -> None:
                     steps.append(log.offset_for_time(chance.randint(NOW_MS, now_ms + 10)))
         outcomes.append([*steps, *outcome(log)])
     assert outcomes[0] == outcomes[1] == outcomes[2]
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_large_file_is_freed_in_the_background(tmp_path, monkeypatch, is_open, replaced):
+    storage = DiskStorage(tmp_path)
+    storage.create("large").append(b"still readable")
+    storage.create("small")
+    os.truncate(tmp_path / "large", 1 << 30)
+    inode, close, closers = (tmp_path / "large").stat().st_ino, os.close, SimpleQueue()
+
+    def noting_close(number):
+        is_large = os.fstat(number).st_ino == inode
+        close(number)
+        if is_large:
+            closers.put(threading.current_thread())
+
+    monkeypatch.setattr(os, "close", noting_close)
+    part = storage.open("large").part(0, 14) if is_open else None
+    if replaced:
+        storage.rename("small", "large")
+    else:
+        storage.remove("large")
+    assert storage.names() == ["large" if replaced else "small"]
+    assert closers.get(timeout=30) is not threading.current_thread()
+    if is_open:
+        assert content(part) == b"still readable"
+        del part
+        assert closers.get(timeout=30) is not threading.current_thread()

@@ -6,20 +6,28 @@ segments does not depend on RLIMIT_NOFILE. The state is per process, as that lim
 
 import os
 import resource
+import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
+from queue import SimpleQueue
+from threading import Thread
 
 _LIMIT_MAX = 1 << 20
 _MACOS_OPEN_MAX = 10_240
 _OTHER_USES = 48
 """The event loop, listeners, links between brokers, ZooKeeper, temporary files and the spares."""
 _SPARES = 4
+_LARGE_BYTES = 32 << 20
+"""Freeing the blocks of a deleted file of this size can stall the event loop."""
 
 _open: set[int] = set()
 _spares: list["Descriptor"] = []
 _cache: OrderedDict[int, "Descriptor"] = OrderedDict()
 cached = _cache.get
+_to_close: SimpleQueue[int] = SimpleQueue()  # reentrant, so a finalizer may use it
+_closer: Thread | None = None
 
 
 class Descriptor:
@@ -31,9 +39,44 @@ class Descriptor:
         self.number = number
         _open.add(number)
 
-    def __del__(self, close: Callable[[int], None] = os.close, numbers: set[int] = _open) -> None:
-        numbers.discard(self.number)  # bound above: globals may be gone at interpreter exit
-        close(self.number)
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():  # bound above: globals may be gone at interpreter exit
+            return
+        if _closer is not None and may_lend() and _is_large_and_deleted(self.number):
+            _to_close.put(self.number)
+        else:
+            _close(self.number)
+
+
+def _is_large_and_deleted(number: int) -> bool:
+    with suppress(OSError):
+        status = os.fstat(number)
+        return status.st_nlink == 0 and status.st_size >= _LARGE_BYTES
+    return False
+
+
+def _close(number: int) -> None:
+    _open.discard(number)
+    os.close(number)
+
+
+def _close_queued() -> None:
+    while True:
+        with suppress(OSError):  # the file is deleted, so nothing is lost
+            _close(_to_close.get())
+
+
+def hold_if_large(path: Path) -> Descriptor | None:
+    """Keep a file open while it is unlinked, so that a thread frees its blocks afterwards."""
+    global _closer
+    with suppress(OSError):
+        if path.stat().st_size >= _LARGE_BYTES and may_lend():
+            if _closer is None:
+                thread = Thread(target=_close_queued, name="orderwire-closer", daemon=True)
+                thread.start()
+                _closer = thread
+            return Descriptor(os.open(path, os.O_RDONLY))
+    return None
 
 
 def limit() -> int:

@@ -174,13 +174,21 @@ class DiskStorage:
 
     def rename(self, old: str, new: str) -> None:
         """Give a file another name."""
-        with _mapped("rename", self._directory / old):
+        with _mapped("rename", self._directory / old), self._freeing(new):
             _retrying(lambda: (self._directory / old).replace(self._directory / new), self._space)
 
     def remove(self, name: str) -> None:
         """Delete a file when there is one."""
-        with _mapped("remove", self._directory / name):
+        with _mapped("remove", self._directory / name), self._freeing(name):
             (self._directory / name).unlink(missing_ok=True)
+
+    @contextmanager
+    def _freeing(self, name: str) -> Iterator[None]:
+        """Free an unlinked file's blocks in the background, unless the space is needed now."""
+        is_full = self._space is not None and self._space.full is not None
+        held = None if is_full else descriptors.hold_if_large(self._directory / name)
+        yield
+        del held
 
     def read_file(self, name: str) -> bytes | None:
         """Read a whole file, or None when there is none."""
