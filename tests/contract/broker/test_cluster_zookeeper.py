@@ -9,23 +9,28 @@ import time
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
+from random import Random
 
 import pytest
 from cluster_member import joined, topic_of, until
+from msgspec.structs import replace
 
 from orderwire.aio.cluster.driver import ZookeeperDriver
+from orderwire.aio.cluster.security import ClusterSecurity
 from orderwire.aio.cluster.zookeeper import BrokerIdTaken, ClusterTimes
+from orderwire.aio.cluster.zookeeper_assignments import Assignments
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
 from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.errors import BadVersion, NoZnode, ZnodeExists
+from orderwire.aio.zookeeper.errors import BadVersion, NoZnode, ZnodeExists, ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import (
     ManagedZookeeper,
     ZookeeperServerSettings,
     managed_zookeeper,
 )
-from orderwire.broker.coordination.layout import PartitionPaths
+from orderwire.broker.coordination.layout import CONFIG, PartitionPaths, encode_topic, topic_path
 from orderwire.broker.replication.effects import ChangeIsr, Elect, Lock, Resign, SetSync, Unlock
 from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.broker.security.guard import Guard, SecuritySettings
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
@@ -539,5 +544,39 @@ def test_producer_ids_are_handed_out_once_and_small_things_are_kept(place: str) 
             assert heard[0] == heard[-1] == {"ana"}
             with pytest.raises(LocalProtocolError, match="invalid znode name"):
                 await one.users.put("a/b", b"")
+
+    asyncio.run(work())
+
+
+def test_security_setup_survives_a_lost_response(place, monkeypatch):
+    async def work():
+        broker, _ = joined(place, 1)
+        async with broker:
+            create = broker.client.create
+
+            async def lose_response(*arguments):
+                monkeypatch.undo()
+                await create(*arguments)
+                raise ZookeeperUnavailable("connection lost")
+
+            monkeypatch.setattr(broker.client, "create", lose_response)
+            guard = Guard(SecuritySettings(authorize=True), b"local", Random(0))
+            await ClusterSecurity(broker.config, broker.users, lambda: None).tell(guard)
+            assert guard.accounts.secret == (await broker.client.get(f"{CONFIG}/secret")).data
+
+    asyncio.run(work())
+
+
+def test_moves_that_brokers_could_not_finish_are_refused(place):
+    async def work():
+        broker, _ = joined(place, 1)
+        async with broker:
+            topic = replace(topic_of("wide", 100, (1,)), configs={"padding": "x" * 880_000})
+            await broker.client.create(topic_path("wide"), encode_topic(topic))
+            assignments = Assignments(broker.client)
+            targets = dict.fromkeys(range(100), range(1_000, 1_030))
+            with pytest.raises(LocalProtocolError, match="moving 100 partitions of 'wide'"):
+                await assignments.start(topic, targets)
+            assert await assignments.topics() == [topic]
 
     asyncio.run(work())

@@ -11,7 +11,7 @@ from orderwire.aio.cluster.advertising import routable
 from orderwire.aio.cluster.dynamic_config import SharedConfig
 from orderwire.aio.cluster.links import Peer, peer_of
 from orderwire.aio.cluster.metadata import LocalMetadata
-from orderwire.aio.cluster.security import ClusterSecurity
+from orderwire.aio.cluster.security import STARTUP_TIMEOUT_NS, ClusterSecurity
 from orderwire.aio.cluster.session import KeptSession
 from orderwire.aio.cluster.zookeeper import ClusterZookeeper
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
@@ -126,7 +126,8 @@ class ZookeeperDriver:
         await self._zookeeper.open()
         self._dynamic.current()  # do not start with unreadable settings
         if self._access is not None and self._access.digest is not None:
-            await protect_cluster(self._zookeeper.client)
+            scope = self._zookeeper.config.scope
+            await scope.retry(lambda: protect_cluster(scope.client), STARTUP_TIMEOUT_NS)
 
     def knows_every_topic(self) -> bool:
         """Whether all topics there are have been told."""

@@ -25,9 +25,11 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.security.acls import AclsDamaged
 from orderwire.broker.security.guard import SECRET_BYTES, Change, Done, Guard
-from orderwire.kernel import LocalProtocolError
+from orderwire.kernel import NS_PER_S, LocalProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 
+STARTUP_TIMEOUT_NS = 60 * NS_PER_S
+"""How long a starting broker retries its security setup while ZooKeeper is unavailable."""
 _LOG = logging.getLogger(__name__)
 _SECRET = "secret"
 _CHANGES_MAX = 1_000
@@ -61,6 +63,10 @@ class ClusterSecurity:
         self._users.listeners.append(self._told_users)
         if guard.dormant:  # it needs neither the secret nor ACLs, so startup waits for nothing
             return
+        await self._config.scope.retry(lambda: self._load(guard), STARTUP_TIMEOUT_NS)
+        self._config.listeners.append(self._told_config)
+
+    async def _load(self, guard: Guard) -> None:
         try:
             await self._config.put(_SECRET, secrets.token_bytes(SECRET_BYTES), None)
         except ZnodeExists:
@@ -72,7 +78,6 @@ class ClusterSecurity:
             )
         guard.accounts.secret = self._config.znodes[_SECRET].data
         guard.told_rules(await self._acls.load())
-        self._config.listeners.append(self._told_config)
 
     def close(self) -> None:
         """Leave off what is under way."""

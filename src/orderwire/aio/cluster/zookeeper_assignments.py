@@ -5,14 +5,18 @@ import contextlib
 from collections.abc import Mapping, Sequence
 
 from orderwire.aio.cluster.zookeeper_deletion import descendants, is_deleted
+from orderwire.aio.cluster.zookeeper_topics import TRANSACTION_BYTES_MAX
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import BadVersion, NoZnode, ZnodeExists, ZookeeperUnavailable
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.broker.coordination import layout
 from orderwire.broker.coordination.reassignment import start_moves
 from orderwire.broker.metadata.topics import Topic
+from orderwire.kernel import LocalProtocolError
 
 _ATTEMPTS_MAX = 16
+_TOPIC_BYTES_MAX = TRANSACTION_BYTES_MAX - 1_000
+"""Brokers must be able to rewrite the znode, with its path, to finish the moves."""
 
 
 class Assignments:
@@ -53,8 +57,14 @@ class Assignments:
             topic, version = found
             if any(topic.target(index) != planned_for.target(index) for index in targets):
                 return False
+            data = layout.encode_topic(start_moves(topic, targets))
+            if len(data) > _TOPIC_BYTES_MAX:
+                raise LocalProtocolError(
+                    f"moving {len(targets)} partitions of {topic.name!r} needs {len(data)} bytes of"
+                    f" metadata, above the limit of {_TOPIC_BYTES_MAX}; move some of them first"
+                    " with kafka-reassign-partitions"
+                )
             with contextlib.suppress(BadVersion, NoZnode):
-                data = layout.encode_topic(start_moves(topic, targets))
                 await self._client.set(path, data, version)
                 return True
         raise ZookeeperUnavailable(f"{path} keeps changing; try again")

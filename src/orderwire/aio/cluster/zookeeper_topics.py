@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import Any
 
@@ -277,15 +276,7 @@ class FollowedTopics:
 
     async def _patiently(self, attempt: Callable[[], Awaitable[None]]) -> None:
         """Repeat what got no answer; the attempts find out what the earlier ones did."""
-        end_ns = time.monotonic_ns() + self._change_ns
-        while True:
-            try:
-                await attempt()
-                return
-            except ZookeeperUnavailable:
-                if time.monotonic_ns() >= end_ns:
-                    raise
-            await asyncio.sleep(self._scope.limits.retry_min_ns / NS_PER_S)
+        await self._scope.retry(attempt, self._change_ns)
 
 
 def _check_size(name: str, operations: tuple[Operation, ...]) -> None:

@@ -6,7 +6,8 @@ comes meanwhile makes it go round once more.  [S004:G14]
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+import time
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 import msgspec
@@ -74,6 +75,18 @@ class SessionScope:
         """Wait until what was cancelled has ended."""
         if self._tasks:
             await asyncio.wait(tuple(self._tasks))
+
+    async def retry(self, attempt: Callable[[], Awaitable[None]], timeout_ns: int) -> None:
+        """Repeat an idempotent operation while ZooKeeper is unavailable, up to a timeout."""
+        end_ns = time.monotonic_ns() + timeout_ns
+        while True:
+            try:
+                await attempt()
+                return
+            except ZookeeperUnavailable:
+                if time.monotonic_ns() >= end_ns:
+                    raise
+            await asyncio.sleep(self.limits.retry_min_ns / NS_PER_S)
 
     def found_malformed(self, error: Malformed) -> None:
         """Count a znode that cannot be read, and tell of it when it is another than the last."""
