@@ -1,5 +1,7 @@
 """The disk writes of one group commit, which run in a worker thread."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.log import (
     StorageError,
@@ -7,6 +9,20 @@ from orderwire.broker.log import (
 )
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.replica import SyncWork
+
+_JOBS_PER_THREAD = 16
+_THREADS_MAX = 32
+"""Concurrent syncs share the file system's journal commits. One by one, those of 1,000 partitions
+would outlast the replication timeout."""
+
+
+def _sync(jobs: list[tuple[Partition, SyncJob | SyncWork]]) -> None:
+    for partition, job in jobs:
+        try:
+            job.run()
+        except StorageError:
+            if not partition.log.is_closed:  # its topic was deleted meanwhile
+                raise
 
 
 class Commit:
@@ -27,13 +43,13 @@ class Commit:
 
     def run(self) -> None:
         """Write and sync; called in the worker thread.  A StorageError must end the broker."""
-        for partition, _, job in self.logs:
-            if job is not None:
-                try:
-                    job.run()
-                except StorageError:
-                    if not partition.log.is_closed:  # its topic was deleted meanwhile
-                        raise
+        jobs = [(partition, job) for partition, _, job in self.logs if job is not None]
+        threads = min(len(jobs) // _JOBS_PER_THREAD, _THREADS_MAX)
+        if threads > 1:
+            with ThreadPoolExecutor(threads, thread_name_prefix="orderwire-sync") as pool:
+                list(pool.map(_sync, [jobs[first::threads] for first in range(threads)]))
+        else:
+            _sync(jobs)
         if self._journal is not None:
             self._journal.append(self._framed)
             self._journal.sync()
