@@ -35,6 +35,8 @@ class Client(msgspec.Struct, frozen=True):
     """Until when a partition is read here though it was offered elsewhere."""
     listener: str = ""
     """The name of the listener that it connected to; empty for the main one."""
+    sent_empty: dict[object, int] = msgspec.field(default_factory=dict)
+    """By partition, the last fetch offset that was answered with only an empty batch."""
 
     @property
     def principal(self) -> str:

@@ -40,6 +40,8 @@ class Node:
         self.late: dict[int, Reply] = {}
         """Replies to parked requests, by token."""
         self._token = 0
+        self.client = None
+        """Set this to send all requests over one connection."""
         self.broker = Broker(
             settings, self.files, self._open, self._remove, Random(len(self.logs)), now
         )
@@ -59,7 +61,8 @@ class Node:
         if api.request_header_version(version) == 2:
             head += b"\0"
         frame = memoryview(bytearray(head + api.encode_request(body, version)))
-        done = self.broker.serve(frame, Client("10.0.0.1", "here", 9092), self._token, self.now)
+        client = self.client or Client("10.0.0.1", "here", 9092)
+        done = self.broker.serve(frame, client, self._token, self.now)
         self.collect()
         return self._token, done
 

@@ -13,6 +13,7 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, re
 from orderwire.broker.requests.permission import Operation, may_topic, unseen_topic
 from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.state import BrokerState
+from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.generated.fetch import (
     AbortedTransaction,
     FetchableTopicResponse,
@@ -172,7 +173,9 @@ class FetchPlan:
         failed = False
         hasty = False
         responses: list[FetchableTopicResponse] = []
-        sizes: list[tuple[Partition, int]] = []
+        sizes: list[tuple[Partition, int, int]] = []
+        sent_empty = self.request.client.sent_empty
+        new = 0
         for name, topic_id, asked in self._topics:
             answers: list[PartitionData] = []
             for ask, partition in asked:
@@ -193,17 +196,22 @@ class FetchPlan:
                     total += size
                     left -= size
                     assert partition is not None
-                    sizes.append((partition, size))
+                    sizes.append((partition, ask.fetch_offset, size))
+                    # KafkaJS does not advance past an empty batch, and would fetch it in a loop.
+                    if size != HEADER_BYTES or sent_empty.get(partition) != ask.fetch_offset:
+                        new += size
                 answers.append(answer)
             responses.append(FetchableTopicResponse(name, topic_id, answers))
         if not (
-            at_deadline or failed or self._elsewhere or total >= body.min_bytes or not responses
-        ) and not (total and self._has_later_segment()):
+            at_deadline or failed or self._elsewhere or new >= body.min_bytes or not responses
+        ) and not (new and self._has_later_segment()):
             return None
         if failed and RESPONSE_ERRORS.enabled:
             RESPONSE_ERRORS.count(self.request.api.key, responses)
-        for partition, size in sizes:
+        for partition, offset, size in sizes:
             partition.sent_bytes += size
+            if size == HEADER_BYTES:
+                sent_empty[partition] = offset
         parts = encode_fetch_response_parts(
             FetchResponse(responses=responses), self.request.version
         )

@@ -3,7 +3,7 @@
 import pytest
 from broker_harness.compacted import keyed, visible
 from broker_harness.logs import NOW_MS, batch, content, open_log
-from broker_harness.nodes import Node
+from broker_harness.nodes import Node, decode, fetch_request
 
 from orderwire.broker.compaction.job import Compaction, compact
 from orderwire.broker.error_codes import ErrorCode
@@ -14,6 +14,7 @@ from orderwire.broker.log.cutting import keep_producers
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.log.segment import PRODUCERS, segment_name
 from orderwire.broker.metadata.topics import TopicSettings
+from orderwire.broker.replies import Client, Outcome
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import (
@@ -242,6 +243,21 @@ def test_consumers_get_empty_batches_only_at_the_end_of_the_log():
     assert fetched(0) == fetched(2) == [(0, 2), (6, 1)]
     assert fetched(3) == fetched(4) == [(6, 1)]
     assert fetched(7) == [(8, 0)]
+
+
+def test_a_repeated_fetch_of_an_empty_batch_waits_for_a_record():
+    topic = Topic(max_compaction_lag_ms=1, delete_retention_ms=0)
+    node = topic.node
+    node.client = Client("10.0.0.1", "here", 9092)
+    topic.write("a=1", "b=1", "b")
+    assert topic.after(5) == {0: "a=1"}
+    assert read_header(node.fetch("t", 1, wait_ms=500).records).count == 0
+    token, outcome = node.send(ApiKey.FETCH, 12, fetch_request("t", [(0, 1)], wait_ms=500))
+    assert outcome is Outcome.PARKED
+    assert token not in node.late
+    topic.write("c=1")
+    (answer,) = decode(ApiKey.FETCH, 12, node.late[token]).responses[0].partitions
+    assert [record.offset for record in read_records(answer.records)] == [3]
 
 
 def test_a_rewritten_batch_keeps_its_append_time():
