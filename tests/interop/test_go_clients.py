@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from apache_kafka import running_kafka
+from broker_harness.sealed_topic import TOPIC, VALUES
 
 pytestmark = [
     pytest.mark.interop,
@@ -41,8 +42,8 @@ def kafka(tmp_path_factory):
         yield address
 
 
-def run(program, client, scenario, address):
-    command = [program, client, scenario, address, uuid.uuid4().hex]
+def run(program, client, scenario, address, topic=None):
+    command = [program, client, scenario, address, topic or uuid.uuid4().hex]
     done = subprocess.run(command, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
@@ -58,6 +59,11 @@ def test_transactions(program, client, broker, request):
         assert list(found) == ["refused"]
     else:
         assert found == TRANSACTIONS
+
+
+def test_offsets_without_records_are_skipped(program, client, sealed):
+    found = run(program, client, "gaps", sealed.address, TOPIC)
+    assert [value.encode() for value in found["read"]] == VALUES
 
 
 def test_apache_kafka_gives_the_same_results(program, client, kafka):

@@ -11,12 +11,15 @@ from random import Random
 
 import pyarrow.parquet as pq
 import pytest
+from broker_harness.cluster_client import until
+from broker_harness.transactional import create, read
 from confluent_kafka import Producer
 from deltalake import DeltaTable
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.readwriter import DataFrameWriter
 
+from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kernel import stream
 from orderwire.pipeline.errors import LakeError, WriterConflictError
 from orderwire.pipeline.ingest import (
@@ -122,6 +125,29 @@ def test_messages_land_once_as_they_were(
     assert {row["key"] for row in rows} == {None, b"k"}
     assert {(row["topic"], row["timestamp_type"]) for row in rows} == {(topic, 0)}
     assert lake.read(spark, "raw_messages").where("offset >= 0").count() == 20
+
+
+@pytest.mark.extended
+def test_a_topic_that_is_compacted_between_runs(spark, lake, tmp_path):
+    config = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1", "delete.retention.ms": "0"}
+    with BrokerProcess.start(tmp_path / "data", "--cleaner-interval-ms=50") as broker:
+        topic = create(broker.address, "prices", 1, **config)
+        source = TopicSource(bootstrap=broker.address, rows_max=2)
+        producer = Producer({"bootstrap.servers": broker.address, "log_level": 0})
+
+        def run(records, survivors):
+            for key, value in records:
+                producer.produce(topic, value, key)
+                assert producer.flush(10) == 0
+            until(lambda: read(broker.address, topic, 1) == [survivors], "not compacted")
+            return ingest(spark, source, lake, topics=[topic])
+
+        assert run([("a", "1"), ("a", "2"), ("b", "3")], [b"2", b"3"]) == Ingested(2, 0, 0)
+        # The last ingested record is removed, and so is the end of the log.
+        assert run([("b", "4"), ("c", "5"), ("c", None)], [b"2", b"4"]) == Ingested(1, 0, 0)
+        assert run([("a", None)], [b"4"]) == Ingested(0, 0, 0)
+        assert run([("d", "6")], [b"4", b"6"]) == Ingested(1, 0, 0)
+    assert sorted(lake.read_arrow("raw_messages")["offset"].to_pylist()) == [1, 2, 3, 7]
 
 
 def test_events_sent_twice_land_once(spark: SparkSession, lake: Lake, traces: Traces) -> None:

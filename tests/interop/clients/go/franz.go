@@ -26,7 +26,7 @@ func franzCreate() *kadm.Client {
 // franzRead joins the group, reads count records and commits them.
 func franzRead(count int, options ...kgo.Opt) (values []string) {
 	client := franzClient(append(options,
-		kgo.ConsumerGroup(name),
+		kgo.ConsumerGroup(groupID),
 		kgo.ConsumeTopics(name),
 		kgo.DisableAutoCommit(),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
@@ -63,7 +63,7 @@ func franzRecords() result {
 	// The second member uses the consumer group protocol.
 	found := result{"first": franzRead(2), "resumed": franzRead(3, kgo.ServerSideBalancer())}
 	found["by_time"] = must(admin.ListOffsetsAfterMilli(ctx, start.UnixMilli()+2500, name))[name][0].Offset
-	found["committed"] = must(admin.FetchOffsets(ctx, name))[name][0].At
+	found["committed"] = must(admin.FetchOffsets(ctx, groupID))[name][0].At
 
 	retention := "86400001"
 	altered := must(admin.AlterTopicConfigs(ctx, []kadm.AlterConfig{{Name: "retention.ms", Value: &retention}}, name))
@@ -82,7 +82,7 @@ func franzRecords() result {
 		size += dirs.Size()
 	}
 	found["has_size"] = size > 0
-	must(admin.DeleteGroup(ctx, name))
+	must(admin.DeleteGroup(ctx, groupID))
 	must(admin.DeleteTopic(ctx, name))
 	return found
 }

@@ -1,6 +1,6 @@
 // Runs one scenario with Sarama or franz-go and prints what the client observed, as JSON.
 //
-// Usage: client sarama|franz-go records|transactions BOOTSTRAP NAME
+// Usage: client sarama|franz-go records|transactions|gaps BOOTSTRAP NAME
 package main
 
 import (
@@ -15,7 +15,8 @@ type result = map[string]any
 
 var (
 	brokers = strings.Split(os.Args[3], ",")
-	name    = os.Args[4] // of the topic, the group and the transactional id
+	name    = os.Args[4] // of the topic and the transactional id
+	groupID = name + "-" + os.Args[1]
 	ctx     context.Context
 	codecs  = []string{"none", "gzip", "snappy", "lz4", "zstd"}
 	start   = time.Now().Add(-time.Minute).Truncate(time.Millisecond)
@@ -48,6 +49,8 @@ func main() {
 	scenario := map[string]func() result{
 		"sarama records":        saramaRecords,
 		"sarama transactions":   saramaTransactions,
+		"sarama gaps":           func() result { return result{"read": saramaRead(20)} },
+		"franz-go gaps":         func() result { return result{"read": franzRead(20)} },
 		"franz-go records":      franzRecords,
 		"franz-go transactions": franzTransactions,
 	}[os.Args[1]+" "+os.Args[2]]

@@ -56,7 +56,7 @@ func (r *reader) ConsumeClaim(session sarama.ConsumerGroupSession, claim sarama.
 
 // saramaRead joins the group, reads count records and commits them.
 func saramaRead(count int) []string {
-	group := must(sarama.NewConsumerGroup(brokers, name, saramaConfig()))
+	group := must(sarama.NewConsumerGroup(brokers, groupID, saramaConfig()))
 	defer group.Close()
 	until, stop := context.WithCancel(ctx)
 	defer stop()
@@ -85,7 +85,7 @@ func saramaRecords() result {
 	found := result{"first": saramaRead(2), "resumed": saramaRead(3)}
 	client := must(sarama.NewClient(brokers, saramaConfig()))
 	found["by_time"] = must(client.GetOffset(name, 0, start.UnixMilli()+2500))
-	offsets := must(admin.ListConsumerGroupOffsets(name, nil))
+	offsets := must(admin.ListConsumerGroupOffsets(groupID, nil))
 	found["committed"] = offsets.GetBlock(name, 0).Offset
 
 	retention := "86400001"
@@ -99,7 +99,7 @@ func saramaRecords() result {
 			found["has_size"] = topic.Partitions[0].Size > 0
 		}
 	}
-	check(admin.DeleteConsumerGroup(name))
+	check(admin.DeleteConsumerGroup(groupID))
 	check(admin.DeleteTopic(name))
 	return found
 }
