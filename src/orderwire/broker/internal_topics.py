@@ -445,7 +445,24 @@ class StateShards(Generic[S]):
     def of(self, group_id: str) -> S | ErrorCode:
         """Return the shard of a group id or transactional id, or why it is not served here."""
         index = self.index_of(group_id)
-        return ErrorCode.COORDINATOR_NOT_AVAILABLE if index is None else self.at(index)
+        if index is None:
+            return ErrorCode.COORDINATOR_NOT_AVAILABLE
+        shard = self.at(index)
+        if shard is ErrorCode.NOT_COORDINATOR and self._may_be_elected(index):
+            return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+        return shard
+
+    def _may_be_elected(self, index: int) -> bool:
+        """Whether no other broker is known to lead this partition.
+
+        Other brokers can learn of an election, and send clients here, before the winner is ready.
+        librdkafka does not retry an OffsetFetch that gets NOT_COORDINATOR.
+        """
+        replicas, topic = self._broker.replicas, self._broker.topics.get(self.topic)
+        if replicas is None or topic is None or not replicas.cluster.is_sure():
+            return False
+        view = replicas.cluster.view(topic, index)
+        return view is None or view.original in (None, replicas.me)
 
     def at(self, index: int) -> S | ErrorCode:
         """Return the shard in a partition, or why it is not served here."""

@@ -138,6 +138,8 @@ def sync_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
         assignments=tuple((one.member_id, bytes(one.assignment)) for one in body.assignments),
     )
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
+    if at is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:  # fatal for clients in this response
+        at = ErrorCode.REBALANCE_IN_PROGRESS
     if isinstance(at, ErrorCode):
         return _elsewhere(request, sync_response(SyncResult(error=at)))
     at.expect(request)
@@ -149,6 +151,8 @@ def heartbeat(broker: BrokerState, request: Request, now: Instant) -> Reply | Ou
     """Note that a member lives."""
     body = request.body
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
+    if at is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:  # as in Kafka: sessions restart once loaded
+        at = ErrorCode.NONE
     if isinstance(at, ErrorCode):
         return _elsewhere(request, HeartbeatResponse(error_code=at))
     error = at.groups.heartbeat(
