@@ -1,8 +1,9 @@
-"""Write the compatibility fixtures of the installed Orderwire release into a folder.
+"""Write the compatibility fixtures of the installed Orderwire release into its folder.
 
-    PYTHONPATH=tests/support RELEASE/.venv/bin/python tests/compat/capture.py FOLDER [PART...]
+    export PYTHONPATH=tests/support ORDERWIRE_INTERPRETED=1
+    INSTALLATION/bin/python tests/compat/capture.py RELEASE [PART...]
 
-The folder `0.1.0` was written by commit 69ff7de. Never regenerate it with newer code.
+Commit 69ff7de wrote the folder `0.1.0`, and 2e32016b `0.2.0`. Never regenerate one with newer code.
 """
 
 import contextlib
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import released
 from confluent_kafka import Consumer, TopicPartition, admin
-from public_interface import command_line, json_keys, python_names
+from public_interface import command_line, is_supported, json_keys, python_names
 from released import digest, finish, login, results, run, serving, spawn
 
 from orderwire.cli.main import main
@@ -25,9 +26,20 @@ from orderwire.pipeline.lake import Lake
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import read_trace, write_trace
 
+RELEASE = sys.argv[1]
+IS_FIRST = released.RELEASES[0] == RELEASE
+
 
 def interface(_):
-    return {"python": python_names(), "cli": dict(command_line(main))}
+    modules = python_names()
+    if not IS_FIRST:
+        first = released.expected("interface")["python"]
+        for module, names in list(modules.items()):
+            old = first.get(module, ())
+            modules[module] = {n: names[n] for n in names if n in old or is_supported(module, n)}
+            if not modules[module]:
+                del modules[module]
+    return {"python": modules, "cli": dict(command_line(main))}
 
 
 def deployment(folder):
@@ -95,12 +107,12 @@ def history(folder):
 
 
 def keys(folder):
-    inputs = released.unpack("files", folder.parent)
+    inputs = released.unpack("files", folder.parent, RELEASE)
     return {each.__name__: released.output_keys(each, inputs) for each in released.OUTPUTS}
 
 
 if __name__ == "__main__":
-    target = released.FIXTURES = Path(sys.argv[1]).resolve()
+    target = released.FIXTURES / RELEASE
     target.mkdir(exist_ok=True)
     parts = dict.fromkeys(released.DEPLOYMENTS, deployment)
     parts |= {part.__name__: part for part in (interface, files, history, keys)}

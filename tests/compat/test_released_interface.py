@@ -1,4 +1,4 @@
-"""Programs written for release 0.1.0 keep working."""
+"""Programs written for earlier releases keep working."""
 
 import importlib
 import operator
@@ -9,10 +9,13 @@ from public_interface import accepts_old_calls, command_line, parameters
 
 from orderwire.cli.main import main
 
+each_release = pytest.mark.parametrize("release", released.RELEASES)
 
-def test_modules_names_and_parameters():
+
+@each_release
+def test_modules_names_and_parameters(release):
     broken = []
-    for module, names in released.expected("interface")["python"].items():
+    for module, names in released.expected("interface", release)["python"].items():
         imported = importlib.import_module(module)
         for name, old in names.items():
             try:
@@ -25,8 +28,9 @@ def test_modules_names_and_parameters():
     assert not broken, "\n".join(broken)
 
 
-def test_commands_flags_and_choices():
-    old, new = released.expected("interface")["cli"], dict(command_line(main))
+@each_release
+def test_commands_flags_and_choices(release):
+    old, new = released.expected("interface", release)["cli"], dict(command_line(main))
     assert old.keys() - new.keys() == set()
     required = {flag for flag in new if new[flag] and flag.partition(":")[0] in old}
     assert {flag for flag in required if not old.get(flag)} == set()

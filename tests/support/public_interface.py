@@ -1,8 +1,12 @@
 """Describe the public interface of the installed Orderwire, and compare it with a release's."""
 
 import ast
+import contextlib
+import functools
 import importlib
 import inspect
+import itertools
+import textwrap
 from pathlib import Path
 
 import click
@@ -10,19 +14,25 @@ import click
 import orderwire
 
 _POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
+_TRANSPORT = ("orderwire.aio.pubsub", "orderwire.aio.total")
+_DATA_PATH = ("orderwire.participant.", "orderwire.ordering.bursts", *_TRANSPORT)
 
 
 def _is_ours(value):
     return str(getattr(value, "__module__", "")).startswith("orderwire")
 
 
+def _names_of(node):
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        yield node.name
+    elif isinstance(node, ast.Assign | ast.AnnAssign):
+        for target in getattr(node, "targets", None) or [node.target]:
+            yield from (n.id for n in getattr(target, "elts", [target]) if hasattr(n, "id"))
+
+
 def _defined_names(path):
     for node in ast.parse(path.read_text()).body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield node.name
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
-            for target in getattr(node, "targets", None) or [node.target]:
-                yield from (n.id for n in getattr(target, "elts", [target]) if hasattr(n, "id"))
+        yield from _names_of(node)
 
 
 def parameters(value):
@@ -59,6 +69,37 @@ def python_names():
                     if not member.startswith("_") and hasattr(value, member):
                         names[f"{public}.{member}"] = parameters(getattr(value, member))
     return modules
+
+
+@functools.cache
+def _internal_members(cls):
+    """Methods, properties and attributes of this class body whose docstring marks them internal."""
+    with contextlib.suppress(OSError, TypeError):  # classes that a call creates have no source
+        body = ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0].body
+        marked = set()
+        for node, after in itertools.zip_longest(body, body[1:]):
+            is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            docstring = getattr(node.body[0] if is_function else after, "value", None)
+            if str(getattr(docstring, "value", "")).startswith("Internal:"):
+                marked.update(_names_of(node))
+        return marked
+    return set()
+
+
+def is_supported(module, name):
+    """Whether a name that is new since 0.1.0 must keep working, by the upgrade guide's rule."""
+    owner, _, member = name.partition(".")
+    value = getattr(importlib.import_module(module), owner)
+    if member:
+        definer = next(base for base in value.__mro__ if member in vars(base))
+        if member in _internal_members(definer):
+            return False
+    if not module.startswith(_DATA_PATH):
+        return True
+    if module.startswith(_TRANSPORT) and owner.endswith("Settings"):
+        return True
+    exporters = map(importlib.import_module, ("orderwire.participant", "orderwire.sync"))
+    return any(owner in each.__all__ and getattr(each, owner) is value for each in exporters)
 
 
 def accepts_old_calls(old, new):

@@ -19,19 +19,20 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 
-FIXTURES = Path(__file__).parents[1] / "compat" / "0.1.0"
+FIXTURES = Path(__file__).parents[1] / "compat"
+RELEASES = ("0.1.0", "0.2.0")
 DEPLOYMENTS = ("standalone", *(mode.value for mode in Mode))
 TIMEOUT_S = 90
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 CHAOS = ("chaos", "--rounds=1", "--partitions=1", "--fault=kill-original", "--engine=local")
 
 
-def expected(name):
-    return json.loads(lzma.decompress((FIXTURES / f"{name}.json.xz").read_bytes()))
+def expected(name, release="0.1.0"):
+    return json.loads(lzma.decompress((FIXTURES / release / f"{name}.json.xz").read_bytes()))
 
 
-def unpack(name, folder):
-    with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
+def unpack(name, folder, release="0.1.0"):
+    with tarfile.open(FIXTURES / release / f"{name}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
     return folder / name
@@ -168,7 +169,7 @@ def offline_outputs(files):
     yield "sim run", run("sim", "run", "s000-small")
     yield "sim run --seeds", run("sim", "run", "s000-small", "--seeds=2")
     yield "sim replay", run("sim", "replay", "s000-small", "--seed=1")
-    yield "vectors", run("vectors", FIXTURES.parents[1] / "vectors/causal/lost-cover.json")
+    yield "vectors", run("vectors", FIXTURES.parent / "vectors/causal/lost-cover.json")
     yield "lab list", run("lab", "list")
 
 
