@@ -163,6 +163,7 @@ def test_kernels_equal_the_definitions(
         (violation.process, violation.position)
         for violation in check_liveness(history).violations
         if "duplicate" not in violation.why
+        and not (run.settings.lifetime_ns is None and "as overtaken" in violation.why)
     }
     unsent = {(p, e.position) for p, t in history.timelines.items() for e in t.unsent}
     judged = {(r[1], r[2]) for r in rows(found, "C2") if r[0] != "undelivered"}

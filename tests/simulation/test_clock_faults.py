@@ -13,6 +13,9 @@ from orderwire.sim.causal.scenario import ClockFault, ClockFaults, Faults
 from orderwire.sim.causal.scenarios import SCENARIOS
 from orderwire.sim.engine.delays import Bimodal
 from orderwire.sim.engine.network import NetworkSettings
+from orderwire.trace.schema import table_from_events
+from orderwire.verify.batch.audit import audit
+from orderwire.verify.batch.source import TableSource
 from orderwire.verify.verdict import Verdict
 
 
@@ -69,3 +72,5 @@ def test_recovery_keeps_order_when_it_abandons_messages_that_still_arrive(monkey
     assert any(event.reason == "overtaken" for event in run.events)
     assert run.probes["causal: abandoned a lost dependency"]
     assert run.verdict is Verdict.VALID, run.judgement.why()
+    _, violations = audit(TableSource(table_from_events(run.events)))
+    assert "C2" not in violations.column("check").to_pylist()

@@ -222,7 +222,12 @@ def audit_columns(columns: Columns, piece: Slice, settings: RunSettings) -> Find
     if shared:
         found.append(early_effects(run_id, columns, matches, core, settings.epsilon_ns))
     found.append(lifetime(run_id, columns, matches, settings, core))
-    found.extend(causal_order(run_id, columns, matches, core))
+    causal, fifo, not_overtaken = causal_order(run_id, columns, matches, core)
+    found += [causal, fifo]
+    # Without a lifetime, only outage recovery discards as overtaken. It abandons by timestamp, so
+    # no delivery need justify the discard.
+    if settings.lifetime_ns is not None:
+        found.append(not_overtaken)
     own = columns.take(core) if not core.all() else columns
     if piece.whole:
         found.append(timelines(run_id, own, members))

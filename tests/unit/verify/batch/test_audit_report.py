@@ -7,8 +7,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from orderwire.trace.errors import TraceError, TraceVersionError
-from orderwire.trace.events import RunSettings
-from orderwire.trace.schema import arrow_schema
+from orderwire.trace.events import Event, EventKind, RunSettings
+from orderwire.trace.schema import arrow_schema, table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import ParquetSource, TableSource
 from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
@@ -41,6 +41,33 @@ def test_a_control_group_is_valid_and_its_disorder_is_told() -> None:
 
 def test_a_run_can_be_held_to_more_than_it_promised() -> None:
     assert verdict_of("unordered", expect="jang-delta")[0] is Verdict.INVALID
+
+
+def answer_and_question(*, inverted: bool) -> pa.Table:
+    """Member 0 asks 1 and 2, and 1 answers to 2 alone, so either order at 2 is a total order."""
+    settings = msgspec.json.encode(RunSettings(algorithm="tachikawa-st", members=3)).decode()
+    question, answer = {"source": 0, "stamp_ns": 1}, {"source": 1, "stamp_ns": 3}
+    last = [answer, question] if inverted else [question, answer]
+    timelines = [
+        [(1, EventKind.SEND, question | {"destinations": b"\x06"})],
+        [(2, EventKind.DELIVER, question), (3, EventKind.SEND, answer | {"destinations": b"\x04"})],
+        [(at, EventKind.DELIVER, message) for at, message in enumerate(last, 4)],
+    ]
+    events = []
+    for process, steps in enumerate(timelines):
+        whole = [(0, EventKind.START, {"detail": settings})]
+        whole += [(at, kind, fields | {"number": 0}) for at, kind, fields in steps]
+        for position, (at, kind, fields) in enumerate([*whole, (9, EventKind.END, {})]):
+            where = {"run_id": "r", "process": process, "position": position}
+            events.append(Event(**where, kind=kind, time_ns=at, clock_ns=at, **fields))
+    return table_from_events(events)
+
+
+def test_a_total_order_that_inverts_cause_and_effect_is_invalid() -> None:
+    assert audit(TableSource(answer_and_question(inverted=False)))[1].num_rows == 0
+    report, violations = audit(TableSource(answer_and_question(inverted=True)))
+    assert violations.column("check").to_pylist() == ["O1"]
+    assert report.verdict is Verdict.INVALID
 
 
 def test_promises_of_each_kind() -> None:
