@@ -364,7 +364,7 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     least: int = 1
     """Minimum number of members needed to form the first membership view."""
     session_ms: float = 4_000
-    """ZooKeeper session timeout in milliseconds. A member whose session expires is excluded."""
+    """ZooKeeper session timeout in milliseconds. A member unresponsive this long is excluded."""
     enter_ms: float = 60_000
     """Timeout for joining the group, in milliseconds."""
 

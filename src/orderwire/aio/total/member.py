@@ -17,6 +17,7 @@ from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.aio.total.pack import PACK_MESSAGES_MAX, decode_pack, encode_pack
 from orderwire.aio.total.port import ChannelPort
 from orderwire.kernel import (
+    NS_PER_MS,
     NS_PER_US,
     Broadcast,
     BufferFullError,
@@ -31,7 +32,14 @@ from orderwire.kernel import (
     Send,
 )
 from orderwire.ordering.pdu import Delivered, Multicast, Sent
-from orderwire.ordering.total.pdu import ChangeView, Excluded, Installed, Suspected, Turn
+from orderwire.ordering.total.pdu import (
+    ChangeView,
+    Excluded,
+    Installed,
+    Suspected,
+    Turn,
+    is_request,
+)
 from orderwire.ordering.total.st_codec import HeaderLost, TachikawaSTCodec
 from orderwire.ordering.total.tachikawa_st import TachikawaST
 
@@ -40,6 +48,8 @@ if TYPE_CHECKING:
 
 _EARLY_NS = 200 * NS_PER_US
 """What is due this soon is done when the sockets have been read: loops know no shorter waits."""
+_REQUEST_GAP_MAX_NS = 250 * NS_PER_MS
+"""Of a longer gap between this member's requests, only this much counts as others' silence."""
 EVERYBODY = -1
 """Destinations: all members of the view in which a message goes to the channel."""
 
@@ -109,6 +119,10 @@ class TotalMember:
         self._settling = self._turn = self._closed = False
         self.packs = 0
         """Packs given to the core."""
+        self.on_silent: Callable[[int, int], None] | None = None
+        """Called with a member that ignores requests, and for how many nanoseconds it has."""
+        self._silent_ns: dict[int, int] = {}
+        self._requested_at = 0
 
     def attach(self, port: ChannelPort) -> None:
         """Use this port from now on."""
@@ -200,6 +214,25 @@ class TotalMember:
         effects = self.core.receive(source, pdu, arrived)
         if effects:
             self._apply(effects)
+        if source != self.core.me:
+            self._silent_ns.pop(source, None)
+        elif is_request(pdu):
+            self._count_silence(arrived)
+
+    def _count_silence(self, now: Instant) -> None:
+        """Measure silence by this member's own requests as the relay returns them.
+
+        So a member that is itself stalled or cut off from the relay blames no other.
+        """
+        step_ns = min(now - self._requested_at, _REQUEST_GAP_MAX_NS)
+        self._requested_at = now
+        self._silent_ns = {
+            process: self._silent_ns.get(process, -step_ns) + step_ns
+            for process in self.core.unanswered
+        }
+        if self.on_silent is not None:
+            for process, silent_ns in self._silent_ns.items():
+                self.on_silent(process, silent_ns)
 
     def on_drained(self) -> None:
         """Act on what has come."""

@@ -5,7 +5,7 @@ Below `/orderwire/groups/GROUP`:
     members/ID      ephemeral, one for every process that lives; its czxid is the incarnation
     relays/r-…      ephemeral, one for every relay; the oldest is used, the others stand by
     state/view      the newest view, changed by compare-and-set
-    state/left-…    one for every member that has left cleanly and is still named in `view`
+    state/left-…    one for every member that has left cleanly or was expelled, while in `view`
 
 Any process proposes: when who lives is no longer who is in the view, the rule (`view_rules`) says
 what follows, and the first to write it has agreed it with all.
@@ -59,6 +59,8 @@ SESSION_NS = 4 * NS_PER_S
 """A process that is silent for so long is no member any more."""
 LEAVE_S = 2.0
 """Timeout for recording a clean leave. Without the record, the member counts as failed."""
+_EXPELLED: Epoch = (1 << 62, 0)
+"""Recorded as an expelled member's last epoch, so that it counts as failed for a majority."""
 _FAILED = (ZookeeperUnavailable, ZookeeperRefused, ZnodeFailure)
 
 
@@ -145,7 +147,7 @@ class GroupViews(_Registered):
         self.epoch: Callable[[], Epoch] = lambda: (-1, 0)
         """Returns the last epoch that this member has completed."""
         self.on_blocked: Callable[[str], None] = _LOG.error
-        """Called with the reason when the group has had no majority for a session timeout."""
+        """Called with the reason when this member is expelled or the group has no majority."""
         self._grace_s = (SESSION_NS if client is None else client.session_ns) / NS_PER_S
         self._checking: asyncio.Task[None] | None = None
         self._told = told
@@ -156,6 +158,7 @@ class GroupViews(_Registered):
         self._relays = ZnodeFolder(self.scope, f"{self.path}/relays", self._changed)
         self._state = ZnodeFolder(self.scope, f"{self.path}/state", self._changed)
         self._proposing: asyncio.Task[None] | None = None
+        self._expelling: set[Member] = set()
 
     async def enter(self) -> Member:
         """Enter this process under the lowest id that is free; return id and incarnation.
@@ -217,15 +220,42 @@ class GroupViews(_Registered):
         try:
             if self.me is not None and self.scope.live:
                 self.scope.cancel()
-                path = f"{self.path}/state/left-{self.me.process}-{self.me.incarnation}"
                 async with asyncio.timeout(LEAVE_S):
-                    await self.client.create(
-                        path, msgspec.json.encode(_Leaver(self.me, self.epoch()))
-                    )
+                    await self._record_leaver(self.me, self.epoch())
         except (TimeoutError, *_FAILED) as error:
             _LOG.warning("could not record a clean leave of group %r: %r", self._group, error)
         finally:
             await self.close()
+
+    async def _record_leaver(self, member: Member, epoch: Epoch) -> None:
+        path = f"{self.path}/state/left-{member.process}-{member.incarnation}"
+        with contextlib.suppress(ZnodeExists):
+            await self.client.create(path, msgspec.json.encode(_Leaver(member, epoch)))
+
+    def silent(self, process: int, silent_ns: int) -> None:
+        """Expel a member that has not responded for a session timeout.
+
+        Its session does not expire if only its event loop hangs or its path to the relay is cut.
+        """
+        if silent_ns < self._grace_s * NS_PER_S or not self.scope.usable:
+            return
+        entrant = self.alive().get(ProcessId(process))
+        if entrant is not None and entrant.member in set(self.view.members) - self._expelling:
+            self._expelling.add(entrant.member)
+            self.scope.spawn(self._expel(entrant.member))
+
+    async def _expel(self, member: Member) -> None:
+        _LOG.warning(
+            "removing member %d from group %r: it has not responded for %g s",
+            member.process,
+            self._group,
+            self._grace_s,
+        )
+        try:
+            await self._record_leaver(member, _EXPELLED)
+        except _FAILED as error:
+            self.scope.failed(error)
+            self._expelling.discard(member)
 
     def _leavers(self) -> dict[str, _Leaver]:
         found = {}
@@ -303,6 +333,13 @@ class GroupViews(_Registered):
     # ------------------------------------------------------------------ views
 
     def _changed(self, _: set[str]) -> None:
+        if self.me is not None and _Leaver(self.me, _EXPELLED) in self._leavers().values():
+            self.scope.cancel()
+            self.on_blocked(
+                "it did not respond to the other members for a session timeout; its event loop was "
+                "blocked, or it could not reach the relay"
+            )
+            return
         znode = self._state.znodes.get("view")
         if znode is not None:
             try:

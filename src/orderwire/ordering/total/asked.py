@@ -35,6 +35,10 @@ class Asked:
         """Note that nobody owes one any more."""
         self._since.clear()
 
+    def owing(self) -> list[int]:
+        """Return the processes that were asked and have sent nothing since."""
+        return list(self._since)
+
     def due_at(self) -> Instant | None:
         """Return when somebody will have owed one for `fail_ns`; None: nobody does."""
         if self._fail_ns is None or not self._since:

@@ -218,6 +218,11 @@ Pdu: TypeAlias = Data | Rtx | Nak | Rst | RstPak | RstAck
 Control: TypeAlias = RstPak | RstAck
 
 
+def is_request(pdu: Pdu) -> bool:
+    """Whether a PDU asks other members for a response, and is repeated until they give it."""
+    return pdu.poll if isinstance(pdu, Data) else not isinstance(pdu, Rtx | Rst)
+
+
 def traced_kind(pdu: object) -> str:
     """Return what a trace calls a PDU that is no message; empty for a message."""
     if isinstance(pdu, Rtx) or (isinstance(pdu, Data) and pdu.destinations):

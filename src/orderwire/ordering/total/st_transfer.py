@@ -213,6 +213,11 @@ class DataTransfer:
         """Sources of which others have told more than has come here: condition (2)."""
         return Destinations(self._suspected)
 
+    @property
+    def unanswered(self) -> list[int]:
+        """The members that were asked for a PDU and have sent none since."""
+        return self._asked.owing()
+
     # ------------------------------------------------------------------ sending  [S003:sec.3.2]
 
     def _multicast(self, effects: Effects, command: Multicast, now: Instant) -> None:

@@ -6,6 +6,7 @@ order of all.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
@@ -29,10 +30,11 @@ from orderwire.kernel import (
     OrderwireError,
     ProcessId,
     RemoteProtocolError,
+    members_of,
 )
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.batches import cut, pack
-from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
+from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE, Subscribe
 from orderwire.participant.envelopes import Envelope, pack_envelopes, samples_of
 from orderwire.participant.matching import Matching, Outlet
 from orderwire.participant.permissions import allows
@@ -44,6 +46,7 @@ from orderwire.participant.samples import Counters, MemberChange, Sample, Writte
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.fragments import Defragmenter, fragment_count, fragments
 from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.interests import Interests
 from orderwire.participant.total.payload import (
     Greeting,
     decode,
@@ -70,6 +73,8 @@ BATCH_BYTES = 4_096
 """Several data travel in messages of this size at most."""
 ROUTES_MAX = 4_096
 """Topics whose readers are remembered."""
+ANNOUNCE_CLOSED_S = 1.0
+"""Delay before a closed reader is announced, so that closing a participant needs no message."""
 BACKLOG_MESSAGES_MAX = 4_000
 BACKLOG_BYTES_MAX = 2 << 20
 """Limits of the writes made while joining. They must fit the group's send buffer at once."""
@@ -129,6 +134,10 @@ class TotalDomain(TopicDomain):
         self._group: TotalGroup | None = None
         self._trace: Trace | None = None
         self._seats = Seats()
+        self._interests = Interests()
+        self._announced: dict[Reader, Subscribe] = {}
+        self._unannounced: dict[int, Subscribe | None] = {}
+        """By token, the readers that were opened or (`None`) closed since the last announcement."""
         self._routes: dict[tuple[str, bool], tuple[Reader, ...]] = {}
         self._strangers: set[ProcessId] = set()
         """Members that were named as no participants of ours."""
@@ -244,6 +253,7 @@ class TotalDomain(TopicDomain):
 
     def _install(self, group: TotalGroup, members: tuple[Member, ...]) -> None:
         joined = [each.process for each in members if each not in self._view]
+        self._interests.keep([each.process for each in members if each in self._view])
         self._view = members
         for seat in self._seats.install(members):
             self._counters.lost += self._defragmenter.abandon(seat.member.process)
@@ -268,7 +278,20 @@ class TotalDomain(TopicDomain):
         )
 
     def _own_greeting(self) -> bytes:
-        return encode_greeting(Greeting(self._me, self._place.name, self._digest))
+        readers = tuple(self._announced.values())
+        return encode_greeting(Greeting(self._me, self._place.name, self._digest, readers))
+
+    def _announce(self) -> None:
+        """Send the changes of the readers to the members that have had the first greeting."""
+        group, changes, self._unannounced = self._group, self._unannounced, {}
+        if not changes or group is None or self._leaving:
+            return
+        opened = tuple(each for each in changes.values() if each is not None)
+        closed = tuple(token for token, each in changes.items() if each is None)
+        greeting = Greeting(self._me, self._place.name, self._digest, opened, closed)
+        with contextlib.suppress(MembershipLostError, ClosedError):
+            if members := self._seats.greeted_among(group.view.members):
+                group.write_parts(fragments(encode_greeting(greeting)), members)
 
     def _send_backlog(self, group: TotalGroup, members: list[Member]) -> None:
         """Send to the whole first view: which member is which reader is not known yet."""
@@ -301,7 +324,7 @@ class TotalDomain(TopicDomain):
         try:
             for payload in handover:
                 await group.write(payload, joined)
-            await group.write(self._own_greeting(), [member.process for member in members])
+            group.write_parts(fragments(self._own_greeting()), [each.process for each in members])
         except LocalProtocolError:
             return  # We are out.
         self._seats.greeted(members)
@@ -398,11 +421,37 @@ class TotalDomain(TopicDomain):
             if outlet.unseated:
                 ours = [each for each in view.members if each.process not in self._strangers]
                 mask |= self._seats.unidentified(ours)
+            if unmatched := self._interests.mask(outlet.name, outlet.durability) & ~mask:
+                mask |= self._still_reading(outlet, unmatched, view.members)
             if mask:
                 return group, mask
         self._counters.unread += 1
         outlet.samples += samples
         return None
+
+    def _still_reading(self, outlet: Outlet, announced: int, view: tuple[Member, ...]) -> int:
+        """Return those of these members whose announced readers count although unmatched."""
+        matching = self.matching
+        if matching.adopted_domain not in (None, self.key):
+            return 0
+        advertising = {
+            member for member, each in matching.subscribers(outlet.name) if each.domain == self.key
+        }
+        mask = 0
+        for process in members_of(announced):
+            seat = self._seats.at(process)
+            if seat is None or seat.member not in view:
+                continue
+            peer = seat.participant
+            # A direct connection reports a closed reader sooner than the group does.
+            connected = matching.is_known(peer) and self.members[peer] == seat.name
+            if (
+                (peer in advertising or not connected)
+                and self._seats.greeted_among([seat.member])
+                and allows(self._identities[process].subscribe, outlet.name)
+            ):
+                mask |= 1 << process
+        return mask
 
     def _require_room(
         self, group: TotalGroup | None, outlet: Outlet, messages: int, size: int
@@ -471,11 +520,20 @@ class TotalDomain(TopicDomain):
         """Let this reader take part."""
         self._routes.clear()
         super().add_reader(reader)
+        if self.order.relay is None:  # a static member list never drops a participant
+            token = self.matching.token_of(reader)
+            durability = VOLATILE if self.matching.accepts_volatile else reader.durability
+            subscribe = Subscribe(token, reader.pattern.text, "", durability)
+            self._announced[reader] = self._unannounced[token] = subscribe
+            self._loop.call_soon(self._announce)
 
     def forget_reader(self, reader: Reader) -> None:
         """This reader was closed."""
         self._routes.clear()
         super().forget_reader(reader)
+        if (subscribe := self._announced.pop(reader, None)) is not None:
+            self._unannounced[subscribe.token] = None
+            self._loop.call_later(ANNOUNCE_CLOSED_S, self._announce)
 
     def _take(self, group: TotalGroup, message: TotalMessage) -> None:
         source = message.source
@@ -489,7 +547,7 @@ class TotalDomain(TopicDomain):
             return
         if isinstance(said, Greeting):
             if self._authenticate(group, source, said.name):
-                self._greeted_by(source, said)
+                self._greeted_by(group, source, said)
             else:
                 self._strangers.add(source)
             return
@@ -547,7 +605,7 @@ class TotalDomain(TopicDomain):
         self._identities[source] = identity
         return True
 
-    def _greeted_by(self, source: ProcessId, greeting: Greeting) -> None:
+    def _greeted_by(self, group: TotalGroup, source: ProcessId, greeting: Greeting) -> None:
         if greeting.group != self._digest:
             if source not in self._strangers:
                 self._strangers.add(source)
@@ -561,6 +619,11 @@ class TotalDomain(TopicDomain):
                     self.order.group,
                 )
             return
+        if source != group.me:
+            try:
+                self._interests.update(source, greeting)
+            except RemoteProtocolError:
+                self._counters.malformed += 1
         seat = self._seats.greet(source, greeting)
         if seat is not None:
             self._seated()

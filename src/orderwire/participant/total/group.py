@@ -182,9 +182,9 @@ class TotalGroup:
     ) -> Self:
         """Join a dynamic group and wait until a membership view includes this member.
 
-        The group needs a relay registered in ZooKeeper. A member that fails or whose session
-        expires is excluded, and the group continues if a majority remains; otherwise all its
-        members are excluded. A member that calls `close` is not needed for a majority.
+        The group needs a relay registered in ZooKeeper. A member that fails or does not respond
+        for `session_ns` is excluded, and the group continues if a majority remains; otherwise all
+        its members are excluded. A member that calls `close` is not needed for a majority.
 
         Args:
             zookeeper: ZooKeeper connection string, `host:port,...`.
@@ -253,11 +253,14 @@ class TotalGroup:
                 group._views, group._own = views, own
                 views.epoch = group._epoch
                 views.on_blocked = group._exclude
+                group._member.on_silent = views.silent
                 if trace is not None:
                     group._record(trace, None, hung_ns=session_ns)
                 while not group.members:
                     if group._excluded is not None:
-                        raise MembershipLostError(f"not a member: {group._excluded}")
+                        raise MembershipLostError(
+                            f"not a member: {group._port.refused or group._excluded}"
+                        )
                     group._told.clear()
                     await group._told.wait()
         except BaseException as error:

@@ -28,6 +28,7 @@ from orderwire.kernel import (
 )
 from orderwire.ordering.wire import encode_varint
 from orderwire.participant.batches import unpack
+from orderwire.participant.control import Subscribe
 from orderwire.participant.envelopes import MARK, Envelope, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
 
@@ -38,13 +39,16 @@ _STAMP = struct.Struct("<q")
 
 
 class Greeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The first message of a member to each other: which participant it is."""
+    """Which participant a member is, and its readers. Sent first, and when the readers change."""
 
     participant: ProcessId
     """Its number among the participants."""
     name: str
     group: bytes
     """Digest of what must be the same at all: the order, and whom the participants know."""
+    opened: tuple[Subscribe, ...] = ()
+    closed: tuple[int, ...] = ()
+    """The tokens of readers that were closed."""
 
 
 class Entry(NamedTuple):

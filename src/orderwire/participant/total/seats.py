@@ -59,6 +59,10 @@ class Seats:
         """Return the members of this view that we have not greeted."""
         return [m for m in self._members.values() if m not in self._greeted]
 
+    def greeted_among(self, members: Iterable[Member]) -> list[ProcessId]:
+        """Return the ids of those of these members that we have greeted."""
+        return [member.process for member in members if member in self._greeted]
+
     def greeted(self, members: Iterable[Member]) -> None:
         """Our greeting to these is under way."""
         self._greeted.update(members)

@@ -1,0 +1,84 @@
+"""A member of a view receives every message, or is excluded and told so."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+
+import pytest
+from discovered import in_a_loop, until
+from view_cluster import QUICK, start_relay
+
+from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic
+from orderwire.aio.zookeeper.server import managed_zookeeper
+
+pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(120)]
+
+
+@pytest.fixture(scope="module")
+def ensemble() -> Iterator[str]:
+    with managed_zookeeper(settings=QUICK) as server:
+        yield server.address
+
+
+@pytest.fixture
+def order(ensemble, request):
+    relay = start_relay(ensemble, request.node.name)
+    yield SelectiveTotal(group=request.node.name, zookeeper=ensemble, least=3, session_ms=2000)
+    relay.end()
+
+
+def participant(name, order):
+    return Participant(name, domain=order.group, zookeeper=order.zookeeper)
+
+
+@in_a_loop
+async def test_a_member_with_a_blocked_event_loop_is_excluded(order):
+    topic, blocked, resume = Topic("t", order), threading.Event(), threading.Event()
+    received = []
+
+    async def stall():
+        async with participant("carl", order) as carl:
+            async for sample in carl.reader(topic):
+                received.append(int(sample.data))
+                blocked.set()
+                resume.wait(60)
+
+    async with participant("ana", order) as ana, participant("ben", order) as ben:
+        carl = asyncio.ensure_future(asyncio.to_thread(asyncio.run, stall()))
+        writer, reader = ana.writer(topic), ben.reader(topic)
+        try:
+            await writer.wait_matched(2, 60)
+            writer.write(b"0")
+            await until(blocked.is_set)
+            for number in range(1, 20):
+                writer.write(b"%d" % number)
+            assert [int((await reader.read(20)).data) for _ in range(20)] == list(range(20))
+        finally:
+            resume.set()
+        with pytest.raises(MembershipLostError, match="did not respond"):
+            await carl
+    assert received == list(range(len(received)))
+
+
+@in_a_loop
+async def test_a_member_that_discovery_has_dropped_misses_nothing(order):
+    async with (
+        participant("ana", order) as ana,
+        participant("ben", order) as ben,
+        participant("carl", order) as carl,
+    ):
+        writer, reader = ana.writer(Topic("t/old", order)), ben.reader("t/*", order=order)
+        other = carl.reader("u", order=order)
+        await writer.wait_matched(1, 60)
+        ana._lost(ben.id)  # what discovery calls after a cut between these two
+        await until(lambda: "ana" not in ben.connected)
+        assert writer.write(b"old topic").members == 1
+        assert ana.writer(Topic("t/new", order)).write(b"new topic").members == 1
+        assert [(await reader.read(60)).data for _ in range(2)] == [b"old topic", b"new topic"]
+
+        late, later = ben.reader("v", order=order), ana.writer(Topic("v", order))
+        await until(lambda: later.write(b"new reader") is not None)
+        assert (await late.read(60)).data == b"new reader"
+        reader.close()
+        await until(lambda: writer.write(b"closed reader") is None)
+        assert other.read_nowait() is None
