@@ -1,11 +1,9 @@
 """Blocking, thread-safe publish/subscribe for scripts, threads and notebooks."""
 
 import asyncio
-import atexit
 import contextlib
 import copy
 import inspect
-import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
@@ -24,15 +22,13 @@ from orderwire.participant import (
     Written,
 )
 from orderwire.participant.envelopes import HeaderValues, Key
-from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.exits import flush_on_terminate
+from orderwire.participant.loop_thread import LoopThread, new_private_loop
 from orderwire.participant.participant import LINGER_S
 from orderwire.participant.services.responder import Handler
 from orderwire.participant.writer import write_with_backpressure
 
 __all__ = ["Participant", "Reader", "Responder", "Writer"]
-from orderwire.participant.persistent.endpoints import CLOSE_LINGERS
-
-_LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -62,7 +58,7 @@ class Participant:
             await self._stop.wait()
             started.result().refuse_calls()
 
-        loop = asyncio.new_event_loop()  # created here so that a failure reaches the caller
+        loop = new_private_loop()  # created here so that a failure reaches the caller
 
         def run() -> None:
             with asyncio.Runner(loop_factory=lambda: loop) as runner:
@@ -76,7 +72,7 @@ class Participant:
         except BaseException:
             self.close(linger_s=0)
             raise
-        atexit.register(self._flush_at_exit)
+        flush_on_terminate()
 
     def __enter__(self) -> Self:
         return self
@@ -176,30 +172,19 @@ class Participant:
         Args:
             linger_s: Maximum wait, in seconds, for in-flight messages, and again for callbacks.
         """
+        if self._owner.forked:
+            return
         if self._owner.is_current():
             raise LocalProtocolError(
                 "close() would deadlock in the participant's own thread; call it from another"
             )
         with self._closing:
             if self._thread.is_alive():
-                atexit.unregister(self._flush_at_exit)
                 try:
                     self._owner.run(lambda: self._inner.close(linger_s=linger_s))
                 finally:
                     self._owner.post(self._stop.set)
                     self._thread.join()
-
-    def _flush_at_exit(self) -> None:
-        # A full close needs worker threads, which an exiting interpreter no longer provides.
-        try:
-            with contextlib.suppress(LocalProtocolError):  # a forked child, or already excluded
-                try:
-                    self.flush(LINGER_S)
-                except TimeoutError:  # the log gets as long as in `close`
-                    self._owner.run(lambda: self._inner._persistent.flush(CLOSE_LINGERS * LINGER_S))
-                    self.flush(0)
-        except TimeoutError:
-            _LOG.warning("%s is exiting with unacknowledged messages; call flush()", self.name)
 
 
 class Writer:

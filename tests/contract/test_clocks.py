@@ -239,3 +239,22 @@ def test_a_jump_of_the_group_time_expires_only_messages_with_a_lifetime():
         assert abs(ana.now_ns() - ben.now_ns()) < SECOND // 100
 
     simulate(scenario, links)
+
+
+def test_a_trusted_clock_refuses_an_established_time_that_is_a_year_ahead(caplog):
+    async def test():
+        members, topic = free_members("ana", "ben"), Topic("t", order=EXPIRING[0])
+        ahead = skewed(365 * 24 * HOUR)
+        async with Participant("ben", members=members, clock=ahead, restarted=False) as ben:
+            ben.reader(topic)
+            writer = ben.writer(topic)
+            writer.write(b"establishes its time")
+            async with Participant("ana", members=members) as ana:
+                reader = ana.reader(topic)
+                await until(lambda: caplog.text.count("365.0 days ahead") == 2)
+                for each in (writer.wait_matched(2, 0), reader.wait_matched(1, 0)):
+                    with pytest.raises(TimeoutError, match="days ahead"):
+                        await each
+                assert abs(ana.now_ns() - time.time_ns()) < HOUR
+
+    run(test)

@@ -54,7 +54,8 @@ async def test_the_first_write_reaches_a_discovered_live_reader(orderwire_broker
 async def test_a_member_that_was_years_ahead_does_not_postdate_records(orderwire_broker, name):
     members, topic = free_members("ana", "ben"), Topic(name, Fifo(), durability=Persistent())
     ahead = GroupClock(wall_ns=lambda: time.time_ns() + 5 * YEAR_NS)
-    async with Participant("ana", members=members, brokers=orderwire_broker) as ana:
+    untrusted = {"clock": GroupClock(), "brokers": orderwire_broker}
+    async with Participant("ana", members=members, **untrusted) as ana:
         async with Participant("ben", members=members, clock=ahead) as ben:
             ben.reader("own", order=Fifo())
             ben.writer(Topic("own", Fifo())).write(b"establishes its time")

@@ -26,6 +26,8 @@ STEP_NS = 5 * NS_PER_MS
 """A clock change of this size triggers a new measurement."""
 ANNOUNCE_NS = 50 * NS_PER_MS
 """A larger step of the group time is sent to all peers at once."""
+LEAD_REFUSED_NS = 86_400 * NS_PER_S
+"""A group time that is further ahead of a trusted clock is refused. Time zone errors are less."""
 ROUNDS = 4
 """Round trips after which an estimate is considered settled."""
 
@@ -45,6 +47,8 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """`local_ns` of the reading that this one responds to."""
     replies: Annotated[int, msgspec.Meta(ge=0, le=2 * ROUNDS)]
     """Number of readings that follow in this exchange."""
+    trusted: bool = False
+    """Whether the sender's wall clock is known to be right."""
 
 
 class PeerClock(msgspec.Struct, frozen=True, gc=False):
@@ -118,6 +122,7 @@ class ClockSync:
         """Group time minus local time."""
         self.anchored = anchored
         """Whether the time is trusted or in use. The host sets it once the member has written."""
+        self._trusted = anchored
         self._clock_id = clock_id
         self._peers: dict[ProcessId, _Estimate] = {}
         self._announced_ns = 0
@@ -136,6 +141,19 @@ class ClockSync:
     def disconnected(self, peer: ProcessId) -> None:
         """Forget a peer, which may return with another clock."""
         self._peers.pop(peer, None)
+
+    def refused_lead_ns(self, reading: Reading, now: int, wall: int) -> int:
+        """Return the peer's lead in group time if the two must not match, else 0.
+
+        It is negative if this member is the one that is too far ahead of a trusted clock.
+        """
+        if self._trusted and not reading.trusted and reading.anchored:
+            lead_ns = reading.group_ns - wall
+            return lead_ns if lead_ns > LEAD_REFUSED_NS else 0
+        if reading.trusted and not self._trusted and self.anchored:
+            lead_ns = reading.wall_ns - now - self.adjustment_ns
+            return lead_ns if -lead_ns > LEAD_REFUSED_NS else 0
+        return 0
 
     def receive(self, peer: ProcessId, reading: Reading, now: int, wall: int) -> Outgoing:
         """Update the peer's estimate and the adjustment."""
@@ -191,6 +209,8 @@ class ClockSync:
         """
         if group_ns > TIME_MAX_NS:
             raise RemoteProtocolError(f"timestamp {group_ns} ns is beyond {TIME_MAX_NS} ns")
+        if self._trusted and group_ns > max(wall, now + self.adjustment_ns) + LEAD_REFUSED_NS:
+            raise RemoteProtocolError(f"timestamp {group_ns} ns is more than a day ahead")
         self.anchored = True
         self.adjustment_ns = max(self.adjustment_ns, group_ns - now)
         return self._announce(now, wall)
@@ -262,4 +282,6 @@ class ClockSync:
 
     def _reading(self, now: int, wall: int, replies: int, echo_ns: int | None = None) -> Reading:
         group_ns = now + self.adjustment_ns
-        return Reading(now, group_ns, wall, self.anchored, self._clock_id, echo_ns, replies)
+        return Reading(
+            now, group_ns, wall, self.anchored, self._clock_id, echo_ns, replies, self._trusted
+        )

@@ -59,6 +59,9 @@ class Clocks:
         """Whether any peer's reading has arrived."""
         self.on_settled: Callable[[], None] | None = None
         """Called once: after the first complete exchange of readings, or on closing."""
+        self.refused: dict[ProcessId, str] = {}
+        """Connected peers whose group time cannot be shared, with the reason."""
+        self.on_refused: Callable[[ProcessId], None] = lambda peer: None
         self._endpoint = endpoint
         self._names = names
         self._trusted = trusted
@@ -80,11 +83,13 @@ class Clocks:
 
     def connected(self, peer: ProcessId) -> None:
         """Send the first reading. It must precede matching, so that no message is sent sooner."""
+        self.refused.pop(peer, None)
         self._anchor_if_used()
         self._apply(self._sync.connected(peer, *self._read()))
 
     def disconnected(self, peer: ProcessId) -> None:
         """Forget a peer's clock."""
+        self.refused.pop(peer, None)
         self._sync.disconnected(peer)
         if self._peers.pop(peer, None) is not None:
             for user in self._users:
@@ -92,10 +97,13 @@ class Clocks:
 
     def receive(self, peer: ProcessId, data: memoryview) -> None:
         """Process a control message that starts with the prefix. Raises RemoteProtocolError."""
-        if self._closed:
+        if self._closed or peer in self.refused:
             return
         reading = parsed(_decode, data[1:], "clock reading")
         self._anchor_if_used()
+        if lead_ns := self._sync.refused_lead_ns(reading, *self._read()):
+            self._refuse(peer, lead_ns)
+            return
         before = self._sync.peer_clock(peer, *self._read())
         self._apply(self._sync.receive(peer, reading, *self._read()))
         self._endpoint.link(peer).clock_offset_ns = self._sync.local_offset_ns(peer)
@@ -155,6 +163,20 @@ class Clocks:
         if self._timer is not None:
             self._timer.cancel()
         self._settle()
+
+    def _refuse(self, peer: ProcessId, lead_ns: int) -> None:
+        name = self._names[peer]
+        ahead, right = (name, "this participant") if lead_ns > 0 else ("this participant", name)
+        self._apply(self._sync.connected(peer, *self._read()))  # so that the peer refuses, too
+        self.disconnected(peer)
+        days = abs(lead_ns) / NS_PER_S / 86_400
+        self.refused[peer] = (
+            f"not matching with {name}: the time of {ahead} is {days:.1f} days ahead of the "
+            f"synchronised clock of {right}, and at most 1 day is allowed. Correct the wrong "
+            f"clock, then restart {ahead} and the members that adopted its time"
+        )
+        _LOG.error("%s", self.refused[peer])
+        self.on_refused(peer)
 
     def _settle(self) -> None:
         callback, self.on_settled = self.on_settled, None

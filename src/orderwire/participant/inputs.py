@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import Input, InputsHeader, ProcessId, write_input
 from orderwire.kernel.inputs import BURSTS_VERSION
 from orderwire.kernel.paths import local_path
@@ -80,9 +81,11 @@ class InputRecorder:
         for count in range(1, NAMES_MAX):
             numbered = f"{name}.{count}.jsonl" if count > 1 else f"{name}.jsonl"
             try:
-                return (self._folder / numbered).open("xb")
+                file = (self._folder / numbered).open("xb")
             except FileExistsError:
                 continue
+            close_on_fork(file)
+            return file
         raise FileExistsError(
             f"{self._folder} already contains {NAMES_MAX} recordings named {name!r}; use another "
             "directory"

@@ -9,6 +9,7 @@ from threading import get_ident
 from typing import TypeVar
 from weakref import WeakSet
 
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import ClosedError, LocalProtocolError
 
 T = TypeVar("T")
@@ -26,6 +27,11 @@ class LoopThread:
         """`None` in a forked child. Hot paths call `check` only if `get_ident()` differs."""
         self._tasks: set[asyncio.Task[None]] = set()
         _INSTANCES.add(self)
+
+    @property
+    def forked(self) -> bool:
+        """Whether this is a forked child of the loop's process."""
+        return self.ident is None
 
     def is_current(self) -> bool:
         """Whether the caller runs on the loop. Raises LocalProtocolError in a forked child."""
@@ -100,6 +106,15 @@ class LoopThread:
         """Schedule a call on the loop, unless the loop is closed."""
         with contextlib.suppress(RuntimeError):
             self.loop.call_soon_threadsafe(function)
+
+
+def new_private_loop() -> asyncio.AbstractEventLoop:
+    """Return an event loop for a background thread. A forked child releases its descriptors."""
+    loop = asyncio.new_event_loop()
+    for name in ("_selector", "_ssock", "_csock"):  # asyncio has no public access to them
+        if hasattr(owned := getattr(loop, name, None), "fileno"):
+            close_on_fork(owned)
+    return loop
 
 
 _STOPPING: WeakSet[asyncio.AbstractEventLoop] = WeakSet()

@@ -39,6 +39,7 @@ from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
 from orderwire.participant.durability import Durability, Persistent, Start, TransientLocal
+from orderwire.participant.exits import Unclosed, flush_at_exit
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
@@ -51,7 +52,7 @@ from orderwire.participant.permissions import (
     require_subscribe,
 )
 from orderwire.participant.persistent.brokers import Brokers
-from orderwire.participant.persistent.endpoints import PersistentEndpoints, reads_log
+from orderwire.participant.persistent.endpoints import CLOSE_LINGERS, PersistentEndpoints, reads_log
 from orderwire.participant.persistent.writer import CausalWriter
 from orderwire.participant.qos import Order
 from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
@@ -255,9 +256,9 @@ class Participant(Finding, Requesting):
         self._reached: dict[ProcessId, str] = {}
         """What those are called that can be reached."""
         self._sink: Sink | None = None
-        self._flush_timer: asyncio.TimerHandle | None = None
         self.http = http
-        self._stop_http: Callable[[], None] | None = None
+        self._components: contextlib.AsyncExitStack | None = None
+        self._linger_s = 0.0
         self.malformed = 0
         """Number of invalid control messages received."""
 
@@ -269,31 +270,15 @@ class Participant(Finding, Requesting):
                 f"participant {self.name!r} has been opened before; create a new one"
             )
         self._owner = LoopThread()
-        if self._trace is not None:
-            self._trace.load()  # before the others know us
-        discovering = None
-        if self._discovery is not None:
-            located, deployment = await locate(self._discovery)
-            if deployment is not None:
-                self._zookeeper = deployment.zookeeper
-                self._brokers.servers = self._brokers.servers or deployment.brokers
-                self._zookeeper_access = zookeeper_access_of(self._discovery)
-            discovering = self._members = Discovering(
-                self.name,
-                located,
-                found=self._found,
-                lost=self._lost,
-                failed=self._failed,
-                traced=self._trace is not None,
-            )
-            # A reader's permissions are known only once it is connected.
-            secured = self._credentials is not None
-            await discovering.open(wait_for_peers=self._discovery.is_automatic or secured)
-            assert discovering.id is not None
-            self.id = discovering.id
-        # Peers are added once callbacks are set, so that no message of theirs is missed.
-        origin_ns = shared_origin_ns() if self._members.on_one_machine else None
-        try:
+        async with contextlib.AsyncExitStack() as stack:
+            # Components close in reverse order, except for those on the two inner stacks.
+            outputs = await stack.enter_async_context(contextlib.AsyncExitStack())
+            transport = await stack.enter_async_context(contextlib.AsyncExitStack())
+            if self._trace is not None:
+                self._trace.load()  # before the others know us
+            if self._discovery is not None:
+                stack.push_async_callback((await self._join(self._discovery)).close)
+            origin_ns = shared_origin_ns() if self._members.on_one_machine else None
             endpoint = await Endpoint.open(
                 self.id,
                 {self.id: self._members.address_of(self.id)},
@@ -302,60 +287,111 @@ class Participant(Finding, Requesting):
                 impairment=self._impairment,
                 credentials=self._credentials,
             )
-        except BaseException:
-            if discovering is not None:
-                await discovering.close()
-            raise
-        try:
-            # Control messages of the first peers come while the others are being added.
-            matching = Matching(
-                self.id, self._members.names, self._members.group, endpoint.send_control
-            )
-            self._matching = matching
-            matching.connection_failures = self._connection_failures
-            if self._credentials is not None:
-                permissions = Permissions(self.id, self._identity, endpoint.connections.identities)
-                self._permissions = permissions
-                matching.may_read, matching.may_write = permissions.may_read, permissions.may_write
-            self._transfers = Transfers(self.id, matching, endpoint.send_control)
-            self._connect_by = asyncio.get_running_loop().time() + CONNECT_S
-            self._clocks = clocks = Clocks(
-                endpoint,
-                self._members.names,
-                trusted=self._clock is None and (self._members.on_one_machine or is_synchronised()),
-                clock_id=origin_ns if self._clock is None else None,
-            )
-            self._persistent.time_limit_ns = clocks.time_limit_ns
-            self._transfers.catch_up = clocks.catch_up
-            self._quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
-            endpoint.connections.name_of = self._members.names.__getitem__
-            self._reporter = Reporter(self._identity, matching, clocks, lambda: self.counters)
-            endpoint.connections.on_statistics = self._reporter.respond
-            endpoint.on_connected(self._connected)
-            endpoint.on_disconnected(self._disconnected)
-            endpoint.on_control(self._control)
+            transport.push_async_callback(endpoint.close)
+            matching = self._open_control(endpoint, origin_ns, stack)
+            outputs.callback(self._reporter.stop_sampling)
+            # Peers are added once callbacks are set, so that no message of theirs is missed.
             if isinstance(self._members, Members):
                 for peer, address in sorted(self._members.addresses.items()):
                     if peer != self.id:
                         await endpoint.add_peer(peer, address)
-            if self._record is not None:
-                self._inputs = InputRecorder(self._record, self.name)
-            if self._trace is not None:
-                self._sink = self._trace.open(self.name, self._trace_config(self._trace))
-                if discovering is not None:
-                    slack_ns = self._trace.timer_slack_ns
-                    start = partial(
-                        discovering.trace, self._trace.run, self._sink, timer_slack_ns=slack_ns
-                    )
-                    if self._members.on_one_machine:
-                        start(GroupClock(origin_ns=origin_ns))
-                    else:
-                        clocks.on_settled = partial(start, clocks.clock)
-        except BaseException:
-            await endpoint.close()
-            if discovering is not None:
-                await discovering.close()
-            raise
+            self._open_recorders(origin_ns, outputs)
+            domains = self._open_domains(endpoint, matching, stack)
+            if self._on_drop is not None:
+                self._drops = DropWatch(self._on_drop, domains.__iter__, self._readers)
+                outputs.callback(self._drops.close)
+            stack.push(lambda *_: setattr(self, "_closed", True))
+            if isinstance(self._members, Discovering) and self._members.awaited():
+                # So that the first write reaches the readers that are already running.
+                await matching.wait_known(self._members.awaited, CONNECT_S)
+            if self.http is not None:
+                self.http, stop_http = serve_metrics(self.http, self, self._readers)
+                outputs.push_async_callback(asyncio.to_thread, stop_http)
+            unclosed = Unclosed(self.name, self._owner.loop, self._flush_at_exit, self._has_written)
+            outputs.callback(flush_at_exit(unclosed))
+            self._components = stack.pop_all()
+        return self
+
+    async def _join(self, settings: DomainSettings) -> Discovering:
+        located, deployment = await locate(settings)
+        if deployment is not None:
+            self._zookeeper = deployment.zookeeper
+            self._brokers.servers = self._brokers.servers or deployment.brokers
+            self._zookeeper_access = zookeeper_access_of(settings)
+        discovering = self._members = Discovering(
+            self.name,
+            located,
+            found=self._found,
+            lost=self._lost,
+            failed=self._failed,
+            traced=self._trace is not None,
+        )
+        # A reader's permissions are known only once it is connected.
+        secured = self._credentials is not None
+        await discovering.open(wait_for_peers=settings.is_automatic or secured)
+        assert discovering.id is not None
+        self.id = discovering.id
+        return discovering
+
+    def _open_control(
+        self, endpoint: Endpoint, origin_ns: int | None, stack: contextlib.AsyncExitStack
+    ) -> Matching:
+        """Create the components that exchange control messages with peers."""
+        matching = Matching(
+            self.id, self._members.names, self._members.group, endpoint.send_control
+        )
+        self._matching = matching
+        matching.connection_failures = self._connection_failures
+        if self._credentials is not None:
+            permissions = Permissions(self.id, self._identity, endpoint.connections.identities)
+            self._permissions = permissions
+            matching.may_read, matching.may_write = permissions.may_read, permissions.may_write
+        self._transfers = Transfers(self.id, matching, endpoint.send_control)
+        self._connect_by = asyncio.get_running_loop().time() + CONNECT_S
+        self._clocks = clocks = Clocks(
+            endpoint,
+            self._members.names,
+            trusted=self._clock is None and (self._members.on_one_machine or is_synchronised()),
+            clock_id=origin_ns if self._clock is None else None,
+        )
+        clocks.on_refused = matching.revoke
+        self._persistent.time_limit_ns = clocks.time_limit_ns
+        self._transfers.catch_up = clocks.catch_up
+        if isinstance(self._members, Discovering):
+            # Peers ignore acknowledgements from a member that has left the discovery domain.
+            stack.callback(endpoint.acknowledge)
+        self._quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
+        stack.callback(self._quiet.close)
+        endpoint.connections.name_of = self._members.names.__getitem__
+        self._reporter = Reporter(self._identity, matching, clocks, lambda: self.counters)
+        endpoint.connections.on_statistics = self._reporter.respond
+        endpoint.on_connected(self._connected)
+        endpoint.on_disconnected(self._disconnected)
+        endpoint.on_control(self._control)
+        return matching
+
+    def _open_recorders(self, origin_ns: int | None, stack: contextlib.AsyncExitStack) -> None:
+        if self._record is not None:
+            self._inputs = InputRecorder(self._record, self.name)
+            stack.callback(self._inputs.close)
+        if (trace := self._trace) is None:
+            return
+        self._sink = trace.open(self.name, self._trace_config(trace))
+        if trace.sink is None:
+            stack.push_async_callback(asyncio.to_thread, self._sink.close)
+        if isinstance(self._members, Discovering):
+            start = partial(
+                self._members.trace, trace.run, self._sink, timer_slack_ns=trace.timer_slack_ns
+            )
+            if self._members.on_one_machine:
+                start(GroupClock(origin_ns=origin_ns))
+            else:
+                self._clocks.on_settled = partial(start, self._clocks.clock)
+
+    def _open_domains(
+        self, endpoint: Endpoint, matching: Matching, stack: contextlib.AsyncExitStack
+    ) -> Domains:
+        assert self._quiet is not None
         self._endpoint = endpoint
         self._domains = domains = Domains(
             Surroundings(
@@ -372,30 +408,25 @@ class Participant(Finding, Requesting):
                 access=self._zookeeper_access,
                 insecure=self._insecure,
                 out=self._tell_lost,
-                clocks=clocks,
+                clocks=self._clocks,
             )
         )
-        if discovering is not None:
+        if isinstance(discovering := self._members, Discovering):
+            assert self._discovery is not None
             matching.on_offers = self._offer
-            matching.interest_only = located.interest_only
+            matching.interest_only = self._discovery.interest_only
             self._first_writes = FirstWrites(
                 discovering, endpoint, matching, self._settle, secured=self._permissions is not None
             )
+            stack.callback(self._first_writes.close)
             discovering.tell_address(endpoint.address)
+        stack.push_async_callback(lambda: domains.close(self._linger_s))
+        stack.callback(self._clocks.close)
+        stack.push_async_callback(lambda: self._persistent.close(self._linger_s))
         if self._trace is not None:
             self._arm_flush()
-        if self._on_drop is not None:
-            self._drops = DropWatch(self._on_drop, domains.__iter__, self._readers)
-        try:
-            if discovering is not None and discovering.awaited():
-                # So that the first write reaches the readers that are already running.
-                await matching.wait_known(discovering.awaited, CONNECT_S)
-            if self.http is not None:
-                self.http, self._stop_http = serve_metrics(self.http, self, self._readers)
-        except BaseException:
-            await self.close(linger_s=0)
-            raise
-        return self
+            stack.callback(lambda: self._flush_timer.cancel())
+        return domains
 
     async def __aexit__(
         self,
@@ -423,37 +454,11 @@ class Participant(Finding, Requesting):
             TraceError: The trace is incomplete.
             OSError: The recorded protocol inputs are incomplete.
         """
-        endpoint = self._endpoint
-        if endpoint is None or self._closed:
+        if self._components is None or self._closed or self._owner.forked:
             return
         self._owner.check()
-        self._closed = True
-        async with contextlib.AsyncExitStack() as last:
-            # Each step happens even if one before it fails; these run from the last to the first.
-            if self._stop_http is not None:
-                last.push_async_callback(asyncio.to_thread, self._stop_http)
-            if self._sink is not None and self._trace is not None and self._trace.sink is None:
-                last.push_async_callback(asyncio.to_thread, self._sink.close)
-            if self._inputs is not None:
-                last.callback(self._inputs.close)
-            if self._drops is not None:
-                last.callback(self._drops.close)
-            last.callback(self._reporter.stop_sampling)
-            last.push_async_callback(endpoint.close)
-            if isinstance(self._members, Discovering):
-                last.push_async_callback(self._members.close)
-                # Peers ignore acknowledgements from a member that has left the discovery domain.
-                last.callback(endpoint.acknowledge)
-            if self._first_writes is not None:
-                last.callback(self._first_writes.close)
-            if self._quiet is not None:
-                last.callback(self._quiet.close)
-            if self._domains is not None:
-                last.push_async_callback(self._domains.close, linger_s)
-            last.callback(self._clocks.close)
-            last.push_async_callback(self._persistent.close, linger_s)
-            if self._flush_timer is not None:
-                last.callback(self._flush_timer.cancel)
+        self._closed, self._linger_s = True, linger_s
+        async with self._components as last:  # each step runs even if an earlier one fails
             for reader in list(self._readers):
                 last.callback(reader.abandon)
             if self._exchange is not None:
@@ -462,6 +467,19 @@ class Participant(Finding, Requesting):
                 )
                 await self._exchange.finish(linger_s)
             await self._linger(linger_s)
+
+    async def _flush_at_exit(self) -> None:
+        # A full close needs worker threads, which an exiting interpreter no longer provides.
+        try:
+            await self.flush(LINGER_S)
+        except (TimeoutError, LocalProtocolError) as error:
+            await self._persistent.flush(CLOSE_LINGERS * LINGER_S)  # as long as in `close`
+            if not isinstance(error, TimeoutError):
+                raise
+            await self.flush(0.01)
+
+    def _has_written(self) -> bool:
+        return self.counters.written > 0 or self.counters.unread > 0
 
     async def _settle(self) -> None:
         if self._domains is not None:
@@ -785,6 +803,7 @@ class Participant(Finding, Requesting):
         assert self._endpoint is not None
         connections = self._endpoint.connections
         failures = [*connections.incompatible.values(), *connections.refusals.recent()]
+        failures += self._clocks.refused.values()
         if isinstance(self._members, Discovering):
             failures += self._members.connection_failures()
         return failures
@@ -878,7 +897,7 @@ class Participant(Finding, Requesting):
                 self._clocks.receive(peer, data)
             elif data[:1] == VACANCY_PREFIX and self._quiet is not None:
                 self._quiet.receive_vacancy(peer, data)
-            else:
+            elif peer not in self._clocks.refused:
                 self._matching.control(peer, data)
         except RemoteProtocolError as error:
             self.malformed += 1

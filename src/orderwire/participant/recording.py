@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pyarrow as pa
 
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import OrderwireError, parsed
 from orderwire.kernel.paths import local_path
 from orderwire.participant.qos import DeltaCausal, Fifo, Order, Published, SelectiveTotal, Unordered
@@ -70,6 +71,7 @@ class Recorder(Closing):
         metadata = {_VERSION_KEY: RECORDING_VERSION, _ORDER_KEY: msgspec.json.encode(order)}
         self._schema = pa.schema(_FIELDS, metadata=metadata)
         self._file = self.path.open("wb" if overwrite else "xb")
+        close_on_fork(self._file)
         options = pa.ipc.IpcWriteOptions(compression="lz4")
         self._writer = pa.ipc.new_file(self._file, self._schema, options=options)
 

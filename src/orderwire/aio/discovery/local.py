@@ -18,6 +18,7 @@ from random import Random
 
 import msgspec
 
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.discovery.commands import Granted, IdWanted, Meet
 from orderwire.discovery.messages import Contact
 from orderwire.kernel import LocalProtocolError
@@ -67,6 +68,7 @@ def registered_deployment(domain: str, address: str, *, joinable: bool) -> Itera
     _prepare(directory := registry_path(domain))
     path = directory / f"up-{address}"
     with path.open("wb", buffering=0) as file:
+        close_on_fork(file)
         file.write(_JOINABLE if joinable else b"")
         fcntl.flock(file, fcntl.LOCK_EX)
         try:
@@ -189,13 +191,14 @@ class LocalRegistry:
             os.write(descriptor, msgspec.json.encode(own).ljust(_ENTRY_BYTES))
             self._unlock()
             self._descriptor = os.dup(descriptor)
+            close_on_fork(self._descriptor)
             return True
         finally:
             os.close(descriptor)
 
     def _unlock(self) -> None:
         if self._descriptor is not None:
-            fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # a forked child may share the lock
+            fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # a child may not have released it yet
             os.close(self._descriptor)
             self._descriptor = None
 

@@ -9,6 +9,7 @@ from zeroconf import IPVersion, ServiceStateChange
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from orderwire.aio.net.addresses import join_address, split_address
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.discovery.entrance import SEEDS_MAX
 
 SERVICE = "_orderwire._tcp.local."
@@ -41,6 +42,10 @@ class MdnsSeeds:
 
     async def open(self) -> None:
         """Advertise, then wait for a seed or until it is likely that there is none."""
+        await self._zeroconf.zeroconf.async_wait_for_start()
+        engine = self._zeroconf.zeroconf.engine
+        for each in (*engine.readers, *engine.senders):
+            close_on_fork(each.sock)
         host, port = split_address(self._address)
         service = AsyncServiceInfo(
             SERVICE,

@@ -28,6 +28,7 @@ from orderwire.aio.net.addresses import (
     looked_up,
     split_address,
 )
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.security.tls_layer import SAME_CA, Refusals, explain
 from orderwire.discovery.effects import Address
@@ -129,6 +130,7 @@ class DiscoveryTransport:
         family, where = await looked_up(address)
         listener = socket.socket(family, socket.SOCK_STREAM)
         try:
+            close_on_fork(listener)
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.setblocking(False)
             listener.bind(where)
@@ -296,6 +298,7 @@ class DiscoveryTransport:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         called = socket.socket(family, socket.SOCK_STREAM)
         try:
+            close_on_fork(called)
             called.setblocking(False)
             if self.settings.same_host and self._calls_from is not None:
                 called.bind((self._calls_from, 0))

@@ -8,6 +8,8 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
+from orderwire.aio.net.fork import close_on_fork
+
 _LOG = logging.getLogger(__name__)
 _ACCEPTS_MAX = 64
 """Connections accepted per event-loop iteration."""
@@ -94,4 +96,5 @@ class Acceptor:
                 self.pause(_PAUSE_S)
                 return
             self._exhausted = False
+            close_on_fork(accepted)
             self._admit(accepted, str(name[0]))

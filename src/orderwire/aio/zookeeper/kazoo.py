@@ -8,6 +8,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.zookeeper.errors import RequestTooLarge
 
 _HEADER_BYTES = 8
@@ -72,7 +73,9 @@ class Failover:
         return timeouts
 
     def _open(self, *arguments: Any, **options: Any) -> Any:
-        return self._kazoo_open(*arguments, **options | {"timeout": self._timeout_s})
+        connection = self._kazoo_open(*arguments, **options | {"timeout": self._timeout_s})
+        close_on_fork(connection)
+        return connection
 
     def _handshake(self, timeout_s: float, *arguments: Any, **options: Any) -> Any:
         return self._kazoo_invoke(min(timeout_s, self._timeout_s), *arguments, **options)
