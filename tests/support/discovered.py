@@ -25,9 +25,9 @@ def in_a_loop(test: Test) -> Callable[..., None]:
 
 
 @asynccontextmanager
-async def domain(name: str, id_space: int = 16) -> AsyncIterator[str]:
+async def domain(name: str, id_space: int = 16, credentials: Any = None) -> AsyncIterator[str]:
     """Run a bootstrap server; its address."""
-    transport = await DiscoveryTransport.open("127.0.0.1:0", domain=name)
+    transport = await DiscoveryTransport.open("127.0.0.1:0", domain=name, credentials=credentials)
     core = BootstrapServer(BootstrapSettings(id_space=id_space), monotonic_now(), epoch=1)
     host: DiscoveryHost[Any, Any] = DiscoveryHost(core, transport, lambda indication: None)
     try:

@@ -61,6 +61,7 @@ from orderwire.participant.persistent.meta import observe
 from orderwire.participant.qos import Order
 from orderwire.participant.reader import Reader
 from orderwire.participant.samples import Counters, Sample, Written
+from orderwire.participant.senders import Former, Senders
 from orderwire.participant.subscriptions import NAMED, read_name
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.writer import DATA_BYTES_MAX
@@ -127,6 +128,7 @@ class Domain(TopicDomain):
         self._lifetime_ns = order.delivery_ns
         self._writing_lifetime_ns: int | None = None
         self._routes: Routes = matching.routes.setdefault(self.key, {})
+        self._senders = Senders(members, self._routes)
         self._tracer: Tracer | None = None
         entry = algorithm(order.algorithm)
         settings = msgspec.structs.replace(order.settings(len(members)), recovery_ns=RECOVERY_NS)
@@ -159,7 +161,7 @@ class Domain(TopicDomain):
             clocks.clock,
             self._tell,
             lost=self._lost,
-            restarted=Restarted,
+            restarted=self._restarted,
             catch_up=clocks.catch_up,
             before_input=self._bursts.seal,
             record=None
@@ -167,6 +169,7 @@ class Domain(TopicDomain):
             else inputs.open(order.label, order.algorithm, me, settings),
         )
         self._opened_at = self._traced_at = self._host.now
+        matching.on_reset.append(lambda member: self._senders.end(member, self._host.now))
 
     def trace(
         self, run: str, sink: "Sink", *, one_clock: bool, timer_slack_ns: int, found: bool
@@ -203,6 +206,7 @@ class Domain(TopicDomain):
             self._host.clock_stepped(by_ns)
             return
         self._opened_at = self._traced_at = self._host.now = self.clock.now()
+        self._senders = Senders(self.members, self._routes)
         if self._tracer is not None and self._tracer.events == 1:
             self._tracer = self._start_trace(self._opened_at)
 
@@ -211,6 +215,10 @@ class Domain(TopicDomain):
         if self._recovers:
             self._bursts.seal()
             self._host.submit(Reachable(peer, reachable), begun=True)
+
+    def _restarted(self, member: ProcessId) -> OrderingCommand:
+        self._senders.end(member, self._host.now)
+        return Restarted(member)
 
     def _skipped(self, source: ProcessId) -> None:
         _LOG.warning(
@@ -483,7 +491,7 @@ class Domain(TopicDomain):
 
     def _hand_on_whole(self, burst: Delivered, now: Instant) -> bool:
         """Deliver a burst in one step if it is untraced, timely, and plain data of one topic."""
-        if self._tracer is not None:
+        if self._tracer is not None or self._senders.former(burst.source, burst.arrived):
             return False
         run = SampleRun(burst, self.members[burst.source], now)
         route = self._routes.get(burst.source, {}).get(run.header >> 1)
@@ -512,6 +520,8 @@ class Domain(TopicDomain):
     def _hand_on(self, delivered: Delivered, now: Instant) -> None:
         self._counters.delivered += 1
         source, payload = delivered.source, delivered.payload
+        former = self._senders.former(source, delivered.arrived)
+        name = self.members[source] if former is None else former.name
         if type(payload) is not bytes and payload[0] & 1:  # see `payload_of`
             payload = bytes(payload)
         try:
@@ -523,6 +533,9 @@ class Domain(TopicDomain):
                 topic, durability, at = read_name(payload)
                 head, at = read_varint(payload, at)
                 route = self.matching.route_by_name(source, self.key, topic, durability)
+            if former is not None:
+                named = payload[:2] == NAMED and name == self.members[source]
+                route = former.route(head >> 1) or (route if named else None)
             if route is None:
                 self._counters.unclaimed += 1
                 return
@@ -539,7 +552,7 @@ class Domain(TopicDomain):
             self._counters.malformed += 1
             return
         topic, readers = route
-        name, number, stamp = self.members[source], delivered.number, delivered.stamp
+        number, stamp = delivered.number, delivered.stamp
         arrived, own = delivered.arrived, delivered.lifetime_ns
         if own is not None:
             own = handed_over_within_ns(own)
@@ -560,7 +573,8 @@ class Domain(TopicDomain):
     def _discarded(self, discarded: Discarded, now: int) -> None:
         counters = self._counters
         if discarded.reason is not DiscardReason.DUPLICATE:
-            self._missed(discarded.source, self._samples_in(discarded))
+            former = self._senders.former(discarded.source, discarded.arrived)
+            self._missed(discarded.source, self._samples_in(discarded), former)
         match discarded.reason:
             case DiscardReason.LATE | DiscardReason.EXPIRED:
                 counters.late += 1
@@ -598,23 +612,22 @@ class Domain(TopicDomain):
         except RemoteProtocolError:
             return 1
 
-    def _missed(self, source: ProcessId, samples: int) -> None:
-        routes = self._routes.get(source, {}).values()
-        self._mark_gap({each for _, readers in routes for each in readers}, source, samples, 0)
+    def _missed(self, source: ProcessId, samples: int, former: Former | None = None) -> None:
+        _, name, routes = former or (0, self.members[source], self._routes.get(source, {}))
+        readers = {each for _, readers in routes.values() for each in readers}
+        self._mark_gap(readers, name, samples, 0)
 
     def _skipped_by(self, source: ProcessId, topic: int, total: int, stamp: int) -> None:
         samples = self._skip_totals.update(source, self.channel.session_of(source), topic, total)
         if samples and (route := self._routes.get(source, {}).get(topic)):
-            self._mark_gap(route[1], source, samples, stamp)
+            self._mark_gap(route[1], self.members[source], samples, stamp)
 
-    def _mark_gap(
-        self, readers: Iterable[Receiver], source: ProcessId, samples: int, stamp: int
-    ) -> None:
+    def _mark_gap(self, readers: Iterable[Receiver], source: str, samples: int, stamp: int) -> None:
         """Mark the first sample from `stamp` on; without one, the next to be delivered."""
         delivered = 0 if stamp else self._host.now + 1
         for reader in readers:
             if isinstance(reader, Reader) and reader.durability != PERSISTENT:  # else it refetches
-                reader.missed(self.members[source], samples, stamp, delivered)
+                reader.missed(source, samples, stamp, delivered)
 
     def _lost(self, source: ProcessId, first: int, last: int) -> OrderingCommand:
         if self._tracer is not None:
