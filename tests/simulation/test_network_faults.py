@@ -65,6 +65,8 @@ def assert_gaps_are_exact(samples):
         (CAUSAL, 100_000, {"megabits": 20}),
         (Unordered(lifetime_ms=250), 100_000, {"megabits": 20, "delay_ms": 30}),
         (Fifo(lifetime_ms=250), 20_000, {"megabits": 20}),
+        (CAUSAL, 20_000, {"megabits": 20, "queue_ms": 5}),
+        (CAUSAL, 60_000, {"megabits": 20, "delay_ms": 20}),
         (CAUSAL, 500_000, {"megabits": 100}),
         (CAUSAL, 1_200, {"megabits": 2, "queue_ms": 2_000}),
         extended(CAUSAL, 1_000, {"megabits": 20}),
@@ -102,6 +104,61 @@ def test_waiting_messages_share_datagrams():
         assert ana._endpoint.sends < 1_400
 
     simulate(scenario, {"ana": Link(), "ben": Link(megabits=1, queue_ms=2_000)})
+
+
+@pytest.mark.parametrize("delay_ms", [0.2, 20])
+@pytest.mark.parametrize(("size", "burst"), [(1_000, 30), (40_000, 1)])
+def test_segments_are_repaired_in_a_few_round_trips(size, burst, delay_ms):
+    link = Link(loss=0.02, delay_ms=delay_ms)
+
+    async def scenario(ana, ben):
+        writer, samples = await connect(Topic("t", CAUSAL), ana, ben)
+        await publish(writer, range(60 * burst), size, 50 * burst, burst)
+        await writer.flush()
+        assert numbers(samples) == list(range(60 * burst))
+        assert max(sample.delay_ms for sample in samples) < 15 + 7 * delay_ms
+        assert link.streamed_bytes < 5_000
+
+    simulate(scenario, {"ana": Link(loss=0.02, delay_ms=delay_ms), "ben": link})
+
+
+@pytest.mark.parametrize("size", [1_000, 60_000])
+def test_segments_do_not_flood_a_shallow_queue(size):
+    link, count = Link(megabits=10, queue_ms=5), 2_000_000 // size
+
+    async def scenario(ana, ben):
+        writer, samples = await connect(Topic("t", Fifo()), ana, ben)
+        await publish(writer, range(count), size, 10**8 // size, 100_000 // size)
+        await writer.flush(3)
+        assert numbers(samples) == list(range(count))
+        assert link.overflows < 700  # half of the datagrams
+
+    simulate(scenario, {"ana": Link(), "ben": link})
+
+
+@pytest.mark.parametrize(
+    ("faults", "lifetime_ms", "least", "most"),
+    [
+        ({"megabits": 10_000}, 2_000, 61_000, 62_300),
+        ({"megabits": 100}, 2_000, 5_000, 12_500),
+        ({"megabits": 5}, 2_000, 1_400, 1_420),
+        ({"megabits": 10_000, "delay_ms": 20}, 60, 1_400, 1_420),
+    ],
+    ids=str,
+)
+def test_a_burst_follows_the_rate_and_the_time_for_repairs(faults, lifetime_ms, least, most):
+    async def scenario(ana, ben):
+        sender, receiver = (each._endpoint.channel(1, lifetime_ms * 10**6) for each in (ana, ben))
+        receiver.attach(lambda *_: None, lambda *_: None, lambda: None)
+        await asyncio.sleep(0.5)
+        for _ in range(400):
+            sender.send(ben.id, bytes(1_400))
+        await sender.drain(empty=True)
+        assert least <= sender.burst_bytes(1 << ben.id) <= most
+        assert sender.burst_bytes(1 << ben.id, lifetime_ns=10**6) <= 1_420
+        assert sender.burst_bytes(1 << ana.id) == 0
+
+    simulate(scenario, {"ana": Link(), "ben": Link(**faults)})
 
 
 def test_the_rate_recovers_when_the_bottleneck_goes():

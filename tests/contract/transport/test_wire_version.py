@@ -8,19 +8,25 @@ import pytest
 from discovered import in_a_loop
 from loopback import free_members
 
-from orderwire import Participant
+from orderwire import Fifo, Participant, Topic
 from orderwire.aio.net.addresses import split_address
-from orderwire.aio.pubsub.version import LEGACY_REFUSAL
+from orderwire.aio.pubsub.stream import Hello
+from orderwire.aio.pubsub.version import LEGACY_REFUSAL, WIRE_VERSION, Offer
 from orderwire.participant.total.payload import Greeting, digest, wire_version
 
 pytestmark = pytest.mark.network
 
+LATER = Offer(WIRE_VERSION, 6, 0b101)
+
 
 def hello(magic, member):
-    return struct.pack("<IB4sHQQ", 23, 0, magic, member, 12345, 0)
+    content = struct.pack("<4sHQQ", magic, member, 12345, 0)
+    if magic > b"OWS3":
+        content += struct.pack("<HQ", 9, 0)
+    return struct.pack("<IB", len(content) + 1, 0) + content
 
 
-@pytest.mark.parametrize(("version", "response"), [(2, LEGACY_REFUSAL), (4, b"OWS3")])
+@pytest.mark.parametrize(("version", "response"), [(2, LEGACY_REFUSAL), (3, b"OWS4"), (5, b"OWS4")])
 @in_a_loop
 async def test_a_member_that_connects_is_refused(version, response, caplog):
     members = free_members("ana", "ben")
@@ -32,6 +38,36 @@ async def test_a_member_that_connects_is_refused(version, response, caplog):
                 assert (response in await reader.read()) == first
         assert ben.connected == ()
     assert caplog.text.count(f"member ana is refused: it uses wire version {version}") == 1
+    assert ("(Orderwire 0.2.0)" in caplog.text) == (version == 3)
+
+
+@pytest.mark.parametrize("later", ["ana", "ben"])
+@in_a_loop
+async def test_a_later_release_works_with_this_one(later, monkeypatch):
+    """It offers more versions and features, and appends fields to its hello."""
+    encode = Hello.encode
+    monkeypatch.setattr(
+        Hello, "encode", lambda self: encode(self) + b"new field" * (self.offer != Offer())
+    )
+    members, topic = free_members("ana", "ben"), Topic("t", Fifo())
+    async with Participant("ana", members=members) as ana:
+        if later == "ana":
+            ana._endpoint.connections.offer = LATER
+        async with Participant("ben", members=members) as ben:
+            if later == "ben":
+                ben._endpoint.connections.offer = LATER
+                ben._endpoint.connections.cut(ana.id)
+            reader, writer = ben.reader(topic), ana.writer(topic)
+            await writer.wait_matched()
+            writer.write(b"understood")
+            assert (await reader.read()).data == b"understood"
+            for one, other in ((ana, ben), (ben, ana)):
+                assert one._endpoint.connections.agreements == {other.id: (WIRE_VERSION, 0)}
+
+
+def test_members_use_the_newest_version_and_the_features_that_both_have():
+    assert LATER.agree(Offer(5, 9, 0b110)) == Offer(5, 9, 0b110).agree(LATER) == (6, 0b100)
+    assert LATER.agree(Offer(7, 9)) is None
 
 
 @in_a_loop
@@ -51,6 +87,6 @@ async def test_a_listener_of_release_0_1_0_is_recognised(caplog):
     assert "member ben is refused: it uses wire version 2 (Orderwire 0.1.0)" in caplog.text
 
 
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", [2, 3, 4])
 def test_a_total_order_greeting_carries_the_version(version):
     assert wire_version(Greeting(0, "ana", digest("order", "members", version))) == version

@@ -1,14 +1,16 @@
-"""Up to four pub/sub datagrams, through the endpoint's dispatch into a new link."""
+"""Up to four pub/sub datagrams or merged buffers, through the endpoint into a new link."""
 
-from orderwire.aio.pubsub import frames
+from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
 from orderwire.aio.pubsub.link import Link
+from orderwire.aio.pubsub.packet import Packet
 from orderwire.kernel import RemoteProtocolError
 
 WAY = Way(source=1, session=2, target=3, channel=0)
 NOW = 1 << 40
 SEPARATOR = b"||"
+STRIDE = segments.HEADER_BYTES + 4
 
 
 class Ignoring:
@@ -43,15 +45,28 @@ def seeds():
     ):
         yield datagram
         yield data + SEPARATOR + datagram
+    header = frames.data_head(WAY, 0, NOW, 1, frames.LONG | frames.COUNTED)
+    parts = segments.cut(header, b"2 halves", 2) + segments.cut(header, b"three parts", 3)
+    yield from (b"".join(parts), SEPARATOR.join(parts[:1:-1]), parts[0])
+    yield frames.report_datagram(WAY, Report(0, 2, 1 << 20, [Range(0, 0, 0b1010), Range(1, 1, 1)]))
 
 
 def parse(data):
     link = Link(0, 1, WAY.target, Ignoring(), monotonic_ns=lambda: NOW)
     link.greet(WAY.session)
     lane = link.lane(0, None, Ignoring())
+    for number in range(2):  # for reports to refer to
+        header = frames.data_head(lane.way, number, 0, 1, frames.LONG | frames.COUNTED)
+        packet = Packet(number, number, 0, header, False, b"three parts")
+        packet.divide(3, segments.HEADER_BYTES)
+        lane.outbound.enqueue(packet)
+    link.pump(lane, NOW)
     endpoint = Offline(link)
     for datagram in data.split(SEPARATOR, 3):
-        endpoint._received(memoryview(datagram), "peer", NOW)
+        if len(datagram) > STRIDE and datagram[0] == Kind.SEGMENT:
+            endpoint._merged(bytearray(datagram), len(datagram), STRIDE, "peer", NOW)
+        else:
+            endpoint._received(memoryview(datagram), "peer", NOW)
     link.after_batch(lane, NOW)
     link.on_timer(2 * NOW)
     if link.malformed:

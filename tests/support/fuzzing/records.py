@@ -16,6 +16,8 @@ def seeds():
 
 def parse(data):
     data = data.ljust(OVERHEAD_BYTES, b"\0")
+    for opened in copy(OPENER).open_run(memoryview(data), len(SEALED[b"payload"])):
+        assert SEALED[opened] in data
     result = copy(OPENER).open(memoryview(data), *HEADER.unpack_from(data)[2:])
     if isinstance(result, str):
         raise RemoteProtocolError(result)

@@ -8,7 +8,7 @@ import itertools
 import struct
 from collections.abc import Callable, Sequence
 
-from orderwire.aio.pubsub import frames
+from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind, Range
 from orderwire.aio.pubsub.link import Lane, Link
 from orderwire.aio.pubsub.outbound import Packet
@@ -124,6 +124,18 @@ class End:
         out.enqueue(Packet(first, out.next_number - 1, deadline, data, False))
         self.link.pump(self.lane, now)
 
+    def send_segments(self, pdu: bytes, count: int) -> None:
+        """Send one PDU in this many segments."""
+        out, now = self.lane.outbound, Instant(self.network.now)
+        deadline = 0 if self.lifetime_ns is None else now + self.lifetime_ns
+        first, flags = out.next_number, frames.LONG | frames.COUNTED
+        out.next_number += 1
+        header = frames.data_head(self.lane.way, first, deadline, 1, flags)
+        packet = Packet(first, first, deadline, header, False, pdu)
+        packet.divide(count, segments.HEADER_BYTES)
+        out.enqueue(packet)
+        self.link.pump(self.lane, now)
+
     def receive(self, data: bytes) -> None:
         try:
             self._dispatch(memoryview(data))
@@ -144,6 +156,10 @@ class End:
             self.link.report(self.lane, frames.parse_report(data, count, first, last), now)
         elif kind == Kind.GONE:
             self.link.gone(self.lane, frames.parse_gone(data, count))
+        elif kind == Kind.SEGMENT:
+            run = segments.Run(bytes(data), 0, len(data), len(data))
+            self.link.segments(self.lane, flags, first, last, run, now)
+            self.link.after_batch(self.lane, now)
         elif kind == Kind.DATA:
             self.link.data(self.lane, flags, count, first, last, data, HEAD_BYTES, now)
             self.link.after_batch(self.lane, now)

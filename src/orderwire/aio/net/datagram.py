@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextvars import copy_context
 
 from orderwire.aio.net.addresses import join_address
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import NS_PER_MS, Instant
 
 _LOG = logging.getLogger(__name__)
@@ -26,6 +27,12 @@ Address = tuple[str, int]
 
 Protect = Callable[[list[bytes], Address], list[tuple[list[bytes], Address]]]
 """Encrypts datagrams for an address; returns the records and where to send them."""
+
+Merged = Callable[[bytes | bytearray, int, int, Address, Instant], None]
+"""Takes datagrams that the kernel merged: a buffer, their total size, and the size of each.
+
+The last may be shorter. The buffer is valid until the call returns.
+"""
 
 DATAGRAM_BYTES_MAX = 60_000
 """Largest datagram, even where the path would take more."""
@@ -49,8 +56,10 @@ POSTPONED_NS_MAX = 5 * NS_PER_MS
 READS_MAX = 1_000
 """Turns that reading everything at once may take: a full socket buffer needs fewer."""
 
-_SEGMENTS_MAX = 64
-_SEGMENTED_BYTES_MAX = 65_000
+SEGMENTS_MAX = 64
+SEGMENTED_BYTES_MAX = 65_000
+"""Datagrams, and their bytes, that one system call sends."""
+
 _UDP_SEGMENT = 103
 _UDP_GRO = 104
 _IP_MTU = 14
@@ -67,6 +76,7 @@ def open_socket(address: Address, *, offload: bool = True) -> tuple[socket.socke
     """Return a bound UDP socket with large buffers, and whether the kernel segments."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
+        close_on_fork(udp)
         udp.setblocking(False)
         _enlarge(udp)
         _bind(udp, address)
@@ -80,6 +90,7 @@ def open_multicast_socket(group: Address, interface: str, *, offload: bool = Tru
     """Return a socket that receives what is sent to this group on this interface."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
+        close_on_fork(udp)
         udp.setblocking(False)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         _enlarge(udp)
@@ -169,7 +180,8 @@ class DatagramSocket:
     """One UDP socket on the loop.
 
     `received(data, address, arrived)` gets every datagram, valid until it returns; `drained()`
-    follows each drain.  The arrival instant is read once per receive call.
+    follows each drain.  The arrival instant is read once per receive call.  `merged`, if given,
+    replaces `received` when a call returns several datagrams.
     """
 
     def __init__(
@@ -180,7 +192,9 @@ class DatagramSocket:
         received: Callable[[memoryview, Address, Instant], None],
         drained: Callable[[], None],
         now: Callable[[], Instant],
+        merged: Merged | None = None,
     ) -> None:
+        self._merged = merged
         self._socket = udp
         self.offload = offload
         """Whether the kernel segments sends and merges received datagrams."""
@@ -229,11 +243,15 @@ class DatagramSocket:
         self._socket.close()
 
     def encrypt(
-        self, protect: Protect, receive: Callable[[memoryview, Address, Instant], None]
+        self,
+        protect: Protect,
+        receive: Callable[[memoryview, Address, Instant], None],
+        merged: Merged | None = None,
     ) -> None:
         """Pass outgoing datagrams through `protect`, and incoming ones to `receive` instead."""
         self._protect = protect
         self._received = receive
+        self._merged = merged
 
     def send(self, data: list[bytes], address: Address) -> None:
         """Send these datagrams, runs of them in one call."""
@@ -266,12 +284,12 @@ class DatagramSocket:
         start = 0
         while start < len(data):
             limit = start + max(
-                1, min(_SEGMENTS_MAX, _SEGMENTED_BYTES_MAX // (len(data[start]) or 1))
+                1, min(SEGMENTS_MAX, SEGMENTED_BYTES_MAX // (len(data[start]) or 1))
             )
             run = data[start:limit]
             size = max(map(len, run))
-            if size * len(run) > _SEGMENTED_BYTES_MAX:
-                run = run[: max(1, _SEGMENTED_BYTES_MAX // size)]
+            if size * len(run) > SEGMENTED_BYTES_MAX:
+                run = run[: max(1, SEGMENTED_BYTES_MAX // size)]
             # Padding costs bytes, a run's end costs a call: pad up to a third of a datagram.
             for at, datagram in enumerate(run):
                 if len(datagram) * 3 < size * 2:
@@ -382,6 +400,8 @@ class DatagramSocket:
         segment = _segment_bytes(ancillary) if ancillary else size
         if segment >= size:
             self._received(self._view[:size], address, arrived)
+        elif self._merged is not None:
+            self._merged(self._buffer, size, segment, address, arrived)
         else:
             for at in range(0, size, segment):
                 self._received(self._view[at : min(size, at + segment)], address, arrived)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from orderwire.aio.net.datagram import Address, open_socket
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import NS_PER_S, LocalProtocolError
 
 _PORT_TRIES = 16
@@ -55,6 +56,7 @@ async def bind(
     loop = asyncio.get_running_loop()
     for left in reversed(range(_PORT_TRIES)):
         server = await loop.create_server(stream, *address, family=socket.AF_INET)
+        close_on_fork(server.sockets[0])
         try:
             udp, offloads = open_socket(server.sockets[0].getsockname()[:2], offload=offload)
         except OSError:

@@ -5,7 +5,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.pubsub import frames
+from orderwire.aio.net.datagram import SEGMENTED_BYTES_MAX, SEGMENTS_MAX
+from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.frames import COUNT_MAX, LENGTH_BYTES, Range, Way
 from orderwire.aio.pubsub.link import Counters, Lane, Link
@@ -14,6 +15,7 @@ from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered
 from orderwire.aio.pubsub.streaming import PDU_BYTES_MAX
 from orderwire.kernel import (
     BufferFullError,
+    Destinations,
     Instant,
     LocalProtocolError,
     MessageTooLargeError,
@@ -30,6 +32,9 @@ FULL_BYTES = WAITING_BYTES_MAX // 2
 BURST_BYTES = 64 << 10
 """Packed datagrams are sent before the loop turns once there are so many bytes."""
 
+REPAIRS_MIN = 2
+"""A lost segment loses its whole PDU, so bursts exceed a datagram only with time for these."""
+
 _DATAGRAM = Via.DATAGRAM
 
 PduCallback = Callable[[ProcessId, memoryview, Instant], None]
@@ -44,6 +49,7 @@ class ChannelOwner(Protocol):
     clock: GroupClock
     session: int
     multicasts: bool
+    overhead_bytes: int
 
     def schedule(self, lane: Lane) -> None:
         """Send the lane's PDUs in the next event-loop iteration."""
@@ -165,8 +171,32 @@ class Channel:
 
     @property
     def fit(self) -> int:
-        """Bytes of one PDU that go into a datagram to any peer; 0 without peers."""
-        return max(0, self._group_fit - LENGTH_BYTES)
+        """`burst_bytes` for all peers."""
+        return self.burst_bytes(sum(1 << peer for peer in self._lanes))
+
+    def burst_bytes(self, destinations: int, lifetime_ns: int | None = None) -> int:
+        """Return how large a PDU of several messages should be now; 0 if no peer is addressed.
+
+        It is what the slowest path carries in a millisecond, from one datagram up to what one
+        system call sends. `lifetime_ns` is that of the messages, if it is not the channel's.
+        """
+        lifetime_ns = lifetime_ns or self.lifetime_ns
+        least = 0
+        for peer in members_of(Destinations(destinations)):
+            lane = self._lanes.get(peer)
+            if lane is not None:
+                size = self._burst_bytes(lane, lifetime_ns or NEVER)
+                least = min(least, size) if least else size
+        return least
+
+    def _burst_bytes(self, lane: Lane, lifetime_ns: int) -> int:
+        out, rtt_ns = lane.outbound, lane.link.trip.rtt_ns
+        count = 1
+        if lifetime_ns >= rtt_ns + REPAIRS_MIN * (rtt_ns + out.heartbeat_pause_ns):
+            content = out.fit - segments.EXTRA_BYTES
+            datagram = content + segments.HEADER_BYTES + self._endpoint.overhead_bytes
+            count = min(SEGMENTS_MAX, min(SEGMENTED_BYTES_MAX, out.flow.burst_bytes()) // datagram)
+        return count * content if count > 1 else out.fit - LENGTH_BYTES
 
     @property
     def attached(self) -> bool:
@@ -208,7 +238,7 @@ class Channel:
         out = lane.outbound
         size = len(data) + LENGTH_BYTES
         if via is not Via.DATAGRAM or size > out.fit:
-            self._send_alone(lane, data, deadline, samples)
+            self._send_alone(lane, data, deadline, via, samples)
             return
         if deadline is not out.deadline:
             self._open_until(lane, deadline)
@@ -465,8 +495,10 @@ class Channel:
     def _enqueue(self, lane: Lane, packet: Packet) -> None:
         out = lane.outbound
         out.enqueue(packet)
-        if packet.streamed:
-            lane.link.pump(lane, self._endpoint.clock.now())
+        if packet.streamed or packet.segments > 1:
+            now = self._endpoint.clock.now()
+            lane.link.pump(lane, now)
+            self._endpoint.watch(lane.link, now)
         if out.queue_bytes + out.large_bytes > FULL_BYTES and out.backlog > FULL_BYTES:
             self.full = True
             self.slow |= 1 << lane.link.peer
@@ -489,7 +521,16 @@ class Channel:
                 f"{WAITING_BYTES_MAX}: await drain()"
             )
 
-    def _send_alone(self, lane: Lane, data: bytes, deadline: Instant | None, samples: int) -> None:
+    def _segments_of(self, lane: Lane, size: int) -> int:
+        """Return into how many segments a PDU is cut, or 0 if it must use the stream."""
+        content = lane.outbound.fit - segments.EXTRA_BYTES
+        if size > min(LARGE_BYTES, content * segments.SEGMENTS_MAX):
+            return 0
+        return (size + content - 1) // content
+
+    def _send_alone(
+        self, lane: Lane, data: bytes, deadline: Instant | None, via: Via, samples: int
+    ) -> None:
         if len(data) > PDU_BYTES_MAX:
             raise MessageTooLargeError(
                 f"PDU of {len(data)} bytes is larger than PDU_BYTES_MAX = {PDU_BYTES_MAX}"
@@ -497,20 +538,22 @@ class Channel:
         self._check_waiting(lane)
         self.seal(lane)
         out = lane.outbound
-        endpoint = self._endpoint
+        count = self._segments_of(lane, len(data)) if via is _DATAGRAM else 0
         first = out.next_number
         told = self._deadline()
         until = told if deadline is None else min(told, self._own(deadline))
-        head = frames.data_head(lane.way, first, told, 1, frames.LONG, out.surplus, samples - 1)
+        flags = frames.LONG | frames.COUNTED
+        head = frames.data_head(lane.way, first, told, 1, flags, out.surplus, samples - 1)
         out.next_number = first + 1
         out.surplus += samples - 1
         self._counted |= samples > 1
         if isinstance(data, Gathered):
             head, data = head + bytes(data), data.body
-        packet = Packet(first, first, until, head, True, data)
+        packet = Packet(first, first, until, head, not count, data)
+        if count:
+            packet.divide(count, segments.HEADER_BYTES)
         packet.expires, packet.samples = told, samples
         self._enqueue(lane, packet)
-        endpoint.schedule(lane)
 
     def _seal_group(self) -> None:
         endpoint = self._endpoint

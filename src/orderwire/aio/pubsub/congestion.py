@@ -38,6 +38,14 @@ RATE_SAMPLES = 8
 OVERLOAD_LIFETIMES = 8
 """How long a flow counts as overloaded after it dropped a message."""
 
+BURST_NS = 1 * NS_PER_MS
+"""A burst of messages should occupy the path for no longer than this."""
+BURST_START_SEGMENTS = 10
+"""A path that has shown no limit gets bursts of at least TCP's initial window (RFC 6928)."""
+SLOW_BURSTS = 4
+PEAK_NS = 1 * NS_PER_S
+"""How long the highest measured rate, and a sign that the path is limited, are remembered."""
+
 NEVER = (1 << 63) - 1
 
 
@@ -56,6 +64,9 @@ class Flow:
         """The `Packet.expires` of the latest message."""
         self._lifetime_ns = lifetime_ns or 0
         self._segment = 1_500
+        self._peak_bytes = self._peak_until = 0
+        self._limited = False
+        self._limited_until = 0
         self._polls: deque[tuple[int, int, int]] = deque(maxlen=POLLS_MAX)
         self._unpolled = 0
         self._poll_at = 0
@@ -80,13 +91,27 @@ class Flow:
         self._segment = max(1_500, size)
         self.window = max(self.window, ALPHA_SEGMENTS * self._segment)
 
-    def sent(self, size: int, position: int, in_flight: int, now: int) -> bool:
+    def burst_bytes(self) -> int:
+        """Return what the path carries in BURST_NS.
+
+        A sender with little to send measures less than that, so a low rate counts only if the path
+        has queued or dropped.
+        """
+        if self._limited:
+            return max(1, self._peak_bytes)
+        return max(self._peak_bytes, BURST_START_SEGMENTS * self._segment)
+
+    def is_slow_for(self, size: int, now: int) -> bool:
+        """Whether the path is known to queue or drop much of this many bytes sent at once."""
+        return now < self._limited_until and size > SLOW_BURSTS * self._peak_bytes
+
+    def sent(self, size: int, position: int, in_flight: int, now: int, datagrams: int = 1) -> bool:
         """Record a send that ends at `position`; return whether to request an acknowledgement."""
         if self._base_ns >= TIMER_NS:  # at two windows per round trip, with a small burst
             earliest = now - max(TIMER_NS, self._base_ns >> 3)
             self.send_at = max(self.send_at, earliest) + size * self._base_ns // (2 * self.window)
         self._unpolled += size
-        self._sends += 1
+        self._sends += datagrams
         if self._unpolled < self.window >> 2 and now < self._poll_at:
             return False
         self._unpolled = 0
@@ -101,10 +126,16 @@ class Flow:
             return
         while polls and polls[0][0] <= position:
             _, sent_at, in_flight = polls.popleft()
-        rtt_ns = max(1, now - sent_at)
+        rtt_ns, previous_ns = max(1, now - sent_at), self.rtt_ns
         self._measure(rtt_ns, now)
         self._rates.append(in_flight / rtt_ns)
         allowed_ns = self._base_ns + TOLERANCE_NS + self._jitter_ns
+        carried = in_flight * BURST_NS // rtt_ns
+        if carried >= self._peak_bytes or now > self._peak_until:
+            self._peak_bytes, self._peak_until = carried, now + PEAK_NS
+        if min(rtt_ns, previous_ns) > allowed_ns:  # one long sample may be a lost report
+            self._limited_until = max(self._limited_until, now + PEAK_NS)
+        self._limited = now < self._limited_until
         target = 2 * in_flight  # slow start, while the path has no queue
         if rtt_ns > allowed_ns - TOLERANCE_NS // 2:
             target = in_flight * allowed_ns // rtt_ns
@@ -141,23 +172,25 @@ class Flow:
             self.window = (min(self.window, 2 * target) + target) >> 1
         self._round_began, self._round_target, self._round_rtt_ns = now, 0, NEVER
 
-    def lost(self, sent_at: int, now: int) -> None:
-        """Halve the window, once per round trip, if congestion caused this loss."""
-        self._losses += 1
-        heavy = False
-        if self._losses == LOSS_SAMPLES:
-            heavy = (
-                self.blocked
-                and self._sends < 2 * LOSS_SAMPLES
-                and self._jitter_ns < 4 * TOLERANCE_NS
-            )
+    def lost(self, sent_at: int, now: int, datagrams: int = 1, of: int = 1) -> None:
+        """Halve the window, once per round trip, if congestion caused this loss.
+
+        `datagrams` were lost `of` those that were sent together.
+        """
+        self._losses += datagrams
+        # A shallow queue takes the first few segments of a PDU and drops the rest.
+        heavy = LOSS_SAMPLES // 2 <= datagrams < of < 2 * datagrams and sent_at > self._reduced_at
+        if self._losses >= LOSS_SAMPLES:
+            heavy = heavy or (self.blocked and self._sends < 2 * self._losses)
             self._sends = self._losses = 0
+        heavy = heavy and self._jitter_ns < 4 * TOLERANCE_NS
         queued = (
             self._queue_ns > TIMER_NS // 2 + 2 * self._jitter_ns
             and self._backlog >= BACKLOG_SEGMENTS * self._segment
         )
         if heavy or (queued and sent_at > self._reduced_at):
             self._reduced_at, self._cautious_until = now, now + CAUTION_NS
+            self._limited, self._limited_until = True, self._cautious_until
             self.window = max(self.window >> 1, 2 * self._segment)
 
     def interrupted(self) -> None:

@@ -74,6 +74,9 @@ class Connections:
         self.name_of: Callable[[ProcessId], str] = str
         self.incompatible: dict[ProcessId, str] = {}
         """The members that use another wire version, each with an explanation."""
+        self.offer = version.Offer()
+        self.agreements: dict[ProcessId, version.Agreement] = {}
+        """The result of the last handshake with each member."""
         self.credentials: Credentials | None = None
         self.keyring: Keyring | None = None
         """Set together with `credentials`."""
@@ -230,11 +233,15 @@ class Connections:
         attempt = self._refused.get(peer, 0) + 1
         return attempt % _LEGACY_PROBE_EVERY == 0 and peer not in self.incompatible
 
-    def _check_version(self, stream: Stream, hello: memoryview) -> None:
-        """Refuse another wire version, and make both sides log that once."""
-        other = version.other_version(hello)
+    def _negotiate(self, stream: Stream, content: memoryview) -> tuple[Hello, version.Agreement]:
+        """Parse a hello. Without a common wire version, refuse it and make both sides log that."""
+        other = version.other_version(content)
         if other is None:
-            return
+            hello = Hello.decode(content)
+            agreement = self.offer.agree(hello.offer)
+            if agreement is not None:
+                return hello, agreement
+            other = hello.source, hello.offer.oldest
         peer, theirs = ProcessId(other[0]), other[1]
         known, address = self._addresses.get(peer), stream.address
         if known and address and known[0] == address[0] and peer not in self.incompatible:
@@ -249,7 +256,7 @@ class Connections:
         raise RemoteProtocolError(f"handshake of wire version {theirs}")
 
     def _say_hello(self, stream: Stream, to: ProcessId) -> None:
-        hello = Hello(self._me, self._session, self._known(to))
+        hello = Hello(self._me, self._session, self._known(to), self.offer)
         stream.send(FrameKind.HELLO, hello.encode())
 
     def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
@@ -283,8 +290,7 @@ class Connections:
             return
         if kind != FrameKind.HELLO:
             raise RemoteProtocolError(f"first frame is of kind {kind}, expected HELLO")
-        self._check_version(stream, content)
-        hello = Hello.decode(content)
+        hello, agreement = self._negotiate(stream, content)
         peer = ProcessId(hello.source)
         address = stream.address
         known = self._addresses.get(peer)
@@ -318,6 +324,7 @@ class Connections:
             old.abort()
             self._part(peer)
         self._streams[peer] = stream
+        self.agreements[peer] = agreement
         self._moved.discard(peer)
         self._unreachable.discard(peer)
         self._refused.pop(peer, None)

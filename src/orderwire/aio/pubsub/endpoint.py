@@ -30,6 +30,7 @@ from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind, Way
 from orderwire.aio.pubsub.link import WINDOW_BYTES_MAX, Counters, Lane, Link
 from orderwire.aio.pubsub.path import Path
 from orderwire.aio.pubsub.presence import Presence
+from orderwire.aio.pubsub.segments import Run
 from orderwire.aio.pubsub.stream import Hello
 from orderwire.kernel import NS_PER_S, Instant, LocalProtocolError, ProcessId, RemoteProtocolError
 
@@ -89,6 +90,7 @@ class Endpoint:
             received=self._received,
             drained=self._drained,
             now=clock.now,
+            merged=self._merged,
         )
         self.shorten_drain = self._udp.shorten_drain
         self.postpone_input = self._udp.postpone
@@ -159,7 +161,7 @@ class Endpoint:
         self.overhead_bytes = keyring.overhead_bytes
         for udp in (self._udp, self._group):
             if udp is not None:
-                udp.encrypt(keyring.protect, keyring.receive)
+                udp.encrypt(keyring.protect, keyring.receive, partial(keyring.merged, self._merged))
 
     def _join_group(self, udp: socket.socket, group: Address) -> None:
         interface = self.settings.multicast_interface
@@ -293,6 +295,7 @@ class Endpoint:
         return self._paths[peer].datagram_bytes - HEAD_BYTES - frames.COUNTS.size
 
     def _resize(self, link: Link) -> None:
+        link.has_udp = self._paths[link.peer].limit > 0
         for lane in link.lanes.values():
             self._channels[lane.channel].resize(lane, self._fit(link.peer))
 
@@ -483,6 +486,40 @@ class Endpoint:
         except (RemoteProtocolError, struct.error):
             link.malformed += 1
 
+    def _merged(
+        self, buffer: bytes | bytearray, end: int, stride: int, address: Address, arrived: Instant
+    ) -> None:
+        link, at = self._by_address.get(address), 0
+        while at < end:
+            taken = 1
+            if link is None or buffer[at] != frames.SEGMENT:
+                self._received(memoryview(buffer)[at : min(end, at + stride)], address, arrived)
+            else:
+                try:
+                    taken = self._segments(link, buffer, at, end, stride, arrived)
+                except RemoteProtocolError:
+                    link.malformed += 1
+            at += taken * stride
+
+    def _segments(
+        self, link: Link, buffer: bytes | bytearray, at: int, end: int, stride: int, now: Instant
+    ) -> int:
+        """Take the consecutive segments of one PDU, and return their number."""
+        run = Run(buffer, at, end, stride)
+        _, flags, source, number, _, session, target, first, last = HEAD.unpack_from(buffer, at)
+        if source != link.peer:
+            raise RemoteProtocolError(f"process {source} at the address of {link.peer}")
+        link.trip.unanswered = 0
+        lane = link.lanes.get(number)
+        if session != link.peer_session or target != self.session:
+            link.stale += len(run.parts)
+        elif lane is None or not self._channels[number].attached:
+            link.unclaimed += len(run.parts)
+        else:
+            self._touched[lane] = None
+            link.segments(lane, flags, first, last, run, now)
+        return len(run.parts)
+
     def _dispatch(self, link: Link, data: memoryview, arrived: Instant) -> None:
         kind, flags, source, number, count, session, target, first, last = HEAD.unpack_from(data)
         if source != link.peer:
@@ -498,6 +535,9 @@ class Endpoint:
                 link.data(lane, flags, count, first, last, data, HEAD_BYTES, arrived)
                 self._touched[lane] = None
                 return
+        if kind == frames.SEGMENT:
+            self._segments(link, bytes(data), 0, len(data), len(data), arrived)
+            return
         if kind == Kind.PING:
             link.answer(first)
             return
@@ -579,7 +619,7 @@ class Endpoint:
             channels[lane.way.channel] = None
             link = lane.link
             link.after_batch(lane, now)
-            if lane.inbound.gaps:
+            if lane.inbound.gaps or lane.inbound.assemblies:
                 self._arm(link, now)
         for number in channels:
             self._channels[number].settle()

@@ -12,11 +12,12 @@ Another incarnation of either drops it: copies are numbered from 0 between each 
                the head: count lengths (u16), then the PDUs.  Without PDUs it is a heartbeat:
                `first` is the number of the next copy.  With the flag NOTICE the PDUs are notices
                of these copies: what is left of them for who waits for them.
+    SEGMENT    a part of a PDU that exceeds a datagram; see `segments`.
     MULTICAST  as DATA, for several members: behind the head n times (member u16, target u64,
                first u64); in the head `first` is n and `target` 0.
     REPORT     what the reporter knows of the other's copies: all below `first` are settled; of
                those below `last` only the ranges are missing.  Behind the head: window u64,
-               count times (first u64, last u64, asked u8).
+               count times (first u64, last u64, n u8, `Range.asked` in n bytes).
     GONE       count ranges (first u64, last u64, 0 u8) that will never come (again).
     PING, PONG `first` is the pinger's monotonic clock.  Any incarnation answers.
     PROBE      tests the path with a datagram of `last` bytes; PROBED returns `first` and `last`.
@@ -60,6 +61,8 @@ STAMP = struct.Struct("<Q")
 
 RANGES_MAX = 64
 """Ranges in one REPORT or GONE."""
+_RANGES_BYTES_MAX = RANGES_MAX * 18
+_ASKED_BYTES_MAX = 32
 
 COUNT_MAX = 4_096
 """PDUs in one datagram."""
@@ -77,6 +80,7 @@ _LENGTHS: dict[int, struct.Struct] = {}
 class Kind(IntEnum):
     """What a datagram is; the values are unlikely first bytes of anything else."""
 
+    SEGMENT = 0xD0
     DATA = 0xD1
     MULTICAST = 0xD2
     REPORT = 0xD3
@@ -91,7 +95,7 @@ class Kind(IntEnum):
     SKIPPED = 0xDC
 
 
-DATA = Kind.DATA.value
+DATA, SEGMENT = Kind.DATA.value, Kind.SEGMENT.value
 """For the path of every message: reading an enum member is slow."""
 
 
@@ -112,7 +116,7 @@ class Range(NamedTuple):
     first: int
     last: int
     asked: int = 0
-    """Whether the reporter wants them again now."""
+    """What the reporter wants again now: 1 for all, or a set of one copy's segments times two."""
 
 
 def _lengths(count: int) -> struct.Struct:
@@ -301,16 +305,25 @@ class Report(NamedTuple):
 
 
 def report_datagram(way: Way, report: Report) -> bytes:
-    """Return a REPORT datagram; missing ranges beyond RANGES_MAX are left for the next one."""
-    missing, seen = report.missing, report.seen
-    if len(missing) > RANGES_MAX:
-        seen = missing[RANGES_MAX].first
-        missing = missing[:RANGES_MAX]
+    """Return a REPORT datagram; missing ranges that do not fit are left for the next one."""
+    seen, size = report.seen, 0
+    ranges: list[bytes] = []
+    for each in report.missing:
+        packed = _pack_range(each)
+        size += len(packed)
+        if len(ranges) == RANGES_MAX or size > _RANGES_BYTES_MAX:
+            seen = each.first
+            break
+        ranges.append(packed)
     source, session, target, channel = way
-    kind, count, settled = Kind.REPORT, len(missing), report.settled
+    kind, count, settled = Kind.REPORT, len(ranges), report.settled
     head = HEAD.pack(kind, 0, source, channel, count, session, target, settled, seen)
-    ranges = [_RANGE.pack(*each) for each in missing]
     return b"".join((head, _REPORT.pack(report.window), *ranges))
+
+
+def _pack_range(each: Range) -> bytes:
+    size = (each.asked.bit_length() + 7) // 8
+    return _RANGE.pack(each.first, each.last, size) + each.asked.to_bytes(size, "little")
 
 
 def parse_report(data: memoryview, count: int, settled: int, seen: int) -> Report:
@@ -331,7 +344,7 @@ def gone_datagram(way: Way, ranges: list[Range]) -> bytes:
     assert len(ranges) <= RANGES_MAX, f"{len(ranges)} ranges, at most {RANGES_MAX}"
     source, session, target, channel = way
     head = HEAD.pack(Kind.GONE, 0, source, channel, len(ranges), session, target, 0, 0)
-    return b"".join((head, *(_RANGE.pack(*each) for each in ranges)))
+    return b"".join((head, *map(_pack_range, ranges)))
 
 
 def parse_gone(data: memoryview, count: int) -> list[Range]:
@@ -344,9 +357,15 @@ def parse_gone(data: memoryview, count: int) -> list[Range]:
 
 
 def _parse_ranges(data: memoryview, at: int, count: int) -> list[Range]:
-    if count > RANGES_MAX or at + count * _RANGE.size != len(data):
-        raise RemoteProtocolError(
-            f"{count} ranges in {len(data)} bytes, expected at most {RANGES_MAX} of them and "
-            f"{at + count * _RANGE.size} bytes"
-        )
-    return [Range(*each) for each in _RANGE.iter_unpack(data[at:])]
+    if count > RANGES_MAX:
+        raise RemoteProtocolError(f"{count} ranges, expected at most {RANGES_MAX}")
+    ranges: list[Range] = []
+    while len(ranges) < count and at + _RANGE.size <= len(data):
+        first, last, size = _RANGE.unpack_from(data, at)
+        if size > _ASKED_BYTES_MAX:
+            raise RemoteProtocolError(f"set of {size} bytes, expected at most {_ASKED_BYTES_MAX}")
+        at += _RANGE.size + size
+        ranges.append(Range(first, last, int.from_bytes(data[at - size : at], "little")))
+    if len(ranges) != count or at != len(data):
+        raise RemoteProtocolError(f"{count} ranges do not fill a datagram of {len(data)} bytes")
+    return ranges

@@ -5,10 +5,11 @@ arrive before its deadline, and given up at the deadline or when the sender says
 No I/O and no clock: the link passes the time.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 
 from orderwire.aio.pubsub.frames import Range
+from orderwire.aio.pubsub.segments import Assembly, Run
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 GAPS_MAX = 1_024
@@ -28,6 +29,12 @@ REORDER_MEMORY_NS = 10 * NS_PER_S
 
 NOTICES_MAX = 256
 """Notices remembered, of copies that are missing."""
+
+ASSEMBLIES_MAX = 1_024
+ASSEMBLY_BYTES_MAX = 8 << 20
+"""Incomplete PDUs that are kept, and their sizes together: twice the largest window."""
+ASSEMBLY_NS_MIN = 200 * NS_PER_MS
+"""Time for the segments of a late PDU to arrive. The core must see it to notice a clock error."""
 
 ASK_PAUSE_MIN_NS = 1 * NS_PER_MS
 QUICK_ASKS = 16
@@ -88,6 +95,8 @@ class Inbound:
     """
 
     __slots__ = (
+        "assemblies",
+        "assembly_bytes",
         "expected",
         "gaps",
         "given_up",
@@ -104,6 +113,9 @@ class Inbound:
         """Every number from here on is new."""
         self.gaps: list[Gap] = []
         """Ascending, disjoint, all below `expected`."""
+        self.assemblies: dict[int, Assembly] = {}
+        """Incomplete PDUs by number, each in a gap or else `expected`."""
+        self.assembly_bytes = 0
         self.given_up: deque[Range] = deque(maxlen=GIVEN_UP_MAX)
         """The ranges given up last: a copy of them that comes after all is late, no duplicate."""
         self.notices: dict[int, bytes] = {}
@@ -133,6 +145,51 @@ class Inbound:
         self.expected, self.surplus = first, surplus
         return True
 
+    def is_missing(self, number: int) -> bool:
+        """Whether this copy has neither come nor been given up."""
+        return number >= self.expected or self._gap_of(number) is not None
+
+    def assemble(
+        self, number: int, run: Run, deadline: int, now: Instant, fastest_ns: int
+    ) -> bytes | None:
+        """Take segments of a missing copy, and return its PDU once that is complete.
+
+        Segments beyond the limits are dropped and come again. Raises RemoteProtocolError.
+        """
+        assembly = self.assemblies.get(number)
+        if assembly is None:
+            if len(run.parts) == run.count:
+                return b"".join(run.parts)
+            if (
+                len(self.assemblies) >= ASSEMBLIES_MAX
+                or self.assembly_bytes + run.size > ASSEMBLY_BYTES_MAX
+            ):
+                return None
+            assembly = Assembly(run, deadline and max(deadline, now + ASSEMBLY_NS_MIN))
+            self.assemblies[number] = assembly
+            self.assembly_bytes += run.size
+        gap = self._gap_of(number) if number < self.expected else None
+        if gap is not None:
+            self._note_arrival(gap, now, fastest_ns)
+        return assembly.add(run)
+
+    def discard(self, number: int) -> None:
+        """Forget the segments of this copy, if there are any."""
+        assembly = self.assemblies.pop(number, None)
+        if assembly is not None:
+            self.assembly_bytes -= assembly.size
+
+    def release(self, now: int = 0) -> None:
+        """Discard the segments of copies that were given up or are past their deadline."""
+        for number, assembly in list(self.assemblies.items()):
+            if 0 < assembly.deadline < now or not self.is_missing(number):
+                self.discard(number)
+
+    def _note_arrival(self, gap: Gap, now: Instant, fastest_ns: int) -> None:
+        """What comes sooner than an answer can, or was not asked for, was merely overtaken."""
+        if not gap.asks or now - gap.asked_at < fastest_ns * 3 // 4:
+            self.reordered_at = now
+
     def grace_ns(self, now: Instant, rtt_ns: int) -> int:
         """How long a gap that opens now may be mere reordering."""
         return max(ASK_GRACE_NS, rtt_ns // 4) if self._reorders(now) else 0
@@ -150,16 +207,12 @@ class Inbound:
     def fill(
         self, first: int, count: int, now: Instant, fastest_ns: int, surplus: int = 0
     ) -> list[int]:
-        """Take copies below `expected`; return the offsets of those that were missing.
-
-        What comes sooner than an answer can, or was not asked for, was merely overtaken.
-        """
+        """Take copies below `expected`; return the offsets of those that were missing."""
         last = first + count - 1
         at = bisect_right(self.gaps, first, key=_first_of) - 1
         if at >= 0 and first <= self.gaps[at].last:
             gap = self.gaps[at]
-            if not gap.asks or now - gap.asked_at < fastest_ns * 3 // 4:
-                self.reordered_at = now
+            self._note_arrival(gap, now, fastest_ns)
             if last <= gap.last:
                 gap.tally.surplus -= surplus
                 self._cut(at, first, last)
@@ -272,8 +325,9 @@ class Inbound:
 
         A copy is asked for only if the answer, one fast round trip later, can be in time.
         """
-        ranges = []
+        ranges: list[Range] = []
         asked = 0
+        incomplete = sorted(self.assemblies)
         pause = max(ASK_PAUSE_MIN_NS, rtt_ns + rtt_ns // 2)
         for gap in self.gaps:
             ask = gap.ask_at <= now
@@ -290,12 +344,22 @@ class Inbound:
                     max(ASK_PAUSE_MAX_NS, pause), pause << min(max(0, gap.asks - QUICK_ASKS), 16)
                 )
                 asked += gap.last - gap.first + 1
-            ranges.append(Range(gap.first, gap.last, int(ask)))
+            first = gap.first
+            if ask and incomplete:
+                low, high = bisect_left(incomplete, first), bisect_right(incomplete, gap.last)
+                for number in incomplete[low:high]:
+                    if first < number:
+                        ranges.append(Range(first, number - 1, 1))
+                    ranges.append(Range(number, number, self.assemblies[number].missing << 1))
+                    first = number + 1
+            if first <= gap.last:
+                ranges.append(Range(first, gap.last, int(ask)))
         return ranges, asked
 
     def next_due(self, fastest_ns: int) -> int | None:
         """When a gap is next to be asked for or given up."""
-        due: int | None = None
+        newest = self.assemblies.get(self.expected)
+        due = newest.deadline + 1 if newest is not None and newest.deadline else None
         for gap in self.gaps:
             at = gap.ask_at
             if gap.deadline and at + fastest_ns > gap.deadline:

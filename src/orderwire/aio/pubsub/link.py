@@ -12,12 +12,13 @@ from typing import Protocol
 
 import msgspec
 
-from orderwire.aio.pubsub import frames
+from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
 from orderwire.aio.pubsub.inbound import Inbound
 from orderwire.aio.pubsub.outbound import HEARTBEAT_PAUSE_MAX_NS, LOSSY_NS, Outbound, Packet
 from orderwire.aio.pubsub.roundtrip import RoundTrip
+from orderwire.aio.pubsub.segments import Run
 from orderwire.aio.pubsub.streaming import QUEUED_MAX, Reassembly
 from orderwire.kernel import NS_PER_S, Instant, ProcessId
 
@@ -215,6 +216,8 @@ class Link:
         self.lanes: dict[int, Lane] = {}
         self.trip = RoundTrip(silence_ns)
         self.window = WINDOW_BYTES_START
+        self.has_udp = True
+        """False while datagrams do not reach the peer and travel over the stream instead."""
         self.flight_cost = 0
         self.restarts = 0
         """How often the peer came back as a new incarnation."""
@@ -276,6 +279,8 @@ class Link:
                 or (out.stream.large and not packet.large)
             ):
                 break  # the receiver would have to hold it, and may run out of space or time
+            if packet.segments > 1 and self._prefers_stream(out, packet, now):
+                packet.use_stream()
             if packet.streamed:
                 if out.stream.queued >= QUEUED_MAX:
                     break
@@ -298,8 +303,12 @@ class Link:
             out.in_flight(packet, now)
             self.flight_cost += packet.cost
             size = packet.size
-            poll = flow.sent(size, out.unsent, out.flight_bytes, now) or self._fills_window(size)
-            batch.append(packet.datagram(poll))
+            poll = flow.sent(size, out.unsent, out.flight_bytes, now, packet.segments)
+            poll = poll or self._fills_window(size)
+            if packet.segments > 1:
+                batch += segments.cut(packet.data, packet.body, packet.segments, poll)
+            else:
+                batch.append(packet.datagram(poll))
             if lane.notice_credit < NOTICE_BYTES_MAX:
                 lane.notice_credit += size >> 3
             if now < out.lossy_until and lane.header_only is not None:
@@ -362,6 +371,15 @@ class Link:
                 out.heartbeat_pause_ns, out.steady_pause_ns, 2 * self.trip.rtt_ns
             )
         return True
+
+    def _prefers_stream(self, out: Outbound, packet: Packet, now: Instant) -> bool:
+        """Whether segments would flood a slow path. TCP sends them at the path's pace."""
+        size = len(packet.body)
+        return (
+            not self.has_udp
+            or out.flow.is_slow_for(size, now)
+            or out.stream.flow.is_slow_for(size, now)
+        )
 
     def _fills_window(self, size: int) -> bool:
         """Whether datagrams of this size could fill the window before the peer reports unasked."""
@@ -491,20 +509,67 @@ class Link:
         if flags & frames.POLL:
             lane.report_now = True
         pdus = frames.split(data, at, count, flags)
-        counters = lane.counters
         if flags & frames.NOTICE:
             self._noticed(lane, flags, first, deadline, pdus, arrived, before + surplus)
+        else:
+            self._accept(lane, first, deadline, pdus, before, surplus, len(data), arrived)
+
+    def segments(
+        self, lane: Lane, flags: int, number: int, deadline: int, run: Run, arrived: Instant
+    ) -> None:
+        """Take SEGMENT datagrams of one copy.  Raises RemoteProtocolError."""
+        inbound = lane.inbound
+        if deadline and self.clock_offset_ns:
+            deadline = max(1, deadline - self.clock_offset_ns)
+        pdu: bytes | None = b""  # of a duplicate, which is only counted
+        if not inbound.is_missing(number):
+            if not run.is_last:
+                return
+        elif number > inbound.expected and not self._skip(
+            lane, number, deadline, run.before, arrived
+        ):
+            lane.counters.refused += run.is_last
             return
+        else:
+            pdu = inbound.assemble(number, run, deadline, arrived, self.trip.fastest_ns)
+        if pdu is not None:
+            if flags & frames.POLL:
+                lane.report_now = True
+            pdus = [memoryview(pdu)]
+            self._accept(lane, number, deadline, pdus, run.before, run.surplus, run.size, arrived)
+        elif run.is_last and number == inbound.expected:
+            self._skip(lane, number + 1, deadline, run.before + run.surplus, arrived)
+
+    def _skip(self, lane: Lane, first: int, deadline: int, before: int, arrived: Instant) -> bool:
+        """Open a gap up to `first`; return False if there are too many."""
+        grace = lane.inbound.grace_ns(arrived, self.trip.rtt_ns)
+        opened = lane.inbound.skip_to(first, deadline, arrived, grace, before)
+        if opened and not grace:
+            lane.report_now = True
+        return opened
+
+    def _accept(
+        self,
+        lane: Lane,
+        first: int,
+        deadline: int,
+        pdus: list[memoryview],
+        before: int,
+        surplus: int,
+        size: int,
+        arrived: Instant,
+    ) -> None:
+        """Pass on those of the copies first … that are new."""
+        inbound, counters, count = lane.inbound, lane.counters, len(pdus)
+        if inbound.assemblies:
+            inbound.discard(first)
         if first == inbound.expected:
             inbound.expected, inbound.surplus = first + count, before + surplus
         elif first > inbound.expected:
-            grace = inbound.grace_ns(arrived, self.trip.rtt_ns)
-            if not inbound.skip_to(first, deadline, arrived, grace, before):
+            if not self._skip(lane, first, deadline, before, arrived):
                 counters.refused += count
                 return
             inbound.expected, inbound.surplus = first + count, before + surplus
-            if not grace:
-                lane.report_now = True
         elif inbound.splits_too_often(first, count):
             counters.refused += count
             return
@@ -524,7 +589,7 @@ class Link:
                 pdus = [pdus[index] for index in offsets]
                 if not pdus:
                     return
-        inbound.unreported_bytes += len(data)
+        inbound.unreported_bytes += size
         inbound.unreported_datagrams += 1
         counters.received += len(pdus)
         lane.receiver.take(self.peer, pdus, arrived)
@@ -583,18 +648,21 @@ class Link:
         self.pump(lane, now)
         lane.receiver.has_room()
 
-    def _resend(self, lane: Lane, packets: list[Packet], now: Instant) -> None:
-        batch = []
-        for packet in packets:
+    def _resend(self, lane: Lane, packets: list[tuple[Packet, int]], now: Instant) -> None:
+        batch: list[bytes] = []
+        flow = lane.outbound.flow
+        for packet, asked in packets:
             if packet.streamed:
                 if not self._stream_lost(lane, packet, now):
                     continue
                 lane.outbound.to_stream(packet)
             else:
-                flow = lane.outbound.flow
-                flow.lost(packet.sent_at, now)
                 lane.repairing_until = now + LOSSY_NS
-                batch.append(packet.datagram(flow.blocked))
+                if packet.segments > 1:
+                    batch += self._lost_segments(lane, packet, asked, now)
+                else:
+                    flow.lost(packet.sent_at, now)
+                    batch.append(packet.datagram(flow.blocked))
             packet.sends += 1
             packet.sent_at = now
             lane.counters.retransmitted += packet.samples
@@ -603,6 +671,18 @@ class Link:
             if now - self._cut_at > self.trip.rtt_ns:
                 self._cut_at = now
                 self.window = self._threshold = max(WINDOW_BYTES_MIN, self.window * 7 // 10)
+
+    def _lost_segments(self, lane: Lane, packet: Packet, asked: int, now: Instant) -> list[bytes]:
+        """Return the requested segments, or none if the stream takes the packet over."""
+        out = lane.outbound
+        lost = segments.cut(packet.data, packet.body, packet.segments, out.flow.blocked)
+        if not asked & 1:
+            lost = [each for bit, each in enumerate(lost, 1) if asked >> bit & 1]
+        out.flow.lost(packet.sent_at, now, len(lost), packet.segments)
+        if len(lost) > 2 and self._prefers_stream(out, packet, now):
+            self.flight_cost -= out.divert(packet)
+            return []
+        return lost
 
     def _stream_lost(self, lane: Lane, packet: Packet, now: Instant) -> bool:
         """Whether a missing message went over a stream that broke, or was not accepted."""
@@ -632,6 +712,7 @@ class Link:
         self.flight_cost -= lane.outbound.abandon()
         missing = [Range(gap.first, gap.last) for gap in lane.inbound.gaps]
         self._lose(lane, lane.inbound.gone(missing))
+        lane.inbound.discard(lane.inbound.expected)
         lane.receiver.has_room()
 
     def drop_unexpired(self, now: Instant) -> None:
@@ -650,6 +731,8 @@ class Link:
     def _lose(self, lane: Lane, lost: list[Range]) -> None:
         copies = sum(each.last - each.first + 1 for each in lost)
         samples, lane.inbound.surplus_lost = copies + lane.inbound.surplus_lost, 0
+        if lost:
+            lane.inbound.release()
         lane.counters.lost += copies
         lane.counters.lost_samples += samples
         if samples and lane.on_missed is not None:
@@ -704,6 +787,8 @@ class Link:
         self._paced_at = 0
         for lane in list(self.lanes.values()):
             inbound, outbound = lane.inbound, lane.outbound
+            if inbound.assemblies:
+                inbound.release(now)
             if inbound.gaps:
                 lost = inbound.give_up(now)
                 if lost:
@@ -761,7 +846,7 @@ class Link:
             due = min(due or NEVER, max(now, self._paced_at))
         for lane in self.lanes.values():
             for at in (
-                lane.inbound.next_due(self.trip.fastest_ns) if lane.inbound.gaps else None,
+                lane.inbound.next_due(self.trip.fastest_ns),
                 lane.outbound.heartbeat_due(self.trip.rtt_ns),
                 _expiry(lane.outbound, now),
             ):

@@ -1,7 +1,7 @@
 """The sending half of one channel of one link: numbers, packs, keeps until settled, sends again.
 
-PDUs of one loop turn are packed into datagrams.  A datagram is the unit that is sent, kept, asked
-for and sent again; it is kept until the peer has settled it or its deadline has passed.
+Small PDUs of one loop turn are packed into a datagram, and a larger PDU is cut into segments.
+Either is one packet, which is kept until the peer has settled it or its deadline has passed.
 No I/O and no clock: the link passes the time.
 """
 
@@ -20,6 +20,7 @@ from orderwire.aio.pubsub.frames import (
     readdressed,
 )
 from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet
+from orderwire.aio.pubsub.segments import HEADER_BYTES as SEGMENT_HEADER_BYTES
 from orderwire.aio.pubsub.streaming import StreamSender
 from orderwire.kernel import NS_PER_MS, Instant
 
@@ -151,7 +152,10 @@ class Outbound:
     def enqueue(self, packet: Packet) -> None:
         """Let a packed datagram wait for its turn."""
         self.queue.append(packet)
-        (self.stream.flow if packet.streamed else self.flow).newest = packet.expires
+        if not packet.streamed:
+            self.flow.newest = packet.expires
+        if packet.streamed or packet.segments > 1:
+            self.stream.flow.newest = packet.expires
         self._count_waiting(packet, packet.size)
 
     def _count_waiting(self, packet: Packet, size: int) -> None:
@@ -340,11 +344,11 @@ class Outbound:
 
     def take_report(
         self, report: Report, now: Instant, fastest_ns: int
-    ) -> tuple[int, list[Packet], list[Range]]:
+    ) -> tuple[int, list[tuple[Packet, int]], list[Range]]:
         """Forget what is settled, and what is missing and past its own deadline.
 
-        Returns the cost of what was forgotten, the datagrams to send again, and the ranges asked
-        for that will never come.
+        Returns the cost of what was forgotten, the packets to send again with their
+        `Range.asked`, and the ranges asked for that will never come.
         """
         self.settled = max(self.settled, min(report.settled, self.unsent))
         seen = min(report.seen, self.unsent)
@@ -355,7 +359,7 @@ class Outbound:
         flight = self.flight
         freed = 0
         kept: list[Packet] = []
-        again: list[Packet] = []
+        again: list[tuple[Packet, int]] = []
         at = 0
         while flight and flight[0].last < seen:
             packet = flight.popleft()
@@ -368,13 +372,37 @@ class Outbound:
                     self.flight_bytes -= packet.size
                 continue
             kept.append(packet)
+            asked = _asked(missing, at, packet)
+            if asked and not asked & 1 and packet.segments > 1:
+                freed += self._keep_segments(packet, asked.bit_count())
             if packet.sends > 1 and now - packet.sent_at < min(pause_ns, RESEND_PAUSE_MAX_NS):
                 continue
-            if _asked(missing, at, packet) and _may_go_again(packet, now, fastest_ns):
-                again.append(packet)
+            if asked and _may_go_again(packet, now, fastest_ns):
+                again.append((packet, asked))
         flight.extendleft(reversed(kept))
         self.flight_cost -= freed
         return freed, again, self._gone(missing, kept)
+
+    def _keep_segments(self, packet: Packet, count: int) -> int:
+        """Count only this many segments of a packet as in flight; return the cost freed."""
+        size = count * (len(packet.body) // packet.segments + SEGMENT_HEADER_BYTES)
+        if size >= packet.size:
+            return 0
+        freed = packet.cost - size - count * OVERHEAD_BYTES
+        self.flight_bytes -= packet.size - size
+        packet.size = size
+        packet.cost -= freed
+        return freed
+
+    def divert(self, packet: Packet) -> int:
+        """Move a segmented packet of `flight` to the stream; return the cost freed."""
+        freed = packet.cost
+        self.flight_cost -= freed
+        self.flight_bytes -= packet.size
+        packet.size = len(packet.data) + len(packet.body)
+        packet.use_stream()
+        self.to_stream(packet)
+        return freed
 
     def _gone(self, missing: list[Range], kept: list[Packet]) -> list[Range]:
         """Return which asked copies, of those sent once, are no longer kept."""
@@ -427,13 +455,13 @@ class Outbound:
             self.expired_heartbeats += 1
 
 
-def _asked(missing: list[Range], at: int, packet: Packet) -> bool:
-    """Whether any copy of this datagram is asked for; ranges before `at` end before it."""
+def _asked(missing: list[Range], at: int, packet: Packet) -> int:
+    """Return what is asked for of this packet; ranges before `at` end before it."""
     while at < len(missing) and missing[at].first <= packet.last:
         if missing[at].asked:
-            return True
+            return missing[at].asked
         at += 1
-    return False
+    return 0
 
 
 def _may_go_again(packet: Packet, now: Instant, fastest_ns: int) -> bool:

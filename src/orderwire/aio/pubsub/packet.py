@@ -6,7 +6,7 @@ OVERHEAD_BYTES = 768
 """Approximately what the kernel charges to a socket buffer for a datagram, besides its content."""
 
 LARGE_BYTES = 64 << 10
-"""Larger messages are sent one at a time, and smaller ones overtake them."""
+"""Larger messages use the stream, one at a time, and smaller ones overtake them."""
 
 
 class Gathered(bytes):
@@ -31,7 +31,7 @@ class Gathered(bytes):
 
 
 class Packet:
-    """One datagram, or one message for the stream."""
+    """One datagram, the segments of one PDU, or one message for the stream."""
 
     __slots__ = (
         "body",
@@ -44,6 +44,7 @@ class Packet:
         "last",
         "position",
         "samples",
+        "segments",
         "sends",
         "sent_at",
         "size",
@@ -67,11 +68,23 @@ class Packet:
         self.large = len(body) > LARGE_BYTES
         self.cost = 0 if streamed else self.size + OVERHEAD_BYTES
         """Its share of the peer's socket buffer."""
+        self.segments = 1
+        """The datagrams that carry it. Those that the peer has leave `size` and `cost`."""
         self.sends = 0
         self.sent_at = 0
         self.streamed = streamed
         self.position = 0
         """Bytes that the lane had streamed at the end of this packet; 0 while it is queued."""
+
+    def divide(self, segments: int, header_bytes: int) -> None:
+        """Let this many datagrams carry the body, each with a header of this size."""
+        self.segments = segments
+        self.size = len(self.body) + segments * header_bytes
+        self.cost = self.size + segments * OVERHEAD_BYTES
+
+    def use_stream(self) -> None:
+        """Let the stream carry it whole, instead of segments."""
+        self.streamed, self.segments, self.cost = True, 1, 0
 
     def datagram(self, poll: bool = False) -> bytes:
         """Return the whole datagram; with `poll`, it requests an acknowledgement."""

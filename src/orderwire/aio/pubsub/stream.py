@@ -11,10 +11,11 @@ from typing import Protocol, cast
 
 import msgspec
 
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.framing import FrameBuffer
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.keepalive import watch_silence
-from orderwire.aio.pubsub.version import MAGIC
+from orderwire.aio.pubsub.version import MAGIC, NEGOTIATING_VERSION, Offer
 from orderwire.aio.security.tls_layer import require_plaintext
 from orderwire.kernel import ProcessId, RemoteProtocolError
 
@@ -28,7 +29,7 @@ _JOINED_BYTES_MAX = 128 << 10
 """Beyond this, a second write costs less than a copy."""
 
 _LENGTH = struct.Struct("<IB")
-_HELLO = struct.Struct("<4sHQQ")
+_HELLO = struct.Struct("<3scHQQHQ")
 
 
 class FrameKind(IntEnum):
@@ -53,22 +54,32 @@ class Hello(msgspec.Struct, frozen=True):
     """Incarnation of the speaker: grows with every start."""
     known: int = 0
     """The first incarnation of the addressee that the speaker has met; 0: none."""
+    offer: Offer = msgspec.field(default_factory=Offer)
 
     def encode(self) -> bytes:
         """Return the content of a HELLO frame."""
-        return _HELLO.pack(MAGIC, self.source, self.session, self.known)
+        oldest, newest, features = self.offer
+        digit = b"%d" % oldest
+        return _HELLO.pack(b"OWS", digit, self.source, self.session, self.known, newest, features)
 
     @classmethod
     def decode(cls, data: memoryview) -> "Hello":
-        """Parse what `encode` wrote.  Raises RemoteProtocolError on anything else."""
-        if len(data) != _HELLO.size:
-            raise RemoteProtocolError(f"hello of {len(data)} bytes, expected {_HELLO.size}")
-        magic, source, session, known = _HELLO.unpack(data)
-        if magic != MAGIC:
-            raise RemoteProtocolError(f"hello begins with {magic!r}, expected {MAGIC!r}")
+        """Parse what `encode` wrote, ignoring fields that later releases append.
+
+        Raises RemoteProtocolError on anything else.
+        """
+        if len(data) < _HELLO.size:
+            raise RemoteProtocolError(f"hello of {len(data)} bytes, expected {_HELLO.size} or more")
+        magic, digit, source, session, known, newest, features = _HELLO.unpack_from(data)
+        if (
+            magic != b"OWS"
+            or not digit.isdigit()
+            or not NEGOTIATING_VERSION <= int(digit) <= newest
+        ):
+            raise RemoteProtocolError(f"hello begins with {magic + digit!r}, expected {MAGIC!r}")
         if not session:
             raise RemoteProtocolError(f"hello of process {source} without an incarnation")
-        return cls(source, session, known)
+        return cls(source, session, known, Offer(int(digit), newest, features))
 
 
 class StreamOwner(Protocol):
@@ -186,6 +197,7 @@ class Stream(asyncio.BufferedProtocol):
         """Remember the transport and tell the owner."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         if self._silence_s is not None:
+            close_on_fork(transport.get_extra_info("socket"))
             watch_silence(transport.get_extra_info("socket"), self._silence_s)
         self.host = (self.address or ("",))[0]
         self._owner.stream_opened(self)

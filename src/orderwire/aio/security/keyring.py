@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
 
-from orderwire.aio.net.datagram import Address
+from orderwire.aio.net.datagram import Address, Merged
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.security.records import (
     HEADER,
@@ -169,6 +169,27 @@ class Keyring:
         if session is not known:
             self._attach(address, session)
         self._received(memoryview(data), address, arrived)
+
+    def merged(
+        self,
+        received: Merged,
+        buffer: bytes | bytearray,
+        end: int,
+        stride: int,
+        address: Address,
+        arrived: Instant,
+    ) -> None:
+        """Take records that the kernel merged, and pass on those of equal size together."""
+        records, session = memoryview(buffer)[:end], self.sessions.get(address)
+        opened: list[bytes] = []
+        if session is not None and stride > OVERHEAD_BYTES and records[0] == UNICAST:
+            opener = session.openers[UNICAST].get(HEADER.unpack_from(records)[1])
+            opened = [] if opener is None else opener.open_run(records, stride)
+        if opened:
+            data = b"".join(opened)
+            received(data, len(data), stride - OVERHEAD_BYTES, address, arrived)
+        for at in range(len(opened) * stride, end, stride):
+            self.receive(records[at : at + stride], address, arrived)
 
     def _hold(self, record: memoryview, address: Address, arrived: Instant) -> None:
         if len(self._early) >= EARLY_MAX:

@@ -115,6 +115,19 @@ class Opener:
             self._seen |= 1 << age
         return data
 
+    def open_run(self, records: memoryview, stride: int) -> list[bytes]:
+        """Decrypt leading records of `stride` bytes, up to the first that is shorter or refused."""
+        opened: list[bytes] = []
+        for at in range(0, len(records) - OVERHEAD_BYTES + 1, stride):
+            _, _, number, length = HEADER.unpack_from(records, at)
+            data = self.open(records[at : at + stride], number, length)
+            if isinstance(data, str):
+                break
+            opened.append(data)
+            if length + OVERHEAD_BYTES != stride:
+                break
+        return opened
+
     def _derive(self, wanted: int) -> _Epoch | None:
         """Derive a later epoch, and discard those that have left the replay window."""
         if wanted > (self._highest >> EPOCH_BITS) + EPOCHS_AHEAD_MAX:

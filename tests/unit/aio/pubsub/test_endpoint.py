@@ -664,7 +664,7 @@ def test_strangers_on_the_listener_are_closed() -> None:
             for data in (
                 b"GET / HTTP/1.0\r\n\r\n",
                 b"\x03\x00\x00\x00\x01hi",
-                b"\x17\x00\x00\x00\x00OWS3\x09\x00\x01" + bytes(15),
+                b"\x21\x00\x00\x00\x00" + Hello(9, 1).encode(),
             ):
                 reader, writer = await asyncio.open_connection(*two.address)
                 writer.write(data)
