@@ -1,5 +1,6 @@
-"""`orderwire chaos`: real brokers under drawn faults, with clients, audited by Spark."""
+"""`orderwire chaos`: real brokers or participants under seeded faults, and an audit."""
 
+import shutil
 import statistics
 import sys
 import tempfile
@@ -12,9 +13,13 @@ from typing import Any
 
 import click
 import msgspec
+from click.core import ParameterSource
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.faults import FAULTS
+from orderwire.chaos.pubsub import plan
+from orderwire.chaos.pubsub import run as pubsub
+from orderwire.chaos.pubsub.checker import RULES
 from orderwire.chaos.run import TOPIC, ChaosResult, ChaosRun, ChaosSettings
 from orderwire.cli.audit_replication import audit_history, print_history
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
@@ -25,9 +30,35 @@ from orderwire.verify.replicated.invariants import Event
 from orderwire.verify.verdict import Verdict
 
 HISTORY = "history.parquet"
+_SHOWN_PER_ROUND = 10
+_OWN_OPTIONS = {
+    "broker": "mode partitions session_ms compaction transactions pause_ms history engine master",
+    "pubsub": "encryption first_round",
+}
 
 
 @click.command(epilog="Example:  orderwire chaos --mode active-active --rounds 20 --seed 7")
+@click.option(
+    "--workload",
+    default="broker",
+    show_default=True,
+    type=click.Choice(list(_OWN_OPTIONS)),
+    help="Test Kafka clients and replication (broker), or participants (pubsub).",
+)
+@click.option(
+    "--encryption",
+    default="both",
+    show_default=True,
+    type=click.Choice(["both", "on", "off"]),
+    help="pubsub: with both, even rounds are encrypted and run alongside the odd ones.",
+)
+@click.option(
+    "--first-round",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1),
+    help="pubsub: number of the first round, to repeat a round of an earlier run.",
+)
 @click.option(
     "--mode",
     default=Mode.ACTIVE_ACTIVE.value,
@@ -60,7 +91,7 @@ HISTORY = "history.parquet"
 @click.option(
     "--fault",
     multiple=True,
-    type=click.Choice(list(FAULTS)),
+    type=click.Choice(list(dict.fromkeys([*FAULTS, *plan.FAULTS]))),
     help="Inject only this kind of fault. Repeatable.",
 )
 @click.option(
@@ -123,14 +154,31 @@ def command(
     compaction: bool = True,
     transactions: bool | None = None,
     pause_ms: int = 30,
+    workload: str = "broker",
+    encryption: str = "both",
+    first_round: int = 1,
 ) -> None:
     """Inject random faults into a cluster and audit the result.
 
-    The cluster has three brokers, and a spare one if the faults include reassignments. Producers
-    (with and without idempotence, acks=1 and acks=all, keyed, transactional) and consumers record
-    their responses. The audit checks these and the brokers' files against the guarantees. The
-    slow-disk fault needs strace. Exit status: 0 if valid, 1 otherwise.
+    The broker workload has three brokers, and a spare one if the faults include reassignments.
+    Producers (with and without idempotence, acks=1 and acks=all, keyed, transactional) and
+    consumers record their responses. The audit checks these and the brokers' files against the
+    guarantees. The slow-disk fault needs strace.
+
+    The pubsub workload has four participants under `orderwire up --replicas 3`, with every order
+    and durability, and request/reply. It checks what they wrote, read and were notified of. Its
+    network faults need root and are skipped otherwise.
+
+    Exit status: 0 if valid, 1 otherwise.
     """
+    _check_options(workload, fault, data)
+    if workload == "pubsub":
+        options = {"rounds": rounds, "first_round": first_round, "seed": seed}
+        chosen = pubsub.Settings(
+            **options, faults=fault or plan.FAULTS, encryption=encryption, seconds_max=seconds
+        )
+        _run_pubsub(chosen, data, as_json=as_json)
+        return
     if transactions and Mode(mode) is not Mode.ACTIVE_STANDBY:
         raise click.UsageError(f"{mode} has no transactions; use --mode active-standby")
     settings = ChaosSettings(
@@ -151,8 +199,6 @@ def command(
         if folder is None:
             scratch = tempfile.TemporaryDirectory(prefix="orderwire-chaos-")
             folder = Path(stack.enter_context(scratch))
-        elif folder.exists() and any(folder.iterdir()):
-            raise click.UsageError(f"--data {folder} is not empty")
         began = time.monotonic()
         try:
             result = ChaosRun(settings, folder, progress).run()
@@ -177,6 +223,22 @@ def command(
             emit(line)
     if told["verdict"] is not Verdict.VALID:
         sys.exit(EXIT_FAILED)
+
+
+def _check_options(workload: str, faults: tuple[str, ...], data: Path | None) -> None:
+    context = click.get_current_context()
+    for other, names in _OWN_OPTIONS.items():
+        for name in names.split() if other != workload else ():
+            if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+                raise click.UsageError(f"--{name.replace('_', '-')} needs --workload {other}")
+    known = plan.FAULTS if workload == "pubsub" else FAULTS
+    for fault in faults:
+        if fault not in known:
+            raise click.UsageError(
+                f"the {workload} workload has no fault {fault}; choose from {', '.join(known)}"
+            )
+    if data is not None and data.exists() and any(data.iterdir()):
+        raise click.UsageError(f"--data {data} is not empty")
 
 
 def _keyed(run_id: str, histories: Mapping[int, list[Event]]) -> dict[Key, list[Event]]:
@@ -254,3 +316,65 @@ def lines(told: dict[str, Any]) -> list[str]:
     if told["odd"]:
         found.append(f"with these anomalies, the run is {told['verdict'].value}")
     return found
+
+
+def _run_pubsub(settings: pubsub.Settings, data: Path | None, *, as_json: bool) -> None:
+    """Run the pubsub workload. Without `data`, its files are kept only if it is not valid."""
+    folder = data or Path(tempfile.mkdtemp(prefix="orderwire-chaos-"))
+    began = time.monotonic()
+    keep = data is not None
+    try:
+        result = pubsub.run(settings, folder, progress)
+        invalid = [each for each in result.rounds if each.violations]
+        verdict = Verdict.INVALID if invalid else Verdict.UNKNOWN if result.odd else Verdict.VALID
+        keep |= verdict is not Verdict.VALID
+    except (OrderwireError, OSError) as error:
+        raise click.ClickException(str(error)) from error
+    finally:
+        if not keep:
+            shutil.rmtree(folder)
+    seconds = round(time.monotonic() - began, 1)
+    faults = Counter(fault.kind for each in result.rounds for fault in each.faults)
+    counts: Counter[str] = Counter()
+    for each in result.rounds:
+        counts.update(each.counts)
+    if as_json:
+        violations = [
+            {"round": each.number, **one._asdict()} for each in invalid for one in each.violations
+        ]
+        emit_json(
+            {
+                "verdict": verdict,
+                "rules": list(RULES),
+                "violations": violations,
+                "rounds": len(result.rounds),
+                "encrypted_rounds": sum(each.encrypted for each in result.rounds),
+                "faults": faults,
+                "skipped": result.skipped,
+                "seconds": seconds,
+                "exercised": counts,
+                "odd": result.odd,
+                "data": str(folder) if keep else None,
+            }
+        )
+    else:
+        for each in invalid:
+            for one in each.violations[:_SHOWN_PER_ROUND]:
+                emit(f"round {each.number}, {one.rule}: {one.text}")
+        emit(f"{len(result.rounds)} rounds in {seconds} s: {_listed(faults)}")
+        emit(_listed(counts))
+        for kind, why in result.skipped.items():
+            emit(f"skipped {kind}: {why}")
+        for text in result.odd:
+            emit(f"anomaly: {text}")
+        if verdict is not Verdict.VALID:
+            emit(f"histories and logs are in {folder}")
+        if invalid:
+            emit(f"to repeat a round, add: --first-round {invalid[0].number} --rounds 1")
+        emit(verdict.value)
+    if verdict is not Verdict.VALID:
+        sys.exit(EXIT_FAILED)
+
+
+def _listed(counts: Counter[str]) -> str:
+    return ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in sorted(counts.items()))

@@ -17,7 +17,7 @@ from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_until_stopped
 
 
 @server_command("up", epilog="Example:  orderwire up --data plant-data --replicas 3")
@@ -69,6 +69,7 @@ from orderwire.cli.running import first_of, run_until_stopped
     metavar="--OPTION=VALUE",
     help="Pass this option to `orderwire web`. Repeatable.",
 )
+@END_WITH_INPUT
 @click.option("--json", "as_json", is_flag=True, help="Print the addresses as JSON once ready.")
 def command(
     data: Path,
@@ -84,6 +85,7 @@ def command(
     web: str = CONSOLE_LISTEN,
     no_web: bool = False,
     web_options: tuple[str, ...] = (),
+    tied: bool = False,
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -95,6 +97,8 @@ def command(
         broker_options = ("--sasl=SCRAM-SHA-256", f"--users={users}", *broker_options)
 
     async def work(stop: asyncio.Event) -> int:
+        if tied:
+            end_with_input(asyncio.get_running_loop(), stop)
         split_address(web)
         host, port = await looked_up_ipv4(listen)
         if ipaddress.ip_address(host).is_unspecified:

@@ -1,0 +1,1 @@
+"""The publish/subscribe workload of `orderwire chaos`: real participants under seeded faults."""

@@ -1,0 +1,344 @@
+"""Checks the history of one round. It imports nothing from Orderwire.
+
+A history is a list of JSON objects. Each has a `kind`, a time `at` on the machine's monotonic
+clock, and the `process` that recorded it. A sample is identified by its writer's id and the counter
+`seq` in its payload. The payload also carries the vector clock of what its writer had read.
+
+| Kind | Fields |
+|---|---|
+| `writer`, `reader` | `id`, `channel`, `order`, `durability`, `domain`; `name`, `topics`; `late` |
+| `matched`, `ended` | `id`: a writer matched all readers; an endpoint raised an error or closed |
+| `write`, `rejected` | `writer`, `seq`; a write also `topic`, `key`, `clock`, `crc` |
+| `flushed` | `writer`, `topic`, `seq` |
+| `deliver` | `reader`, `writer`, `seq`, `topic`, `source`, `crc`, `replayed`, and two counts |
+| `drop`, `unreachable` | The arguments of `on_drop`; the `name` that `on_member` reported |
+| `request`, `handled`, `reply`, `unanswered` | `id`; `deadline`, `name`, `source` or `error` |
+| `gone`, `election`, `healed`, `error` | A process was killed; unclean election; faults ended |
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from graphlib import CycleError, TopologicalSorter
+from itertools import combinations, pairwise
+from typing import Any, NamedTuple, TypeAlias
+
+Event: TypeAlias = dict[str, Any]
+SampleId: TypeAlias = tuple[str, int]
+
+START_SLACK_S = 2.0
+"""How long after its deadline a handler may start: scheduling, and the error of group time."""
+_WRITER_REASONS = ("unsent", "unconfirmed")
+_CAUSAL_ORDERS = ("causal", "published", "total")
+_SHOWN_MAX = 6
+
+
+class Violation(NamedTuple):
+    """A broken rule."""
+
+    rule: str
+    text: str
+
+
+class History:
+    """The events of a round, indexed."""
+
+    def __init__(self, events: Iterable[Event]) -> None:
+        self.of: defaultdict[str, list[Event]] = defaultdict(list)
+        for event in events:
+            self.of[event["kind"]].append(event)
+        self.writers = {each["id"]: each for each in self.of["writer"]}
+        self.readers = {each["id"]: each for each in self.of["reader"]}
+        self.gone = {each["process"] for each in self.of["gone"]}
+        self.ended = {each["id"]: each["at"] for each in self.of["ended"]}
+        self.matched = {each["id"]: each["at"] for each in self.of["matched"]}
+        self.election_at = max((each["at"] for each in self.of["election"]), default=-1.0)
+        rejected = set(map(_id, self.of["rejected"]))
+        self.writes = {_id(each): each for each in self.of["write"] if _id(each) not in rejected}
+        self.streams: defaultdict[str, dict[str, list[Event]]] = defaultdict(dict)
+        """The writes by writer and topic."""
+        for write in self.writes.values():
+            self.streams[write["writer"]].setdefault(write["topic"], []).append(write)
+        self.flushed = {(each["writer"], each["topic"]): each["seq"] for each in self.of["flushed"]}
+        self.deliveries: defaultdict[str, list[Event]] = defaultdict(list)
+        self.received: defaultdict[str, set[SampleId]] = defaultdict(set)
+        for each in self.of["deliver"]:
+            if _id(each) in self.writes and _id(each) not in self.received[each["reader"]]:
+                self.deliveries[each["reader"]].append(each)
+                self.received[each["reader"]].add(_id(each))
+
+    def is_open(self, endpoint: Event) -> bool:
+        """Whether a writer or reader was still in use at the end."""
+        return endpoint["id"] not in self.ended and endpoint["process"] not in self.gone
+
+    def open_readers(self, durability: str) -> list[Event]:
+        """Return the readers of this durability that were still in use at the end."""
+        readers = self.readers.values()
+        return [each for each in readers if each["durability"] == durability and self.is_open(each)]
+
+    def streams_for(self, reader: Event) -> Iterator[tuple[Event, list[Event]]]:
+        """Yield each writer of the reader's channel with its writes, once per topic."""
+        for writer in self.writers.values():
+            if writer["channel"] == reader["channel"]:
+                for writes in self.streams[writer["id"]].values():
+                    yield writer, writes
+
+    def owed(self, reader: Event, writer: Event, writes: list[Event]) -> list[Event]:
+        """Return the volatile writes from the first one for which the reader was matched."""
+        matched_at = self.matched.get(writer["id"], -1.0)
+        received = self.received[reader["id"]]
+        for index, write in enumerate(writes):
+            if reader["at"] < matched_at < write["at"] or _id(write) in received:
+                return writes[index:]
+        return []
+
+    def missing(self, reader: Event, writes: list[Event]) -> list[Event]:
+        """Return the writes that the reader never received."""
+        return [each for each in writes if _id(each) not in self.received[reader["id"]]]
+
+    def skipped(self, reader: Event, writes: list[Event]) -> list[Event]:
+        """Return the missing writes that precede one that the reader received."""
+        received = self.received[reader["id"]]
+        last = max((each["seq"] for each in writes if _id(each) in received), default=0)
+        return [each for each in self.missing(reader, writes) if each["seq"] < last]
+
+    def reported_to_reader(self, reader: Event) -> int:
+        """Return how many losses `on_drop` or `Sample.dropped_before` reported, which overlap."""
+        counted = sum(
+            each["count"]
+            for each in self._drops(reader)
+            if each["reason"] not in _WRITER_REASONS
+            and each["channel"] in (None, reader["channel"])
+        )
+        return int(max(counted, sum(d["dropped_before"] for d in self.deliveries[reader["id"]])))
+
+    def reported_to_writer(self, writer: Event) -> int:
+        """Return how many losses `on_drop` reported, summed over the destinations."""
+        drops = self._drops(writer)
+        return sum(each["count"] for each in drops if each["reason"] in _WRITER_REASONS)
+
+    def _drops(self, endpoint: Event) -> list[Event]:
+        place = endpoint["process"], endpoint["domain"]
+        return [each for each in self.of["drop"] if (each["process"], each["domain"]) == place]
+
+
+def _id(event: Event) -> SampleId:
+    return event["writer"], event["seq"]
+
+
+def _named(events: list[Event]) -> str:
+    names = ", ".join(f"{each['writer']}#{each['seq']}" for each in events[:_SHOWN_MAX])
+    return names + (f" and {len(events) - _SHOWN_MAX} more" if len(events) > _SHOWN_MAX else "")
+
+
+def _duplicate(history: History) -> Iterator[str]:
+    counts = Counter((each["reader"], *_id(each)) for each in history.of["deliver"])
+    for (reader, writer, seq), count in counts.items():
+        if count > 1:
+            yield f"{reader} received {writer}#{seq} {count} times"
+
+
+def _integrity(history: History) -> Iterator[str]:
+    for each in history.of["deliver"]:
+        what = f"{each['reader']} received {_named([each])}"
+        if (write := history.writes.get(_id(each))) is None:
+            yield f"{what}, which no write accepted"
+            continue
+        writer = history.writers[each["writer"]]
+        if each["source"] != writer["name"]:
+            yield f"{what} with the source {each['source']!r}"
+        if each["topic"] != write["topic"]:
+            yield f"{what} on the topic {each['topic']!r}"
+        if writer["channel"] != history.readers[each["reader"]]["channel"]:
+            yield f"{what} without subscribing to it"
+        if each["crc"] != write["crc"]:
+            yield f"{what} with another payload, key or headers"
+
+
+def _ordered(history: History, reader: Event) -> list[Event]:
+    """Return the deliveries to which the order applies. Histories are merged only by time."""
+    deliveries = history.deliveries[reader["id"]]
+    return [d for d in deliveries if not (reader["durability"] == "transient" and d["replayed"])]
+
+
+def _order(history: History) -> Iterator[str]:
+    for reader in history.readers.values():
+        if reader["order"] == "unordered":
+            continue
+        seen: dict[str, tuple[int, Event]] = {}
+        inversions = 0
+        for each in _ordered(history, reader):
+            known, successor = seen.get(each["writer"], (0, each))
+            if known >= each["seq"] and (inversions := inversions + 1) > each["out_of_order"]:
+                yield f"{reader['id']} received {_named([each])} after {_named([successor])}"
+            clock = history.writes[_id(each)]["clock"] if reader["order"] in _CAUSAL_ORDERS else {}
+            for writer, seq in (clock | {each["writer"]: each["seq"]}).items():
+                if writer not in seen or seq > seen[writer][0]:
+                    seen[writer] = seq, each
+
+
+def _agreement(history: History) -> Iterator[str]:
+    graph: TopologicalSorter[SampleId] = TopologicalSorter()
+    for reader in history.readers.values():
+        deliveries = _ordered(history, reader)
+        if reader["order"] == "total" and not any(each["out_of_order"] for each in deliveries):
+            for earlier, later in pairwise(deliveries):
+                graph.add(_id(later), _id(earlier))
+    try:
+        graph.prepare()
+    except CycleError as error:
+        cycle = [history.writes[each] for each in error.args[1]]
+        yield f"the readers' orders form a cycle: {_named(cycle)}"
+
+
+def _total_gap(history: History) -> Iterator[str]:
+    survivors = history.open_readers("volatile")
+    stable = set().union(*(history.received[each["id"]] for each in survivors))
+    for reader in history.readers.values():
+        if (reader["order"], reader["durability"]) != ("total", "volatile"):
+            continue
+        for writer, writes in history.streams_for(reader):
+            owed = history.owed(reader, writer, writes)
+            missing = history.skipped(reader, owed)
+            if not missing and history.is_open(reader):
+                missing = history.missing(reader, owed)
+                if not history.is_open(writer):  # all survivors deliver its last samples, or none
+                    missing = [each for each in missing if _id(each) in stable]
+            if missing:
+                yield f"{reader['id']} missed {_named(missing)} as a member of the group"
+
+
+def _silent_loss(history: History) -> Iterator[str]:
+    """Counts name no sample, so look for readers that missed more than the counts can cover."""
+    unreachable = {(each["process"], each["name"]) for each in history.of["unreachable"]}
+    missed: defaultdict[str, dict[str, list[Event]]] = defaultdict(dict)
+    for reader in history.open_readers("volatile"):
+        for writer, writes in history.streams_for(reader) if reader["order"] != "total" else ():
+            if history.is_open(writer) or (reader["process"], writer["name"]) not in unreachable:
+                missing = history.missing(reader, history.owed(reader, writer, writes))
+                missed[reader["channel"]].setdefault(reader["id"], []).extend(missing)
+    for by_reader in missed.values():
+        sizes = range(1, len(by_reader) + 1)
+        for readers in (each for size in sizes for each in combinations(by_reader, size)):
+            samples = [write for reader in readers for write in by_reader[reader]]
+            covered = sum(history.reported_to_reader(history.readers[each]) for each in readers)
+            for writer_id, count in Counter(each["writer"] for each in samples).items():
+                covered += min(count, history.reported_to_writer(history.writers[writer_id]))
+            if covered < len(samples):
+                yield (
+                    f"{' and '.join(readers)} missed {len(samples)} samples, of which {covered} "
+                    f"were reported: {_named(samples)}"
+                )
+                break
+
+
+def _last_value(history: History) -> Iterator[str]:
+    for reader in history.open_readers("transient"):
+        values: dict[tuple[str, str, str], int] = {}
+        for each in history.deliveries[reader["id"]]:
+            place = each["writer"], each["topic"], history.writes[_id(each)]["key"]
+            if reader["order"] != "unordered" or each["seq"] > values.get(place, 0):
+                values[place] = each["seq"]
+        stale = [
+            last
+            for writer, writes in history.streams_for(reader)
+            if history.is_open(writer)
+            for key, last in {each["key"]: each for each in writes}.items()
+            if values.get((writer["id"], last["topic"], key)) != last["seq"]
+        ]
+        if stale:
+            yield f"{reader['id']} did not end with the last values {_named(stale)}"
+
+
+def _flushed(history: History) -> Iterator[str]:
+    for reader in history.open_readers("persistent"):
+        missing = [
+            each
+            for writer, writes in history.streams_for(reader)
+            for each in history.missing(reader, writes)
+            if each["seq"] <= history.flushed.get((writer["id"], each["topic"]), 0)
+            and each["at"] > history.election_at
+        ]
+        if missing:
+            yield f"{reader['id']} missed the flushed samples {_named(missing)}"
+
+
+def _log_hole(history: History) -> Iterator[str]:
+    for reader in history.open_readers("persistent"):
+        streams = history.streams_for(reader)
+        holes = [each for _, writes in streams for each in history.skipped(reader, writes)]
+        # A late reader sees only the log, which holds a prefix of each stream.
+        in_log = [each for each in holes if reader["late"] and each["at"] > history.election_at]
+        if in_log:
+            yield f"{reader['id']} read a log without {_named(in_log)}, but with later samples"
+        elif len(holes) > (reported := history.reported_to_reader(reader)):
+            yield f"{reader['id']} skipped {_named(holes)}, of which {reported} were reported"
+
+
+def _request(history: History) -> Iterator[str]:
+    deadlines = {each["id"]: each["deadline"] for each in history.of["request"]}
+    handled: dict[str, Event] = {}
+    for each in history.of["handled"]:
+        if each["id"] not in deadlines:
+            yield f"{each['process']} handled {each['id']}, which was never requested"
+        elif handled.setdefault(each["id"], each) is not each:
+            yield f"request {each['id']} ran twice"
+        elif (late_s := each["at"] - deadlines[each["id"]]) > START_SLACK_S:
+            yield f"{each['process']} started request {each['id']} {late_s:.1f} s after its timeout"
+    for each in history.of["reply"]:
+        responder = handled.get(each["id"], {}).get("name")
+        if (each["source"], each["text"]) != (responder, f"{each['id']} {responder}"):
+            yield f"request {each['id']} got the reply {each['text']!r} from {each['source']}"
+    for each in history.of["unanswered"]:
+        if each["error"] == "NoRespondersError" and each["id"] in handled:
+            yield f"request {each['id']} ran although it raised NoRespondersError"
+
+
+def unconnected(history: History) -> Iterator[str]:
+    """Yield the volatile topics and requesters that have not worked since the faults ended."""
+    healed_at = max((each["at"] for each in history.of["healed"]), default=-1.0)
+    for reader in history.open_readers("volatile"):
+        received = (history.writes[each] for each in history.received[reader["id"]])
+        fresh = {(each["writer"], each["topic"]) for each in received if each["at"] > healed_at}
+        for writer in history.writers.values():
+            if writer["channel"] == reader["channel"] and history.is_open(writer):
+                for topic in writer["topics"]:
+                    if (writer["id"], topic) not in fresh:
+                        yield f"{reader['id']} receives nothing from {writer['id']} on {topic}"
+    served = {each["process"] for each in history.of["reply"] if each["at"] > healed_at}
+    for process in sorted({each["process"] for each in history.of["request"]} - history.gone):
+        if process not in served:
+            yield f"{process} gets no replies"
+
+
+def _recovery(history: History) -> Iterator[str]:
+    for writer in filter(history.is_open, history.writers.values()):
+        for topic, writes in history.streams[writer["id"]].items():
+            if history.flushed.get((writer["id"], topic), 0) < writes[-1]["seq"]:
+                yield f"{writer['id']} cannot flush {topic}"
+
+
+def _error(history: History) -> Iterator[str]:
+    return (f"{each['process']}: {each['text']}" for each in history.of["error"])
+
+
+RULES: dict[str, Callable[[History], Iterator[str]]] = {
+    "duplicate": _duplicate,
+    "integrity": _integrity,
+    "order": _order,
+    "agreement": _agreement,
+    "total-gap": _total_gap,
+    "silent-loss": _silent_loss,
+    "last-value": _last_value,
+    "flushed": _flushed,
+    "log-hole": _log_hole,
+    "request": _request,
+    "recovery": _recovery,
+    "error": _error,
+}
+EVENTUAL = ("total-gap", "silent-loss", "last-value", "flushed", "log-hole", "recovery")
+"""Rules that further events can still satisfy."""
+
+
+def check(history: History) -> list[Violation]:
+    """Return the violations of all rules."""
+    return [Violation(name, text) for name, rule in RULES.items() for text in rule(history)]

@@ -1,0 +1,176 @@
+"""The faults. Each function returns once its fault has ended."""
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import combinations
+from random import Random
+
+from orderwire.chaos.pubsub.admin import SURVIVOR
+from orderwire.chaos.pubsub.member import REFUSED_BYTES
+from orderwire.chaos.pubsub.members import Members
+from orderwire.chaos.pubsub.plan import MEMBERS, SERVER, Fault, Plan
+from orderwire.chaos.pubsub.servers import BROKERS, send_signal, until
+
+_CHILD_S = 90.0
+_REGROWTH_SAMPLES = 60
+"""Per member and topic, so that a truncated log grows past the positions of its readers."""
+
+
+def kafka_topics(plan: Plan) -> list[str]:
+    """Return the Kafka topics of a round."""
+    persistent = [each for each in plan.channels if each.durability == "persistent"]
+    return [topic.replace("/", ".") for channel in persistent for topic in channel.topics]
+
+
+@contextmanager
+def _stopped(members: Members, name: str) -> Iterator[None]:
+    members.signal(name, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        members.signal(name, signal.SIGCONT)
+
+
+async def _kill(members: Members, fault: Fault, rng: Random) -> None:
+    members.kill(fault.member)
+    await asyncio.sleep(rng.choice((0, fault.seconds)))
+    members.start(fault.member)
+
+
+async def _stop(members: Members, fault: Fault, _: Random) -> None:
+    with _stopped(members, fault.member):
+        await asyncio.sleep(fault.seconds)
+
+
+async def _block(members: Members, fault: Fault, _: Random) -> None:
+    members.send(fault.member, "block", fault.seconds)
+    await asyncio.sleep(fault.seconds)
+
+
+async def _slow_reader(members: Members, fault: Fault, _: Random) -> None:
+    members.send(fault.member, "pause_reading", fault.seconds)
+    await asyncio.sleep(fault.seconds)
+
+
+async def _fork(members: Members, fault: Fault, _: Random) -> None:
+    parent = members.process(fault.member)
+    members.send(fault.member, "fork", _CHILD_S)
+
+    def over() -> bool:
+        events = members.events()
+        return any(e["kind"] in ("joined", "gone") and e["process"] == parent for e in events)
+
+    if not await until(over, _CHILD_S, 0.2):
+        members.journal.record("error", process=parent, text="its forked child does not exit")
+
+
+async def _clock(members: Members, fault: Fault, rng: Random) -> None:
+    """Step the wall clock either way, and the monotonic clock forward as a suspend does."""
+    wall_s = rng.choice((-1, 1)) * rng.choice((0.3, 30, 86_400))
+    members.wall_offsets_s[fault.member] = wall_s
+    members.send(fault.member, "step", wall_s, rng.choice((0, 0.2, 1.0)))
+    await asyncio.sleep(fault.seconds)
+
+
+async def _cut(members: Members, fault: Fault, rng: Random) -> None:
+    """Isolate one member, or cut up to three pairs of hosts, sometimes in one direction."""
+    network = members.servers.network
+    pairs = list(combinations((SERVER, *MEMBERS), 2))
+    if rng.random() < 0.25:
+        pairs = [pair for pair in pairs if fault.member in pair]
+    else:
+        pairs = rng.sample(pairs, rng.randint(1, 3))
+    with ExitStack() as stack:
+        for one, other in pairs:
+            directions = rng.sample([(one, other), (other, one)], 1 if rng.random() < 0.2 else 2)
+            for source, target in directions:
+                rule = f"ip saddr {network.addresses[source]} drop"
+                stack.enter_context(network.dropping(target, [rule]))
+                members.journal.record("cut", source=source, target=target)
+        await asyncio.sleep(fault.seconds)
+
+
+async def _loss(members: Members, fault: Fault, rng: Random) -> None:
+    rule = f"numgen random mod 100 < {rng.choice((2, 10, 30))} drop"
+    with ExitStack() as stack:
+        for host in (SERVER, *MEMBERS):
+            stack.enter_context(members.servers.network.dropping(host, [rule]))
+        await asyncio.sleep(fault.seconds)
+
+
+async def _rate(members: Members, fault: Fault, rng: Random) -> None:
+    with members.servers.network.limited(fault.member, rng.choice((200, 1_000, 5_000))):
+        await asyncio.sleep(fault.seconds)
+
+
+async def _kill_service(members: Members, fault: Fault, rng: Random) -> None:
+    """Kill a broker, the discovery server or the relay. `orderwire up` restarts it."""
+    relay = f"--group=r{members.plan.number}"
+    wanted = rng.choice((f"--node-id={rng.randrange(BROKERS)}", "bootstrap", relay))
+    for pid, command in members.servers.services().items():
+        if wanted in command:
+            send_signal(pid, signal.SIGKILL)
+            members.journal.record("killed", service=wanted)
+    await asyncio.sleep(fault.seconds)
+
+
+async def _restart_up(members: Members, _: Fault, rng: Random) -> None:
+    await members.servers.stop(rng.choice((signal.SIGTERM, signal.SIGKILL)))
+    await members.servers.start()
+
+
+async def _unclean_election(members: Members, fault: Fault, _: Random) -> None:
+    """Elect a replica that lacks acknowledged samples, while one member is stopped."""
+    servers, topics = members.servers, kafka_topics(members.plan)
+    await servers.admin("in-sync", topics)
+    behind = await servers.hold_down([SURVIVOR])
+    await servers.admin("out-of-sync", topics)
+    await asyncio.sleep(2)
+    with _stopped(members, fault.member):
+        ahead = await servers.hold_down([each for each in range(BROKERS) if each != SURVIVOR])
+        for pid in behind:
+            send_signal(pid, signal.SIGCONT)
+        await servers.admin("elect", topics)
+        members.journal.record("election")
+        for pid in ahead:
+            send_signal(pid, signal.SIGCONT)
+        await servers.admin("in-sync", topics)
+        for name in set(MEMBERS) - {fault.member}:
+            members.send(name, "burst", [0] * _REGROWTH_SAMPLES)
+        await asyncio.sleep(fault.seconds)
+
+
+async def _refuse_append(members: Members, fault: Fault, _: Random) -> None:
+    """Lower the topics' size limit behind a writer, which then exceeds it within a burst."""
+    topics = kafka_topics(members.plan)
+    await members.servers.admin("lower-limit", topics)
+    await asyncio.sleep(0.5)
+    members.send(fault.member, "burst", [0, 0, REFUSED_BYTES, 0, 0])
+    await asyncio.sleep(fault.seconds)
+    await members.servers.admin("restore-limit", topics)
+
+
+_FAULTS: dict[str, Callable[[Members, Fault, Random], Awaitable[None]]] = {
+    "kill": _kill,
+    "stop": _stop,
+    "block": _block,
+    "slow-reader": _slow_reader,
+    "fork": _fork,
+    "clock": _clock,
+    "cut": _cut,
+    "loss": _loss,
+    "rate": _rate,
+    "kill-service": _kill_service,
+    "restart-up": _restart_up,
+    "unclean-election": _unclean_election,
+    "refuse-append": _refuse_append,
+}
+
+
+async def inject(members: Members, fault: Fault) -> None:
+    """Wait for the fault's start, and run it."""
+    await asyncio.sleep(fault.start_s)
+    members.journal.record("fault", fault=fault.kind, member=fault.member)
+    await _FAULTS[fault.kind](members, fault, Random(fault.seed))

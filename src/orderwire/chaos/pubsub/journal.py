@@ -1,0 +1,44 @@
+"""The history of a round: one file of JSON lines per process."""
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+
+class Journal:
+    """Appends events without buffering, so that a killed process loses none."""
+
+    def __init__(self, folder: Path, process: str) -> None:
+        self.process = process
+        self._path = folder / f"{process}.jsonl"
+
+    def record(self, kind: str, **fields: Any) -> None:
+        """Append one event. Any thread may call this."""
+        event = {"kind": kind, "at": time.monotonic(), "process": self.process, **fields}
+        file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        try:
+            os.write(file, json.dumps(event).encode() + b"\n")
+        finally:
+            os.close(file)
+
+
+class Journals:
+    """Follows the files of all processes."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._offsets: dict[Path, int] = {}
+        self._events: list[dict[str, Any]] = []
+
+    def read(self) -> list[dict[str, Any]]:
+        """Return the events up to now. Every event's causes are among them."""
+        now = time.monotonic()
+        for path in self._folder.glob("*.jsonl"):
+            with path.open("rb") as file:
+                file.seek(self._offsets.get(path, 0))
+                *lines, partial = file.read().split(b"\n")
+                self._offsets[path] = file.tell() - len(partial)
+            self._events += map(json.loads, lines)
+        return [each for each in self._events if each["at"] < now]

@@ -1,0 +1,501 @@
+"""A member process: writes, reads and makes requests through the public API, and records it all.
+
+The argument is a `Spec` as JSON. Each line of input is a command, and the end of input closes the
+participant. One asyncio program drives both APIs: it makes the blocking calls in threads.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import itertools
+import json
+import logging
+import multiprocessing
+import os
+import sys
+import time
+import traceback
+import zlib
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import msgspec
+
+import orderwire as ow
+import orderwire.sync
+from orderwire.aio.net.clock import GroupClock
+from orderwire.chaos.pubsub.journal import Journal
+from orderwire.chaos.pubsub.plan import MEMBERS, Channel, Plan
+
+EXIT_REJOIN = 3
+"""The participant could not join or was excluded from discovery, so it needs a restart."""
+REFUSED_BYTES = 600_000
+LIFETIME_MS = 500
+_WRITE_PAUSE_S = 0.4
+_CALL_TIMEOUT_S = 1.0
+_REPLY_SHARE = 0.04
+"""Share of the received samples that trigger a write at once, which builds causal chains."""
+_SAMPLES_PER_KEY = 4
+_SIZES = {0: 80, 1_000: 12, 5_000: 5, 30_000: 2, 100_000: 1}
+_BURSTS = {1: 60, 2: 25, 4: 13, 30: 2}
+_TOTAL_BYTES_MAX = 40_000
+"""Larger persistent samples may be replayed out of order around a view change."""
+
+
+class Spec(msgspec.Struct, frozen=True):
+    """What a member needs to know."""
+
+    name: str
+    incarnation: int
+    plan: Plan
+    folder: str
+    options: dict[str, Any]
+    """Arguments of `Participant`, with `credentials` as paths."""
+    wall_offset_s: float = 0.0
+
+
+def _order(channel: Channel) -> ow.Order:
+    domain = channel.domain
+    return {
+        "unordered": ow.Unordered(domain=domain),
+        "fifo": ow.Fifo(domain=domain),
+        "causal": ow.DeltaCausal(lifetime_ms=LIFETIME_MS, domain=domain),
+        "published": ow.Published(
+            algorithm="kshemkalyani-singhal", lifetime_ms=LIFETIME_MS, domain=f"{domain}-published"
+        ),
+        "total": ow.SelectiveTotal(group=domain),
+    }[channel.order]
+
+
+def _durability(channel: Channel) -> ow.Durability:
+    kinds = {"volatile": ow.Volatile, "transient": ow.TransientLocal, "persistent": ow.Persistent}
+    return kinds[channel.durability]()
+
+
+def _options(spec: Spec) -> dict[str, Any]:
+    paths = spec.options.get("credentials")
+    return spec.options | ({"credentials": ow.Credentials.load(**paths)} if paths else {})
+
+
+def _crc(data: bytes, key: bytes | None, headers: Mapping[str, bytes] | None) -> int:
+    return zlib.crc32(repr((key, sorted((headers or {}).items()))).encode(), zlib.crc32(data))
+
+
+def _pick(rng: Random, weights: dict[int, int]) -> int:
+    return rng.choices(list(weights), list(weights.values()))[0]
+
+
+def _describe(channel: Channel) -> dict[str, str]:
+    return {
+        "channel": channel.name,
+        "order": channel.order,
+        "durability": channel.durability,
+        "domain": _order(channel).label,
+    }
+
+
+class _Source:
+    """One generation of a channel's writers, with its counter and vector clock."""
+
+    def __init__(self, journal: Journal, name: str, channel: Channel, generation: int) -> None:
+        self.id = f"{journal.process}/{channel.order}-{channel.durability}/w{generation}"
+        self.seq = 0
+        self.clock: dict[str, int] = {}
+        self.writers: dict[str, Any] = {}
+        self._journal = journal
+        journal.record("writer", id=self.id, name=name, topics=channel.topics, **_describe(channel))
+
+    def open(self, participant: Any, channel: Channel) -> None:
+        for name in channel.topics:
+            topic = ow.Topic(name, _order(channel), durability=_durability(channel))
+            self.writers[name] = participant.writer(topic)
+
+    def sample(
+        self, topic: str, size: int, key: bytes | None, headers: dict[str, bytes] | None
+    ) -> bytes:
+        """Record a write before it happens, and return its payload."""
+        self.seq += 1
+        fields = {"writer": self.id, "seq": self.seq, "clock": self.clock.copy()}
+        data = json.dumps(fields).encode() + b"\n" + Random(self.seq).randbytes(size)
+        crc = _crc(data, key, headers)
+        self._journal.record("write", topic=topic, key=key and key.decode(), crc=crc, **fields)
+        return data
+
+
+class _Flow:
+    """One member's writers and reader of a channel. It replaces those that raise."""
+
+    def __init__(self, member: "_Member", channel: Channel) -> None:
+        self.channel = channel
+        self.source: _Source
+        self._member = member
+        self._journal = member.journal
+        self._rng = Random(f"{member.spec.plan.seed}/{member.journal.process}/{channel.name}")
+        self._generations = itertools.count()
+        self._wake = asyncio.Event()
+        self._writing = asyncio.Lock()
+
+    async def open_writers(self) -> None:
+        member, channel = self._member, self.channel
+        source = _Source(self._journal, member.spec.name, channel, next(self._generations))
+        await member.call(source.open, member.participant, channel)
+        self.source = source
+
+    async def replace(self, source: _Source, error: Exception) -> None:
+        async with self._writing:
+            if source is self.source:
+                self._journal.record("ended", id=source.id, reason=repr(error))
+                for writer in source.writers.values():
+                    await self._member.call(writer.close)
+                await asyncio.sleep(_WRITE_PAUSE_S)
+                await self.open_writers()
+
+    async def keep_writing(self) -> None:
+        rng, channel = self._rng, self.channel
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(rng.expovariate(1 / _WRITE_PAUSE_S)):
+                    await self._wake.wait()
+            self._wake.clear()
+            if channel.durability in self._member.written:
+                sizes = [_pick(rng, _SIZES) for _ in range(_pick(rng, _BURSTS))]
+                if (channel.order, channel.durability) == ("total", "persistent"):
+                    sizes = [min(size, _TOTAL_BYTES_MAX) for size in sizes]
+                await self.write(sizes)
+
+    async def write(self, sizes: list[int], topic: str | None = None) -> None:
+        async with self._writing:
+            source = self.source
+            try:
+                await self._member.call(self._write, source, sizes, topic)
+            except (ow.BufferFullError, ow.MessageTooLargeError, TimeoutError):
+                return
+            except (ow.MembershipLostError, ow.PersistenceError) as error:
+                failure = error
+            else:
+                return
+        await self.replace(source, failure)
+
+    def _write(self, source: _Source, sizes: list[int], only: str | None) -> None:
+        rng, channel = self._rng, self.channel
+        # `Counters.late` counts a batch once, so orders with a lifetime write single samples.
+        batched = channel.order in ("unordered", "fifo", "total") and rng.random() < 0.2
+        for part in [sizes] if batched else [[size] for size in sizes]:
+            topic, first = only or rng.choice(channel.topics), source.seq + 1
+            keyed = channel.durability == "transient" or rng.random() < 0.3
+            key = b"k%d" % (first // _SAMPLES_PER_KEY) if keyed else None
+            headers = {"first": b"%d" % first} if rng.random() < 0.2 else None
+            payloads = [source.sample(topic, size, key, headers) for size in part]
+            options = {"timeout_s": _CALL_TIMEOUT_S} if self._member.blocking else {}
+            writer = source.writers[topic]
+            write, data = (writer.write_many, payloads) if batched else (writer.write, payloads[0])
+            try:
+                write(data, key=key, headers=headers, **options)
+            except Exception:
+                for seq in range(first, source.seq + 1):
+                    self._journal.record("rejected", writer=source.id, seq=seq)
+                raise
+
+    async def keep_flushing(self) -> None:
+        while True:
+            await asyncio.sleep(self._rng.uniform(0.3, 1.0))
+            async with self._writing:
+                source, seq = self.source, self.source.seq
+            try:
+                for topic, writer in source.writers.items():
+                    await self._member.call(writer.flush, _CALL_TIMEOUT_S)
+                    self._journal.record("flushed", writer=source.id, topic=topic, seq=seq)
+            except (TimeoutError, ow.MessagesDroppedError):
+                pass
+            except (ow.MembershipLostError, ow.PersistenceError) as error:
+                await self.replace(source, error)
+            except ow.ClosedError:
+                if source is self.source and not self._writing.locked():
+                    raise
+
+    async def keep_reading(self, *, late: bool = False) -> None:
+        member, channel = self._member, self.channel
+        options: dict[str, Any] = {"order": _order(channel), "durability": _durability(channel)}
+        if channel.durability == "persistent":
+            options["start"] = "earliest"
+        # Only a reader without a callback raises when it is excluded or the log fails.
+        may_raise = channel.order == "total" or channel.durability == "persistent"
+        while True:
+            name = f"{channel.order}-{channel.durability}/r{next(self._generations)}"
+            me = f"{self._journal.process}/{name}"
+            self._journal.record("reader", id=me, late=late, **_describe(channel))
+            if not may_raise and self._rng.random() < 0.5:
+                options["callback"] = lambda sample, me=me: self._receive(me, sample, 0)
+            reader = await member.call(member.participant.reader, f"{channel.name}/*", **options)
+            if "callback" in options:
+                return
+            try:
+                await (
+                    asyncio.to_thread(self._take, me, reader)
+                    if member.blocking
+                    else self._read(me, reader)
+                )
+            except (ow.MembershipLostError, ow.PersistenceError) as error:
+                self._journal.record("ended", id=me, reason=repr(error))
+                await member.call(reader.close)
+                await asyncio.sleep(_WRITE_PAUSE_S)
+            else:
+                self._journal.record("error", text=f"{me} was closed without an exception")
+                return
+
+    def _take(self, me: str, reader: ow.sync.Reader) -> None:
+        for sample in reader:
+            self._receive(me, sample, reader.counters.out_of_order)
+            if (pause_s := self._member.read_from - time.monotonic()) > 0:
+                time.sleep(pause_s)
+
+    async def _read(self, me: str, reader: ow.Reader) -> None:
+        async for sample in reader:
+            self._receive(me, sample, reader.counters.out_of_order)
+            if (pause_s := self._member.read_from - time.monotonic()) > 0:
+                await asyncio.sleep(pause_s)
+
+    def _receive(self, me: str, sample: ow.Sample, out_of_order: int) -> None:
+        try:
+            fields = json.loads(sample.data.partition(b"\n")[0])
+        except ValueError:
+            fields = {"writer": "unreadable", "seq": 0, "clock": {}}
+        self._journal.record(
+            "deliver",
+            reader=me,
+            writer=fields["writer"],
+            seq=fields["seq"],
+            topic=sample.topic,
+            source=sample.source,
+            crc=_crc(sample.data, sample.key, sample.headers),
+            replayed=sample.replayed,
+            dropped_before=sample.dropped_before,
+            out_of_order=out_of_order,
+        )
+        if sample.replayed and self.channel.durability == "transient":
+            return  # causality does not pass through a history
+        clock = self.source.clock
+        for writer, seq in (fields["clock"] | {fields["writer"]: fields["seq"]}).items():
+            clock[writer] = max(seq, clock.get(writer, 0))
+        if not sample.replayed and self._rng.random() < _REPLY_SHARE:
+            self._member.loop.call_soon_threadsafe(self._wake.set)
+
+
+class _Member:
+    """The participant and its tasks. Methods named `do_…` are the commands."""
+
+    def __init__(self, spec: Spec, journal: Journal) -> None:
+        self.spec = spec
+        self.journal = journal
+        self.blocking = spec.name in spec.plan.blocking
+        self.loop = asyncio.get_running_loop()
+        self.participant: Any = None
+        self.written: list[str] = []
+        """The durabilities that are being written."""
+        self.read_from = 0.0
+        self._flows = [_Flow(self, channel) for channel in spec.plan.channels]
+        self._service = f"r{spec.plan.number}/echo"
+        self._wall_ns, self._monotonic_ns = round(spec.wall_offset_s * 1e9), 0
+        self._tasks: list[asyncio.Task[None]] = []
+        self._done: asyncio.Future[None] = self.loop.create_future()
+
+    async def call(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Call a method of either API."""
+        if self.blocking:
+            return await asyncio.to_thread(function, *args, **options)
+        result = function(*args, **options)
+        return await result if inspect.isawaitable(result) else result
+
+    async def run(self) -> int:
+        self.loop.set_default_executor(ThreadPoolExecutor(64))
+        try:
+            await self._open()
+        except (TimeoutError, ConnectionError, ow.MembershipLostError):
+            traceback.print_exc()
+            return EXIT_REJOIN
+        for flow in self._flows:
+            for work in flow.keep_reading(), flow.keep_writing(), flow.keep_flushing():
+                self._start(work)
+        self._start(self._keep_requesting())
+        self._start(self._obey())
+        self.journal.record("opened")
+        try:
+            await self._done
+        except ow.MembershipLostError:
+            traceback.print_exc()
+            return EXIT_REJOIN
+        for task in self._tasks:
+            task.cancel()
+        await self.call(self.participant.close)
+        return 0
+
+    async def _open(self) -> None:
+        spec = self.spec
+        options = _options(spec) | {"on_drop": self._on_drop, "on_member": self._on_member}
+        if any((each.kind, each.member) == ("clock", spec.name) for each in spec.plan.faults):
+            options["clock"] = GroupClock(
+                wall_ns=lambda: time.time_ns() + self._wall_ns,
+                monotonic_ns=lambda: time.monotonic_ns() + self._monotonic_ns,
+            )
+        if self.blocking:
+            self.participant = await self.call(ow.sync.Participant, spec.name, **options)
+        else:
+            self.participant = await ow.Participant(spec.name, **options).__aenter__()
+        await self.call(self.participant.responder, self._service, self._handle)
+        for flow in self._flows:
+            await flow.open_writers()
+
+        async def block(sample: ow.Sample) -> None:  # on the event loop, with either API
+            time.sleep(float(sample.data))
+
+        own = ow.Topic(f"block/{self.journal.process}", ow.Unordered(domain="block"))
+        await self.call(self.participant.reader, own, callback=block)
+        self._blocker = await self.call(self.participant.writer, own)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        def finished(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) and not self._done.done():
+                self._done.set_exception(error)
+
+        self._tasks.append(self.loop.create_task(work))
+        self._tasks[-1].add_done_callback(finished)
+
+    async def _obey(self) -> None:
+        lines = asyncio.StreamReader()
+        await self.loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+        async for line in lines:
+            command, *arguments = json.loads(line)
+            self._start(getattr(self, f"do_{command}")(*arguments))
+        self._done.set_result(None)
+
+    def _on_drop(self, drop: ow.Dropped) -> None:
+        channel = drop.pattern and drop.pattern.removesuffix("/*")
+        self.journal.record(
+            "drop", reason=drop.reason, count=drop.count, domain=drop.domain, channel=channel
+        )
+
+    def _on_member(self, name: str, reachable: bool) -> None:
+        self.journal.record("reachable" if reachable else "unreachable", name=name)
+
+    def _handle(self, request: ow.Sample) -> bytes:
+        self.journal.record("handled", id=request.data.decode(), name=self.spec.name)
+        return f"{request.data.decode()} {self.spec.name}".encode()
+
+    async def _keep_requesting(self) -> None:
+        record = self.journal.record
+        for number in itertools.count():
+            await asyncio.sleep(_WRITE_PAUSE_S)
+            me = f"{self.journal.process}/q{number}"
+            record("request", id=me, deadline=time.monotonic() + _CALL_TIMEOUT_S)
+            try:
+                reply = await self.call(
+                    self.participant.request, self._service, me.encode(), timeout_s=_CALL_TIMEOUT_S
+                )
+            except (ow.RequestError, TimeoutError) as error:
+                record("unanswered", id=me, error=type(error).__name__)
+            else:
+                record("reply", id=me, source=reply.source, text=reply.data.decode())
+
+    async def do_match(self) -> None:
+        for flow in self._flows:
+            while True:
+                source = flow.source
+                try:
+                    for writer in source.writers.values():
+                        await self.call(writer.wait_matched, len(MEMBERS))
+                    break
+                except (ow.MembershipLostError, ow.ClosedError) as error:
+                    await flow.replace(source, error)
+            self.journal.record("matched", id=source.id)
+        self.journal.record("ready")
+
+    async def do_write(self, durabilities: list[str]) -> None:
+        self.written = durabilities
+
+    async def do_burst(self, sizes: list[int]) -> None:
+        """Write these payload sizes to every persistent topic."""
+        for flow in self._flows:
+            for topic in flow.channel.topics if flow.channel.durability == "persistent" else ():
+                await flow.write(sizes, topic)
+
+    async def do_read_late(self) -> None:
+        for flow in self._flows:
+            if flow.channel.durability != "volatile":
+                self._start(flow.keep_reading(late=True))
+        await asyncio.sleep(0)
+        self.journal.record("reading")
+
+    async def do_block(self, seconds: float) -> None:
+        await self.call(self._blocker.write, b"%f" % seconds)
+
+    async def do_pause_reading(self, seconds: float) -> None:
+        self.read_from = time.monotonic() + seconds
+
+    async def do_step(self, wall_s: float, monotonic_s: float) -> None:
+        self._wall_ns += round(wall_s * 1e9)
+        self._monotonic_ns += round(monotonic_s * 1e9)
+
+    async def do_fork(self, seconds: float) -> None:
+        """Fork a child that only inherits the descriptors, and one that writes and exits."""
+        context = multiprocessing.get_context("fork")
+        context.Process(target=time.sleep, args=(seconds,), daemon=True).start()
+        journal = Journal(Path(self.spec.folder), f"child@{self.journal.process}")
+        channel = next(
+            each
+            for each in self.spec.plan.channels
+            if each.durability == "persistent" and each.order != "total"
+        )
+        source = _Source(journal, f"child@{self.spec.name}", channel, 0)
+        journal.record("ended", id=source.id, reason="it exits without closing")
+        warned = context.Event()
+        child = context.Process(target=_child, args=(self.spec, channel, source, warned))
+        child.start()
+        await asyncio.to_thread(child.join)
+        if child.exitcode not in (0, EXIT_REJOIN):
+            journal.record("error", text=f"exited with status {child.exitcode}")
+        elif child.exitcode == 0 and not warned.is_set():
+            journal.record("flushed", writer=source.id, topic=channel.topics[0], seq=sys.maxsize)
+        self.journal.record("joined")
+
+
+def _child(spec: Spec, channel: Channel, source: _Source, warned: Any) -> None:
+    """An unclosed participant must flush at exit, or log that samples are unacknowledged."""
+
+    class Watch(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if "acknowledged" in record.getMessage():
+                warned.set()
+
+    logging.getLogger().addHandler(Watch(logging.WARNING))
+    try:
+        source.open(ow.sync.Participant(f"child@{spec.name}", **_options(spec)), channel)
+    except (TimeoutError, ConnectionError, ow.MembershipLostError):
+        sys.exit(EXIT_REJOIN)
+    topic = channel.topics[0]
+    for _ in range(5):
+        source.writers[topic].write(source.sample(topic, 0, None, None))
+
+
+def main() -> None:
+    """Run one member."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    spec = msgspec.json.decode(sys.argv[1], type=Spec)
+    journal = Journal(Path(spec.folder), f"{spec.name}.{spec.incarnation}")
+
+    async def run() -> None:
+        try:
+            status = await _Member(spec, journal).run()
+        except Exception as error:
+            traceback.print_exc()
+            journal.record("error", text=f"unexpected {error!r}")
+            status = 1
+        os._exit(status)  # threads may still wait in blocking calls
+
+    asyncio.run(run())
+
+
+if __name__ == "__main__":
+    main()

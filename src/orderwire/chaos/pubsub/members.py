@@ -1,0 +1,109 @@
+"""The member processes of one round."""
+
+import json
+import signal
+import subprocess
+import sys
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from orderwire.aio.child_process import kill_group, reap
+from orderwire.chaos.pubsub.journal import Journal, Journals
+from orderwire.chaos.pubsub.member import EXIT_REJOIN, Spec
+from orderwire.chaos.pubsub.plan import MEMBERS, Plan
+from orderwire.chaos.pubsub.servers import Servers, until
+
+_CLOSE_S = 60.0
+
+
+class Members:
+    """Starts, commands and restarts the members, and collects their events."""
+
+    def __init__(self, plan: Plan, servers: Servers, folder: Path) -> None:
+        folder.mkdir()
+        self.plan = plan
+        self.servers = servers
+        self.journal = Journal(folder, "run")
+        self.events = Journals(folder).read
+        self.wall_offsets_s: dict[str, float] = {}
+        self._folder = folder
+        self._written: list[str] = []
+        self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._started: list[subprocess.Popen[bytes]] = []
+        self._incarnations: Counter[str] = Counter()
+
+    def process(self, name: str) -> str:
+        """Return the name of a member's current incarnation in the history."""
+        return f"{name}.{self._incarnations[name]}"
+
+    def start(self, name: str) -> None:
+        """Start a new incarnation."""
+        self._incarnations[name] += 1
+        options, offset_s = self.servers.participant_options(name), self.wall_offsets_s.get(name, 0)
+        spec = Spec(name, self._incarnations[name], self.plan, str(self._folder), options, offset_s)
+        module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.member")
+        command = [*module, msgspec.json.encode(spec).decode()]
+        log = self._folder / f"{self.process(name)}.log"
+        process = self.servers.spawn(name, command, log, stdin=subprocess.PIPE, bufsize=0)
+        self._running[name] = process
+        self._started.append(process)
+        self.send(name, "write", self._written)
+
+    def send(self, name: str, *command: Any) -> None:
+        """Send a command, unless the member is down."""
+        if (process := self._running.get(name)) and process.stdin:
+            with suppress(BrokenPipeError):
+                process.stdin.write(json.dumps(command).encode() + b"\n")
+
+    def write(self, *durabilities: str) -> None:
+        """Let all members, and later incarnations, write only topics of these durabilities."""
+        self._written = list(durabilities)
+        for name in MEMBERS:
+            self.send(name, "write", durabilities)
+
+    def signal(self, name: str, number: signal.Signals) -> None:
+        """Signal a member, unless it is down."""
+        if process := self._running.get(name):
+            process.send_signal(number)
+
+    def kill(self, name: str) -> None:
+        """Kill a member, but not its children."""
+        reap(self._running.pop(name))
+        self.journal.record("gone", process=self.process(name))
+
+    def revive(self) -> None:
+        """Restart the members that exited by themselves."""
+        for name, process in list(self._running.items()):
+            if (status := process.poll()) is not None:
+                if status != EXIT_REJOIN:
+                    self._failed(name, f"exited with status {status}")
+                self.kill(name)
+                self.start(name)
+
+    def lacking(self, kind: str) -> list[str]:
+        """Return the current incarnations that have recorded no event of this kind."""
+        found = {each["process"] for each in self.events() if each["kind"] == kind}
+        return [process for process in map(self.process, MEMBERS) if process not in found]
+
+    async def close(self) -> None:
+        """Let the members close their participants."""
+        for process in self._running.values():
+            assert process.stdin is not None
+            process.stdin.close()
+        await until(lambda: all(p.poll() is not None for p in self._running.values()), _CLOSE_S)
+        for name, process in self._running.items():
+            if (status := process.poll()) not in (0, EXIT_REJOIN):
+                self._failed(name, f"exited with status {status}" if status else "does not close")
+
+    def destroy(self) -> None:
+        """Kill all members and their children."""
+        for process in self._started:
+            kill_group(process.pid)
+            reap(process)
+
+    def _failed(self, name: str, text: str) -> None:
+        self.journal.record("error", process=self.process(name), text=text)

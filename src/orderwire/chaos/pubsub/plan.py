@@ -1,0 +1,92 @@
+"""What a round does, as a function of the seed and the round's number."""
+
+from collections.abc import Sequence
+from random import Random
+
+import msgspec
+
+from orderwire.kernel import stream
+
+MEMBERS = ("ana", "ben", "carl", "dora")
+SERVER = "server"
+ORDERS = ("unordered", "fifo", "causal", "published", "total")
+DURABILITIES = ("volatile", "transient", "persistent")
+TOPICS_PER_CHANNEL = 2
+
+MEMBER_FAULTS = ("kill", "stop", "block", "slow-reader", "fork", "clock")
+NETWORK_FAULTS = ("cut", "loss", "rate")
+SERVER_FAULTS = ("kill-service", "restart-up", "unclean-election", "refuse-append")
+"""At most one of these runs in a round."""
+FAULTS = MEMBER_FAULTS + NETWORK_FAULTS + SERVER_FAULTS
+
+_DURATIONS_S = {(1, 5): 70, (11, 16): 25, (16, 40): 5}
+"""Weights of ranges. Failure detection takes 10 s, so only the longer ones remove a member."""
+
+
+class Channel(msgspec.Struct, frozen=True):
+    """Topics with one order and durability, which each member writes and reads with a pattern."""
+
+    name: str
+    order: str
+    durability: str
+    domain: str
+
+    @property
+    def topics(self) -> list[str]:
+        """The topic names."""
+        return [f"{self.name}/{index}" for index in range(TOPICS_PER_CHANNEL)]
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """One fault. `seed` decides its details."""
+
+    kind: str
+    member: str
+    start_s: float
+    seconds: float
+    seed: int
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """One round."""
+
+    number: int
+    seed: int
+    channels: list[Channel]
+    blocking: list[str]
+    """The members that use `orderwire.sync`."""
+    faults: list[Fault]
+    cooldown_s: float
+    """How long durable topics are written after the faults. Later samples can hide a lost one."""
+
+
+def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
+    """Return a round with up to three overlapping faults. Each kind takes a turn as the first."""
+    turn, position = divmod(number - 1, len(kinds))
+    first = stream(seed, f"turn-{turn}").sample(kinds, len(kinds))[position]
+    rng = stream(seed, f"round-{number}")
+    others = [kind for kind in kinds if kind != first and kind not in SERVER_FAULTS]
+    chosen = [first, *rng.sample(others, min(len(others), rng.randrange(3)))]
+    pairs = [(order, each) for each in DURABILITIES for order in rng.sample(ORDERS, 2)]
+    shared = rng.random() < 0.3  # drops are counted per domain, so separate ones check more exactly
+    channels = [
+        Channel(
+            f"r{number}/{order}-{durability}",
+            order,
+            durability,
+            f"r{number}" if shared or order == "total" else f"r{number}-{durability}",
+        )
+        for order, durability in dict.fromkeys([*pairs, ("total", "volatile")])
+    ]
+    faults = [_fault(rng, kind) for kind in chosen]
+    blocking = sorted(rng.sample(MEMBERS, len(MEMBERS) // 2))
+    return Plan(number, rng.getrandbits(32), channels, blocking, faults, rng.choice((0.0, 1.0)))
+
+
+def _fault(rng: Random, kind: str) -> Fault:
+    ranges = list(_DURATIONS_S)
+    (limits,) = rng.choices(ranges, list(_DURATIONS_S.values()))
+    if kind not in ("stop", "block", "cut"):
+        limits = ranges[0]
+    start_s, seconds = round(rng.uniform(0.5, 2.5), 1), round(rng.uniform(*limits), 1)
+    return Fault(kind, rng.choice(MEMBERS), start_s, seconds, rng.getrandbits(32))

@@ -1,0 +1,208 @@
+"""Runs rounds: start the members, inject faults, let everything settle, and check the history."""
+
+import asyncio
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import msgspec
+
+from orderwire.chaos.pubsub import checker, network
+from orderwire.chaos.pubsub.checker import History, Violation
+from orderwire.chaos.pubsub.faults import inject, kafka_topics
+from orderwire.chaos.pubsub.members import Members
+from orderwire.chaos.pubsub.plan import (
+    DURABILITIES,
+    FAULTS,
+    MEMBERS,
+    NETWORK_FAULTS,
+    SERVER,
+    Fault,
+    Plan,
+    draw,
+)
+from orderwire.chaos.pubsub.servers import Servers, until
+from orderwire.chaos.status import ChaosFailed
+
+SETTLE_S = 60.0
+"""Time for the members to match, to reconnect after the faults, and to catch up."""
+_POLL_S = 0.4
+_PROC_FAULTS = ("kill-service", "unclean-election")
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What to run."""
+
+    rounds: int = 20
+    first_round: int = 1
+    seed: int = 1
+    faults: tuple[str, ...] = FAULTS
+    encryption: str = "both"
+    """`on`, `off`, or `both`: even rounds are encrypted, and run alongside the odd ones."""
+    seconds_max: float = 3_600.0
+
+
+class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of one round."""
+
+    number: int
+    encrypted: bool
+    faults: list[Fault]
+    seconds: float
+    counts: dict[str, int]
+    violations: list[Violation]
+
+
+class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a run."""
+
+    rounds: list[RoundResult]
+    skipped: dict[str, str]
+    """Why each unavailable fault was left out."""
+    odd: list[str]
+    """Failures of the run itself, such as servers that did not start."""
+
+
+def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Result:
+    """Run the rounds. The histories and logs of invalid rounds stay in `folder`."""
+    problem = network.obstacle()
+    unavailable = dict.fromkeys(NETWORK_FAULTS, problem) if problem else {}
+    if not Path("/proc/self/stat").exists():
+        unavailable |= dict.fromkeys(_PROC_FAULTS, "finding the services needs Linux's /proc")
+    skipped = {kind: why for kind, why in unavailable.items() if kind in settings.faults}
+    kinds = [kind for kind in FAULTS if kind in settings.faults and kind not in skipped]
+    for kind, why in skipped.items():
+        progress(f"skipping the fault {kind}: {why}")
+    if not kinds:
+        raise ChaosFailed("none of the requested faults is available")
+    result = Result(rounds=[], skipped=skipped, odd=[])
+    deadline = time.monotonic() + settings.seconds_max
+
+    async def deployment(plans: Sequence[Plan], *, encrypted: bool) -> None:
+        own = folder.absolute() / ("encrypted" if encrypted else "plain")
+        own.mkdir(parents=True)
+        with ExitStack() as stack:
+            hosts = network.Network((SERVER, *MEMBERS), stack, isolated=problem is None)
+            servers = Servers(own, hosts, encrypted=encrypted)
+            try:
+                await servers.start()
+                for plan in plans:
+                    outcome = await _round(
+                        plan, servers, folder.absolute() / f"round-{plan.number}"
+                    )
+                    result.rounds.append(outcome)
+                    progress(describe(outcome))
+                    if time.monotonic() > deadline:
+                        break
+            except ChaosFailed as error:
+                result.odd.append(f"the {own.name} deployment failed: {error}")
+            finally:
+                await servers.stop()
+
+    async def both() -> None:
+        numbers = range(settings.first_round, settings.first_round + settings.rounds)
+        plans: dict[bool, list[Plan]] = {}
+        for number in numbers:
+            encrypted = {"on": True, "off": False, "both": number % 2 == 0}[settings.encryption]
+            plans.setdefault(encrypted, []).append(draw(settings.seed, number, kinds))
+        async with asyncio.TaskGroup() as tasks:
+            for encrypted, own in plans.items():
+                tasks.create_task(deployment(own, encrypted=encrypted))
+
+    asyncio.run(both())
+    result.rounds.sort(key=lambda each: each.number)
+    return result
+
+
+def describe(outcome: RoundResult) -> str:
+    """Return one line about a round."""
+    rules = ", ".join(dict.fromkeys(each.rule for each in outcome.violations))
+    faults = ", ".join(f"{each.kind} {each.member} {each.seconds:g} s" for each in outcome.faults)
+    verdict = f"INVALID ({rules})" if rules else "VALID"
+    return f"round {outcome.number}: {verdict} after {outcome.seconds:.0f} s; {faults}"
+
+
+async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
+    began = time.monotonic()
+    members = Members(plan, servers, folder)
+    (folder / "plan.json").write_bytes(msgspec.json.encode(plan))
+    try:
+        violations = await _exercise(members)
+        await members.close()
+    finally:
+        members.destroy()
+    # Closing reports further drops, which must not excuse a loss, but it may also break a rule.
+    history = History(members.events())
+    final = [each for each in checker.check(history) if each.rule not in checker.EVENTUAL]
+    violations = list(dict.fromkeys(violations + final))
+    if not violations:
+        shutil.rmtree(folder)
+        await servers.admin("delete", kafka_topics(plan))
+    return RoundResult(
+        number=plan.number,
+        encrypted=servers.encrypted,
+        faults=plan.faults,
+        seconds=round(time.monotonic() - began, 1),
+        counts={
+            "written": len(history.writes),
+            "delivered": len(history.of["deliver"]),
+            "replayed": sum(each["replayed"] for each in history.of["deliver"]),
+            "reported_drops": sum(each["count"] for each in history.of["drop"]),
+            "ended_endpoints": len(history.ended),
+            "replies": len(history.of["reply"]),
+        },
+        violations=violations,
+    )
+
+
+async def _exercise(members: Members) -> list[Violation]:
+    async def wait(problems: Callable[[], list[str]]) -> list[Violation]:
+        def solved() -> bool:
+            members.revive()
+            return not problems()
+
+        await until(solved, SETTLE_S, _POLL_S)
+        return [Violation("recovery", text) for text in problems()]
+
+    def unmatched() -> list[str]:
+        for name in MEMBERS:
+            if (process := members.process(name)) not in asked:
+                asked.add(process)
+                members.send(name, "match")
+        return [f"{each} does not match its readers" for each in members.lacking("ready")]
+
+    def unconnected() -> list[str]:
+        closed = [f"{each} cannot join or get a reply" for each in members.lacking("reply")]
+        return closed or list(checker.unconnected(History(members.events())))
+
+    def settled() -> bool:
+        found[:] = checker.check(History(members.events()))
+        return not any(each.rule in checker.EVENTUAL for each in found)
+
+    plan = members.plan
+    asked: set[str] = set()
+    found: list[Violation] = []
+    for name in MEMBERS:
+        members.start(name)
+    if violations := await wait(unmatched):
+        return violations
+    members.write(*DURABILITIES)
+    faults = [asyncio.create_task(inject(members, fault)) for fault in plan.faults]
+    try:
+        await asyncio.gather(*faults)
+    finally:
+        for task in faults:
+            task.cancel()
+        await asyncio.wait(faults)
+    members.journal.record("healed")
+    await asyncio.sleep(plan.cooldown_s)
+    members.write("volatile")
+    violations = await wait(unconnected)
+    members.write()
+    late = MEMBERS[plan.number % len(MEMBERS)]
+    members.send(late, "read_late")
+    await until(lambda: members.process(late) not in members.lacking("reading"), SETTLE_S)
+    await until(settled, SETTLE_S, _POLL_S)
+    return violations + found

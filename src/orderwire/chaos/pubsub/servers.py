@@ -1,0 +1,181 @@
+"""`orderwire up --replicas 3` as a child process, with access to its services for faults."""
+
+import asyncio
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from orderwire.aio.child_process import log_tail, reap, spawn
+from orderwire.aio.launch.service import ORDERWIRE
+from orderwire.chaos.pubsub.network import Network
+from orderwire.chaos.pubsub.plan import MEMBERS, SERVER
+from orderwire.chaos.status import ChaosFailed
+
+BROKERS = 3
+_START_S = 180.0
+_STOP_S = 60.0
+_ADMIN_S = 90.0
+
+
+async def until(condition: Callable[[], object], seconds: float, pause_s: float = 0.05) -> bool:
+    """Poll a condition, using at most a tenth of a core. Return whether it became true in time."""
+    deadline = time.monotonic() + seconds
+    while True:
+        cpu_s = time.process_time()
+        if condition():
+            return True
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(max(pause_s, 9 * (time.process_time() - cpu_s)))
+
+
+def send_signal(pid: int, number: int) -> None:
+    """Signal a process that may have exited."""
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+class Servers:
+    """One deployment. With `encrypted`, it uses certificates, TLS and SCRAM."""
+
+    def __init__(self, folder: Path, network: Network, *, encrypted: bool) -> None:
+        self.network = network
+        self.encrypted = encrypted
+        self.folder = folder
+        self._keys = folder / "keys"
+        self._password = secrets.token_hex(16)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._found: dict[str, str] = {"address": f"{network.addresses[SERVER]}:0"}
+
+    def spawn(self, host: str, command: Sequence[str], log: Path, **options: Any) -> Any:
+        """Start a process on a host, invisible to this user's other participants."""
+        own = {
+            key: value for key, value in os.environ.items() if not key.startswith("ORDERWIRE_UP")
+        }
+        own["ORDERWIRE_RUNTIME_DIR"] = str(self.folder)
+        return spawn([*self.network.on(host), *command], log, env=own, **options)
+
+    async def start(self) -> None:
+        """Start or restart `orderwire up`, and wait until it is ready."""
+        options = ["--insecure"]
+        if self.encrypted:
+            users = self.folder / "users"
+            if not users.exists():
+                users.touch(0o600)
+                users.write_text(f"chaos={self._password}\n")
+                host = f"--host={self.network.addresses[SERVER]}"
+                await self._run([*ORDERWIRE, "certs", str(self._keys), SERVER, *MEMBERS, host])
+            options = [f"--tls-{kind}={path}" for kind, path in self._credentials(SERVER).items()]
+            options.append(f"--users={users}")
+        options += [f"--data={self.folder / 'up'}", f"--listen={self._found['address']}"]
+        options += [f"--replicas={BROKERS}", "--broker-option=--session-ms=3000"]
+        command = [*ORDERWIRE, "up", *options, "--no-web", "--json", "--end-with-input"]
+        log, output = self.folder / "up.log", self.folder / "up.json"
+        with output.open("wb") as file:
+            self._process = up = self.spawn(
+                SERVER, command, log, stdin=subprocess.PIPE, stdout=file
+            )
+        await until(lambda: output.read_text().endswith("\n") or up.poll() is not None, _START_S)
+        if not output.read_text():
+            raise ChaosFailed(f"`orderwire up` did not start: {log_tail(log)}")
+        self._found = json.loads(output.read_text())
+
+    async def stop(self, number: int = signal.SIGTERM) -> None:
+        """Signal `orderwire up`, and wait until it and its services have exited."""
+        if (process := self._process) is not None:
+            services = self.services()
+            for pid in services:
+                send_signal(pid, signal.SIGCONT)
+            process.send_signal(number)
+            await until(lambda: process.poll() is not None, _STOP_S)
+            reap(process)
+            await until(lambda: not any(map(_command_of, services)), _STOP_S)
+            self._process = None
+
+    def services(self) -> dict[int, list[str]]:
+        """Return the arguments of the running services by process id. Needs Linux."""
+        assert self._process is not None
+        pids: list[int] = []
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                parent = (path / "stat").read_bytes().rpartition(b")")[2].split()[1]
+                if int(parent) == self._process.pid:
+                    pids.append(int(path.name))
+        return {pid: command for pid in pids if (command := _command_of(pid))}
+
+    async def hold_down(self, brokers: Sequence[int]) -> list[int]:
+        """Kill brokers and suspend their successors before they listen. Return those processes."""
+
+        def running() -> set[int]:
+            options = {f"--node-id={each}" for each in brokers}
+            return {pid for pid, command in self.services().items() if options & set(command)}
+
+        for pid in (killed := running()):
+            send_signal(pid, signal.SIGKILL)
+        held: set[int] = set()
+
+        def hold() -> bool:
+            for pid in running() - killed - held:
+                send_signal(pid, signal.SIGSTOP)
+                held.add(pid)
+            return len(held) == len(brokers)
+
+        if not await until(hold, _STOP_S):
+            raise ChaosFailed(f"`orderwire up` did not restart the brokers {brokers}")
+        return list(held)
+
+    async def admin(self, operation: str, topics: Sequence[str]) -> None:
+        """Run an operation of `orderwire.chaos.pubsub.admin` on these Kafka topics."""
+        settings = json.dumps(
+            {"bootstrap.servers": self._found["brokers"]} | self._kafka_security()
+        )
+        module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.admin")
+        await self._run([*module, settings, operation, *topics], operation)
+
+    def participant_options(self, name: str) -> dict[str, Any]:
+        """Return the arguments with which a member joins."""
+        options: dict[str, Any] = {"address": self._found["address"]}
+        if not self.encrypted:
+            return options | {"insecure": True}
+        security = self._kafka_security()
+        return options | {"credentials": self._credentials(name), "broker_config": security}
+
+    def _credentials(self, name: str) -> dict[str, str]:
+        files = {"cert": f"{name}.pem", "key": f"{name}.key", "ca": "ca.pem"}
+        return {kind: str(self._keys / file) for kind, file in files.items()}
+
+    def _kafka_security(self) -> dict[str, str]:
+        if not self.encrypted:
+            return {}
+        return {
+            "security.protocol": "SASL_SSL",
+            "ssl.ca.location": str(self._keys / "ca.pem"),
+            "sasl.mechanism": "SCRAM-SHA-256",
+            "sasl.username": "chaos",
+            "sasl.password": self._password,
+        }
+
+    async def _run(self, command: Sequence[str], what: str = "certs") -> None:
+        log = self.folder / "commands.log"
+        process = self.spawn(SERVER, command, log)
+        try:
+            await until(lambda: process.poll() is not None, _ADMIN_S)
+        finally:
+            status = reap(process)
+        if status:
+            raise ChaosFailed(f"{what} failed or took over {_ADMIN_S:g} s: {log_tail(log)[-300:]}")
+
+
+def _command_of(pid: int) -> list[str]:
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:-1]
+    except OSError:
+        return []
