@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from orderwire import Persistent
-from orderwire.persistence.marks import decode_marks, encode_marks
+from orderwire.persistence.epochs import Epochs, Verdict
+from orderwire.persistence.marks import decode_log, decode_marks, encode_marks
 from orderwire.persistence.merge import Entry, Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, topic_name
 from orderwire.persistence.past import Past
@@ -24,6 +25,47 @@ def test_version_1_is_read_and_written_unchanged():
     assert decode_marks(STORED["position"]) == (16, {5: 3, header.stream: 7})
     assert encode_marks(*decode_marks(STORED["position"])) == STORED["position"]
     assert {topic: kafka_name(topic) for topic in STORED["names"]} == STORED["names"]
+
+
+def test_a_position_of_version_2_also_identifies_the_log():
+    text = json.loads((Path(__file__).parent / "format-2.json").read_bytes())["position"]
+    assert decode_marks(text) == (16, {5: 3, 7: 2})
+    assert decode_log(text) == ("q1Sh+9/ISia+zwGINzRvyQ", {0: 50, 3: 150})
+    assert encode_marks(*decode_marks(text), *decode_log(text)) == text
+    assert decode_log(STORED["position"]) == ("", {})
+
+
+def read_epochs(epochs, log, needed):
+    """Resume in a log that has an epoch or a gap per offset; return where it diverges."""
+    while True:
+        for offset in range(epochs.resume(needed), len(log)):
+            if log[offset] is not None:
+                verdict = epochs.check(offset, log[offset], needed)
+                if verdict is Verdict.DIVERGED:
+                    return offset
+                if verdict is Verdict.STEP_BACK:
+                    break
+        else:
+            if epochs.check_end(len(log)) is Verdict.CONSISTENT:
+                return None
+
+
+@pytest.mark.parametrize("start", [0, 600, 1_000])
+@pytest.mark.parametrize(
+    ("now", "diverges"),
+    [
+        ([0] * 500 + [2] * 499 + [None] + [3] * 9, None),
+        ([0] * 9 + [None] * 991 + [3] * 9, None),  # compacted
+        ([0] * 500 + [2] * 400, None),  # a new leader that lags
+        ([0] * 500 + [2] * 498 + [3] * 9, 998),
+        ([0] * 50 + [3] * 2_000, 50),
+        ([3] * 2_000, 0),
+    ],
+)
+def test_epochs_find_where_a_log_diverges(start, now, diverges):
+    epochs = Epochs()
+    assert read_epochs(epochs, [0] * 500 + [2] * 499 + [None], start) is None
+    assert read_epochs(epochs, now, 1_000) == diverges
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,9 @@ class RemoteProtocolError(OrderwireError):
 class PersistenceError(OrderwireError):
     """The log of a `Persistent` topic did not acknowledge a write or commit, or cannot be read."""
 
+    unacknowledged: int = 0
+    """After a failed append: how many of the last samples written the log has not acknowledged."""
+
 
 class MessagesDroppedError(LocalProtocolError):
     """A flush has finished, but slow members were skipped. The writer remains usable."""

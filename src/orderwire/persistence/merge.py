@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from orderwire.kernel import NS_PER_S
+from orderwire.persistence.epochs import Epochs
 from orderwire.persistence.records import Cause
 
 ENTRY_BYTES = 512
@@ -78,6 +79,9 @@ class Partition:
         self.partial = False
         """Whether streams that the reader has no marks for may have ended before `start`."""
         self.first_stamp: int | None = None
+        self.epochs = Epochs()
+        self.absent = 0
+        """Offsets without a record, or already counted as lost. They explain gaps in streams."""
 
     def extend(self, entries: Sequence[Entry], fetched: int) -> None:
         """Add fetched records. Offsets may have gaps."""
@@ -102,6 +106,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     unread: dict[int, int]
     """Stream → offset of its first sample that was released but not consumed."""
     low_water: dict[Partition, int]
+    epochs: dict[Partition, dict[int, int]] = {}
 
     def of(self, partition: Partition, topics: Collection[str]) -> tuple[int, int, dict[int, int]]:
         """Return offset, plain records' mark and streams' marks of the home of these topics."""
@@ -148,7 +153,7 @@ class Merge:
         self.behind = False
         """Whether the runtime should ignore live samples, which would only slow the replay."""
         self.lost = 0
-        """Causes that never reached the log, and offsets deleted before they were fetched."""
+        """Causes and samples that the log lacks, and offsets deleted before they were fetched."""
         self.out_of_order = 0
         self._reads = reads
         self._limits = limits
@@ -202,16 +207,43 @@ class Merge:
     def truncate(self, partition: Partition, low: int) -> None:
         """Continue at `low`, because retention has deleted the records before it."""
         self.lost += low - partition.fetched
+        partition.absent += low - partition.fetched
         if partition.fetched < partition.scanned:  # records that were to be fetched again
-            for stream in partition.streams:
-                held = self._held.get(stream)
-                self._logged[stream] = held.entries[-1].sequence if held else 0
-            partition.scanned = partition.position
-            self._watch = self._verdict = None
-            for each in self.partitions:
-                each.overdue = 0
+            self._forget_scan(partition)
         partition.fetched = low
         partition.rewound = True
+
+    def diverge(self, partition: Partition, offset: int) -> None:
+        """Read again from this offset, because the log has lost or replaced the later records.
+
+        The partition's queue must be empty. Records that wait for a cause are kept.
+        """
+        assert not partition.queue
+        partition.epochs.cut(offset)
+        partition.start = min(partition.start, offset)
+        partition.fetched = min(partition.fetched, offset)
+        for held in self._held.values():
+            if held.partition is partition:
+                for entry in held.entries:
+                    entry.offset = min(entry.offset, offset)
+                if held.skipped is not None:
+                    held.skipped = min(held.skipped, offset)
+        for waiting in self._live.values():
+            for entry in waiting:
+                entry.offset = min(entry.offset, offset)
+        if partition.plain in self.delivered:
+            self.delivered[partition.plain] = min(self.delivered[partition.plain], offset)
+        self._forget_scan(partition)
+        partition.rewound = True
+
+    def _forget_scan(self, partition: Partition) -> None:
+        for stream in partition.streams:
+            held = self._held.get(stream)
+            self._logged[stream] = held.entries[-1].sequence if held else 0
+        partition.scanned = partition.position
+        self._watch = self._verdict = None
+        for each in self.partitions:
+            each.overdue = 0
 
     def checkpoint(self, unread: Iterable[Entry]) -> Checkpoint:
         """Return where a successor continues, if these released entries were not consumed."""
@@ -221,7 +253,12 @@ class Merge:
             marks[entry.stream] = entry.sequence - 1
             offsets[entry.stream] = entry.offset
         low_water = {partition: self.low_water(partition) for partition in self.partitions}
-        return Checkpoint(marks, dict(self.topics), offsets, low_water)
+        epochs = {partition: partition.epochs.known() for partition in self.partitions}
+        return Checkpoint(marks, dict(self.topics), offsets, low_water, epochs)
+
+    def waiting(self) -> list[Entry]:
+        """Return the first live sample of each stream that has not been released."""
+        return [waiting[0] for waiting in self._live.values() if waiting]
 
     def low_water(self, partition: Partition) -> int:
         """Return an offset below which every record has been released or skipped."""
@@ -410,6 +447,8 @@ class Merge:
 
     def _is_due(self, partition: Partition, entry: Entry) -> bool:
         # A stream is logged in order, so earlier records that are absent will not appear.
+        if entry.stream > 0 and self.delivered.get(entry.stream, 0) < entry.sequence - 1:
+            self._count_gap(partition, entry)
         self.delivered[entry.stream] = entry.sequence - 1
         causes = entry.causes
         if entry.stream in self._predecessors:
@@ -417,6 +456,16 @@ class Merge:
         if causes and not self._ready(causes, entry.offset < partition.overdue):
             return False
         return entry.sequence > 1 or not self._overtakes(entry)
+
+    def _count_gap(self, partition: Partition, entry: Entry) -> None:
+        """Count the absent predecessors of a record, unless deletion or the start explains them."""
+        stream = entry.stream
+        last = self.delivered.get(stream, 0)
+        if stream in self._offsets or (self._since == -inf and (last or not partition.start)):
+            gap = max(0, entry.sequence - 1 - max(last, self._waived.get(stream, 0)))
+            explained = min(gap, partition.absent)
+            partition.absent -= explained
+            self.lost += gap - explained
 
     def _overtakes(self, first: Entry) -> bool:
         """Whether an older record of this source waits, perhaps of its previous incarnation."""
@@ -491,7 +540,12 @@ class Merge:
                 while entries and self._has_room() and self._is_due(held.partition, entries[0]):
                     causes, progress = entries[0].causes, True
                     self._release_first(held)
-                    while entries and entries[0].causes is causes and self._has_room():
+                    while (
+                        entries
+                        and entries[0].causes is causes
+                        and entries[0].sequence == self.delivered[entries[0].stream] + 1
+                        and self._has_room()
+                    ):
                         self._release_first(held)
 
     def _release_first(self, held: _Held) -> None:

@@ -29,6 +29,16 @@ class Unread:
             else:
                 self._new.popleft()
 
+    def diverge(self, plain: int, offset: int) -> None:
+        """Make a commit restart at this offset at the latest: see `Merge.diverge`."""
+        self.firsts()
+        for stream, entries in self._streams.items():
+            if stream > 0 or stream == plain:
+                for entry in entries:
+                    entry.offset = min(entry.offset, offset)
+                    if stream == plain:
+                        entry.sequence = entry.offset + 1
+
     def firsts(self) -> list[Entry]:
         """Return the oldest entry of each stream."""
         for entry in self._new:

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from orderwire.kernel import Instant
 from orderwire.participant.envelopes import Envelope, pack_envelopes
-from orderwire.participant.persistent.appender import Stream
 from orderwire.participant.persistent.meta import decode_meta, encode_causes, encode_past
+from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.total.payload import Entry, encode_stamp, head
 from orderwire.persistence.past import STREAMS_MAX, Past
 from orderwire.persistence.records import Cause

@@ -1,40 +1,29 @@
-"""Appends a participant's samples to the log, outside the path of live delivery."""
+"""Appends a participant's samples to the log, outside the path of live delivery.
+
+Streams share gapless producers, which stop at the first refused batch. The stream of that batch
+fails; the others continue on a new producer after their last delivery report.
+"""
 
 import asyncio
 import logging
-import secrets
-import time
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
-from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
+from orderwire.kernel import PersistenceError
 from orderwire.participant.durability import Persistent
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
-from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, topic_name
-from orderwire.persistence.records import (
-    HEADER,
-    PARTITION,
-    SCHEMA_HEADER,
-    SCHEMA_RECORDS,
-    Cause,
-    RecordHeader,
-    encode_header,
-)
-from orderwire.trace.log_progress import LogProgress, record_checksum
+from orderwire.participant.persistent.stream import RECORD_BYTES_MAX, Stream
+from orderwire.persistence.names import ALIASES_TOPIC, topic_name
+from orderwire.persistence.records import PARTITION
 
 _LOG = logging.getLogger(__name__)
 
 BUFFER_SAMPLES_MAX = 32_768
 BUFFER_BYTES_MAX = 64 << 20
 """Limits of a participant's unacknowledged samples."""
-RECORD_BYTES_MAX = 1_048_576
 LINGER_S = 0.05
 """How long samples are collected before an append, unless a caller is waiting."""
 POLL_S = 0.001
-STEP_RECORDS_MAX = 1_024
-"""Records of one stream per event-loop iteration."""
 
 _REFUSALS = {
     "_AUTHENTICATION",
@@ -45,108 +34,94 @@ _REFUSALS = {
     "INVALID_REQUEST",
     "POLICY_VIOLATION",
 }
+_INTERRUPTIONS = {
+    "_MSG_TIMED_OUT",
+    "_PURGE_INFLIGHT",
+    "_PURGE_QUEUE",
+    "_RETRY",
+    "_TRANSPORT",
+    "KAFKA_STORAGE_ERROR",
+    "LEADER_NOT_AVAILABLE",
+    "NOT_ENOUGH_REPLICAS",
+    "NOT_ENOUGH_REPLICAS_AFTER_APPEND",
+    "NOT_LEADER_FOR_PARTITION",
+    "REQUEST_TIMED_OUT",
+}
+"""Delivery errors that a stopped producer reports instead of retrying."""
+_SEQUENCE_ERRORS = {"OUT_OF_ORDER_SEQUENCE_NUMBER", "UNKNOWN_PRODUCER_ID"}
+_PARTITION_ERRORS = {"_GAPLESS_GUARANTEE", *_SEQUENCE_ERRORS}
+"""Fatal errors that one partition causes."""
 
 
-class Stream:
-    """One participant's writes to one topic. Writers of the same topic share it."""
+class _Producer:
+    """A Kafka producer for the topics with one size limit, which applies to whole batches."""
 
-    def __init__(
-        self, topic: str, durability: Persistent, source: str, schema: bytes | None
-    ) -> None:
-        self.id = secrets.randbelow(2**63 - 1) + 1
-        self.topic = topic
-        self.durability = durability
-        self.kafka_topic = durability.kafka_topic or kafka_name(topic)
-        self.header = RecordHeader(1, self.id, 0, topic, self.kafka_topic, source, 0)
-        """Reused for every record."""
-        self.record_bytes_max = RECORD_BYTES_MAX
-        self.prepared = asyncio.Event()
-        self.producer: Any = None
-        self.written = self.acknowledged = 0
-        self.stamp = Instant(0)
-        self.failure = ""
-        self.failure_raised = False
-        self.sizes: deque[int] = deque()
-        """One per unacknowledged sample."""
-        self.pending: deque[tuple[Envelope, int, tuple[Cause, ...], int, int]] = deque()
-        """Samples to produce, each with timestamp, causes, message number and place."""
-        self.schema = schema
-        self._schema_due = 0.0
-        self.time_limit_ns: Callable[[], int | None] = lambda: None
-        """Caps record timestamps, which govern retention and seeks by time."""
-        self._checksum = 0
-        self._traced = (0, 0, 0)
+    def __init__(self, brokers: Brokers, limit: int) -> None:
+        self.limit = limit
+        self.stopped = False
+        self.refusal = ""
+        """Why no other producer would succeed either."""
+        self.client = brokers.client(
+            kafka().Producer,
+            {"linger.ms": 1, "message.max.bytes": 2 * RECORD_BYTES_MAX, "batch.size": limit // 2},
+            {
+                "enable.idempotence": True,
+                "enable.gapless.guarantee": True,
+                "acks": "all",
+                "message.timeout.ms": 0,
+            },
+        )
 
-    def produce(self, on_delivery: Callable[[Any, Any], None]) -> None:
-        """Pass pending samples to the producer."""
-        header, pending, produce = self.header, self.pending, self.producer.produce
-        now = time.monotonic()
-        limit_ns = self.time_limit_ns() if pending else None
-        for _ in range(min(len(pending), STEP_RECORDS_MAX)):
-            envelope, header.stamp, header.causes, header.number, header.place = pending[0]
-            header.sequence += 1
-            headers = [(HEADER, encode_header(header))]
-            if self.schema and (now >= self._schema_due or header.sequence % SCHEMA_RECORDS == 1):
-                self._schema_due = now + 1
-                headers.append((SCHEMA_HEADER, self.schema))
-            if envelope.headers:
-                headers += envelope.headers.items()
+    def poll(self) -> None:
+        """Serve delivery reports. A stopped producer only awaits its requests in flight."""
+        if self.stopped:
+            self.client.purge(in_flight=False, blocking=False)
+        while True:
             try:
-                produce(
-                    self.kafka_topic,
-                    envelope.data,
-                    envelope.key,
-                    PARTITION,
-                    on_delivery,
-                    timestamp=(min(header.stamp, limit_ns) if limit_ns else header.stamp)
-                    // NS_PER_MS,
-                    headers=headers,
-                )
-            except BufferError:
-                header.sequence -= 1
+                self.client.poll(0)
                 return
-            pending.popleft()
-            if header.run:
-                self._checksum += record_checksum(envelope.key, envelope.data, headers)
+            except kafka().KafkaException as failure:
+                self.stopped = True
+                if failure.args[0].name() not in _PARTITION_ERRORS:
+                    self.refusal = failure.args[0].str()
 
-    def progress(self, unclaimed: int) -> LogProgress | None:
-        """Return the counts for the trace, if they have changed since the last call."""
-        counts = self.written, self.header.sequence, self.acknowledged
-        if counts == self._traced:
-            return None
-        self._traced = counts
-        return LogProgress(1, self.id, self.kafka_topic, *counts, self._checksum, unclaimed)
 
-    def check(self) -> None:
-        """Raise `PersistenceError` if an append has failed."""
-        if self.failure:
-            self.failure_raised = True
-            raise PersistenceError(
-                f"cannot append {self.topic!r} to Kafka topic {self.kafka_topic!r}: "
-                f"{self.failure}; {self.written - self.acknowledged} samples are unacknowledged. "
-                "Fix the cause and create a new writer"
-            )
+def _refusal(errors: Iterable[Any]) -> str:
+    """Describe the first delivery error that a retry would not cure, if there is one."""
+    for error in errors:
+        if (name := error.name()) == "INVALID_RECORD":
+            return f"{error.str()} (a compacted topic requires key=)"
+        if name in _SEQUENCE_ERRORS:
+            return f"{error.str()} (the log may have lost acknowledged samples)"
+        if name not in _INTERRUPTIONS:
+            return str(error.str())
+    return ""
 
 
 class Appender:
     """Creates Kafka topics and feeds idempotent producers from a bounded buffer."""
 
     def __init__(self, brokers: Brokers) -> None:
-        self.streams: list[Stream] = []
         self.full = False
+        self.streams: list[Stream] = []
+        self._active: dict[Stream, None] = {}
+        """Streams with unacknowledged samples."""
         self._brokers = brokers
         self._admin = brokers.client(kafka().admin.AdminClient, {})
-        self._producers: dict[int, Any] = {}
-        """By size limit, because it applies to whole batches."""
+        self._producers: list[_Producer] = []
         self._producer(RECORD_BYTES_MAX)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._preparing: set[asyncio.Task[None]] = set()
         self._samples = self._bytes = 0
+        self._failures = 0
 
     def open(self, stream: Stream) -> None:
         """Prepare the stream's Kafka topic in the background."""
-        self.streams = [each for each in self.streams if not each.failure_raised] + [stream]
+        if self._failures:
+            self.streams = [each for each in self.streams if not each.failure_raised]
+            self._failures = sum(bool(each.failure) for each in self.streams)
+        self.streams.append(stream)
         self._brokers.rejection = None
         task = self._loop.create_task(self._prepare(stream))
         self._preparing.add(task)
@@ -156,6 +131,7 @@ class Appender:
         """Account for a written sample until the log acknowledges it."""
         stream.written += 1
         stream.sizes.append(size)
+        self._active[stream] = None
         self._samples += 1
         self._bytes += size
         if self._samples >= BUFFER_SAMPLES_MAX or self._bytes >= BUFFER_BYTES_MAX:
@@ -167,10 +143,9 @@ class Appender:
         """Stop a stream. Its writers raise from now on."""
         if not stream.failure:
             _LOG.error("cannot append to Kafka topic %r: %s", stream.kafka_topic, reason)
-            stream.failure = reason
-            self._samples -= len(stream.sizes)
-            self._bytes -= sum(stream.sizes)
-            stream.sizes.clear()
+            stream.failure, stream.doubtful, stream.producer = reason, stream.in_flight, None
+            self._failures += 1
+            self._release(stream)
             stream.pending.clear()
             stream.prepared.set()
 
@@ -178,22 +153,27 @@ class Appender:
         """Wait for buffer space."""
         await self._until(lambda: not self.full)
 
-    async def flush(self, streams: Sequence[Stream], timeout_s: float | None) -> None:
+    async def flush(self, streams: Iterable[Stream], timeout_s: float | None) -> None:
         """Wait until the topics exist and the samples written so far are acknowledged."""
+        streams = list(streams)
         targets = [(stream, stream.written) for stream in streams]
 
         def done() -> bool:
-            return all(
-                s.failure or (s.producer is not None and s.acknowledged >= n) for s, n in targets
-            )
+            while targets:
+                stream, written = targets[-1]
+                if not stream.prepared.is_set() or (
+                    stream.acknowledged < written and not stream.failure
+                ):
+                    return False
+                targets.pop()
+            return True
 
         try:
             async with asyncio.timeout(timeout_s):
                 await self._until(lambda: self._admin is None or done())
         except TimeoutError:
             raise TimeoutError(f"{self.backlog} after {timeout_s} s; still retrying") from None
-        for stream in streams:
-            stream.check()
+        _raise_failures(streams)
 
     @property
     def backlog(self) -> str:
@@ -208,23 +188,22 @@ class Appender:
         except TimeoutError:
             pass
         finally:
-            reason = f"the participant closed while waiting for {self._brokers}"
+            for stream in list(self._active):
+                self.fail(stream, f"the participant closed while waiting for {self._brokers}")
             for stream in self.streams:
-                if stream.sizes:
-                    self.fail(stream, reason)
                 stream.producer = None
             for pending in (self._timer, *self._preparing):
                 if pending is not None:
                     pending.cancel()
-            for producer in self._producers.values():
-                producer.purge(blocking=False)
-                producer.poll(0)
+            for producer in self._producers:
+                producer.client.purge(blocking=False)
+                producer.poll()
             self._producers.clear()
             self._admin = None
             self.full = False
-        for stream in self.streams:
-            if stream.acknowledged < stream.written and not stream.failure_raised:
-                stream.check()
+        _raise_failures(
+            [s for s in self.streams if s.acknowledged < s.written and not s.failure_raised]
+        )
 
     async def _until(self, done: Callable[[], bool]) -> None:
         pause_s = POLL_S
@@ -239,90 +218,97 @@ class Appender:
         self._timer = self._loop.call_later(pause_s, self._tick) if self._samples else None
 
     def _step(self) -> bool:
-        """Produce and collect acknowledgements; return whether more can be produced at once."""
-        more = False
-        for stream in self.streams:
-            if (before := len(stream.pending)) and stream.producer is not None:
-                try:
-                    stream.produce(self._reporter(stream))
-                except kafka().KafkaException as error:
-                    self.fail(stream, error.args[0].str())
-                more |= 0 < len(stream.pending) < before
-        before = self._samples
-        for limit, producer in list(self._producers.items()):
-            try:
-                producer.poll(0)
-            except kafka().KafkaException as error:  # fatal for this producer
-                del self._producers[limit]
-                for stream in self.streams:
-                    if stream.producer is producer:
-                        self.fail(stream, error.args[0].str())
+        """Collect acknowledgements and produce; return whether more can be produced at once."""
+        before, more = self._samples, False
+        for producer in list(self._producers):
+            producer.poll()
+            if producer.stopped and not len(producer.client):
+                self._producers.remove(producer)
+        for stream in list(self._active):
+            self._release(stream)
+            if stream.sizes and stream.producer is not None:
+                more |= self._advance(stream)
         if self._samples < before:
             self._brokers.recovered()
         self.full = self._samples >= BUFFER_SAMPLES_MAX or self._bytes >= BUFFER_BYTES_MAX
         return more
 
-    def _reporter(self, stream: Stream) -> Callable[[Any, Any], None]:
-        def report(error: Any, _: Any) -> None:
-            if error is not None:
-                invalid = error.code() == kafka().KafkaError.INVALID_RECORD
-                hint = " (a compacted topic requires key=)" if invalid else ""
-                self.fail(stream, error.str() + hint)
-            elif stream.sizes:
-                stream.acknowledged += 1
-                self._samples -= 1
-                self._bytes -= stream.sizes.popleft()
+    def _release(self, stream: Stream) -> None:
+        samples, size = stream.release()
+        self._samples -= samples
+        self._bytes -= size
+        if not stream.sizes:
+            self._active.pop(stream, None)
 
-        return report
+    def _advance(self, stream: Stream) -> bool:
+        """Produce a stream's records, move it to a new producer, or fail it."""
+        producer: _Producer = stream.producer
+        producer.stopped |= bool(stream.errors)
+        if producer.stopped:
+            if stream.in_flight:
+                return False
+            if refusal := _refusal(stream.errors) or producer.refusal:
+                self.fail(stream, refusal)
+                return False
+            stream.attach(self._producer(producer.limit))
+        more = False
+        try:
+            more = stream.produce()
+        except kafka().KafkaException as failure:
+            if failure.args[0].name() != "_FATAL":  # which the next poll reports
+                produced = stream.acknowledged + stream.in_flight
+                stream.end_after(produced, failure.args[0].str())
+        if stream.ending is not None and stream.acknowledged >= stream.ending[0]:
+            self.fail(stream, stream.ending[1])
+        return more
 
-    def _producer(self, limit: int) -> Any:
-        if limit not in self._producers:
-            self._producers[limit] = self._brokers.client(
-                kafka().Producer,
-                {
-                    "enable.idempotence": True,
-                    "acks": "all",
-                    "message.timeout.ms": 0,
-                    "linger.ms": 1,
-                    "message.max.bytes": 2 * RECORD_BYTES_MAX,
-                    "batch.size": limit // 2,
-                },
-            )
-        return self._producers[limit]
+    def _producer(self, limit: int) -> _Producer:
+        for producer in self._producers:
+            if producer.limit == limit and not producer.stopped:
+                return producer
+        self._producers.append(_Producer(self._brokers, limit))
+        return self._producers[-1]
 
     async def _prepare(self, stream: Stream) -> None:
-        durability = stream.durability
         try:
-            limit = await self._ensure(stream.kafka_topic, durability)
-            stream.record_bytes_max = limit
+            limit, compacted = await self._ensure(stream.kafka_topic, stream.durability)
+            stream.set_limits(limit, compacted)
             if topic_name(stream.kafka_topic) != stream.topic:
                 await self._register(stream)
         except kafka().KafkaException as error:
             self.fail(stream, error.args[0].str())
-        else:
-            stream.producer = self._producer(limit)
+        if not stream.failure:
+            stream.attach(self._producer(limit))
             stream.prepared.set()
 
     async def _register(self, stream: Stream) -> None:
         """Publish an irregular topic mapping, so that pattern readers find the topic."""
         results: list[Any] = []
-        try:
-            limit = await self._ensure(ALIASES_TOPIC, Persistent(retention_ms=-1))
-            self._producer(limit).produce(
-                ALIASES_TOPIC,
-                stream.kafka_topic,
-                stream.topic,
-                PARTITION,
-                lambda error, _: results.append(error),
-            )
-            await self._until(lambda: bool(results))
-        except kafka().KafkaException as error:
-            results.append(error.args[0])
-        if results[0] is not None:
-            self.fail(stream, f"cannot write to {ALIASES_TOPIC!r}: {results[0].str()}")
+        refusal = ""
+        while not refusal and results != [None]:
+            results.clear()
+            try:
+                limit, _ = await self._ensure(ALIASES_TOPIC, Persistent(retention_ms=-1))
+                producer = self._producer(limit)
+                producer.client.produce(
+                    ALIASES_TOPIC,
+                    stream.kafka_topic,
+                    stream.topic,
+                    PARTITION,
+                    lambda error, _: results.append(error),
+                )
+                await self._until(lambda: bool(results))
+                if results != [None]:
+                    refusal = _refusal(results) or producer.refusal
+            except kafka().KafkaException as error:
+                if error.args[0].name() != "_FATAL":
+                    refusal = error.args[0].str()
+                self._step()
+        if refusal:
+            self.fail(stream, f"cannot write to {ALIASES_TOPIC!r}: {refusal}")
 
-    async def _ensure(self, name: str, durability: Persistent) -> int:
-        """Create the topic if it is missing; return its record size limit."""
+    async def _ensure(self, name: str, durability: Persistent) -> tuple[int, bool]:
+        """Create a missing topic; return its record size limit and whether it is compacted."""
         admin, retention = kafka().admin, durability.retention_ms
         config = {} if retention is None else {"retention.ms": str(retention)}
         topic = admin.NewTopic(name, 1, durability.replicas or -1, config=config)
@@ -333,13 +319,16 @@ class Appender:
                     await self._request(self._admin.create_topics, topic)
                 resource = admin.ConfigResource("topic", name)
                 found = await self._request(self._admin.describe_configs, resource)
-                return min(int(found["max.message.bytes"].value), RECORD_BYTES_MAX)
+                limit = min(int(found["max.message.bytes"].value), RECORD_BYTES_MAX)
+                return limit, "cleanup.policy" in found and "compact" in found[
+                    "cleanup.policy"
+                ].value
             except kafka().KafkaException as failure:
                 error = failure.args[0]
                 if error.name() in _REFUSALS or (missing and is_denied(error)):
                     raise
                 if is_denied(error):  # the right to write does not include DescribeConfigs
-                    return RECORD_BYTES_MAX
+                    return RECORD_BYTES_MAX, False
                 missing = not missing and error.name() == "UNKNOWN_TOPIC_OR_PART"
                 self._admin.poll(0)
                 await asyncio.sleep(0 if missing else RETRY_S)
@@ -352,3 +341,17 @@ class Appender:
                 raise kafka().KafkaException(self._brokers.rejection)
             await asyncio.sleep(5 * POLL_S)
         return future.result()
+
+
+def _raise_failures(streams: Iterable[Stream]) -> None:
+    """Raise one `PersistenceError` that describes all failed streams."""
+    errors = []
+    for stream in streams:
+        try:
+            stream.check()
+        except PersistenceError as error:
+            errors.append(error)
+    if errors:
+        combined = PersistenceError(". Also, ".join(map(str, errors)))
+        combined.unacknowledged = sum(each.unacknowledged for each in errors)
+        raise combined

@@ -26,6 +26,8 @@ _RESERVED = {
     "request.required.acks",
     "transactional.id",
 }
+_IGNORED = {"delivery.timeout.ms", "message.send.max.retries", "message.timeout.ms", "retries"}
+"""A producer that abandons a record continues with the next one, which leaves a hole."""
 
 
 def kafka() -> Any:
@@ -60,6 +62,9 @@ class Brokers:
             raise LocalProtocolError(
                 f"remove {', '.join(reserved)} from broker_config: Persistent() sets it"
             )
+        for name in sorted(_IGNORED & self._config.keys()):
+            _LOG.warning("ignoring %s in broker_config: appends are retried indefinitely", name)
+            del self._config[name]
         self.rejection: Any = None
         """The last error, if it was a failed login."""
         self._problem = ""
@@ -67,6 +72,11 @@ class Brokers:
 
     def __str__(self) -> str:
         return f"brokers {self.servers}" + (f" ({self._problem})" if self._problem else "")
+
+    @property
+    def failing(self) -> bool:
+        """Whether a client has reported an error since the last success."""
+        return bool(self._problem)
 
     def security_for(self, servers: str) -> dict[str, Any]:
         """Return the TLS and SASL properties, unless they are meant for other brokers."""
@@ -86,8 +96,10 @@ class Brokers:
                 "(--client-config), or pass insecure=True"
             )
 
-    def client(self, kind: Any, defaults: Mapping[str, Any]) -> Any:
-        """Create a producer, consumer or admin client."""
+    def client(
+        self, kind: Any, defaults: Mapping[str, Any], fixed: Mapping[str, Any] | None = None
+    ) -> Any:
+        """Create a producer, consumer or admin client. `broker_config` overrides `defaults`."""
         try:
             return kind(
                 {
@@ -100,6 +112,7 @@ class Brokers:
                     "error_cb": self.report,
                     **defaults,
                     **self._config,
+                    **(fixed or {}),
                 }
             )
         except (kafka().KafkaException, TypeError, ValueError) as error:

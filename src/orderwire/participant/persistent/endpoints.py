@@ -11,9 +11,10 @@ import msgspec
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, LocalProtocolError, ProcessId
 from orderwire.participant.durability import Durability, Persistent, Position, Start
 from orderwire.participant.matching import Outlet
-from orderwire.participant.persistent.appender import Appender, Stream
+from orderwire.participant.persistent.appender import Appender
 from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.reader import PersistentReader
+from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.persistent.tail import Tail
 from orderwire.participant.persistent.writer import PersistentTotalWriter, PersistentWriter
 from orderwire.participant.reader import Overflow
@@ -141,7 +142,7 @@ class PersistentEndpoints:
         if isinstance(start, datetime):
             age = start.astimezone(UTC) - datetime.fromtimestamp(0, UTC)
             since = age // timedelta(microseconds=1) * NS_PER_US
-        ignored = set() if options["own"] else self._own
+        ignored: set[int] = set() if options["own"] else self._own
 
         @lru_cache(4_096)
         def matches(topic: str) -> bool:
@@ -157,7 +158,7 @@ class PersistentEndpoints:
             since = limit_ns - NS_PER_S  # the tail seeks by record timestamp
         tail = Tail(self.brokers, merge, matches, only, since, group)
         options["overflow"] = Overflow.HOLD  # the merge enforces the queue's limits
-        reader = PersistentReader(domain, pattern, merge, tail, self._name, **options)
+        reader = PersistentReader(domain, pattern, merge, tail, ignored, **options)
         self._reading.add(reader.running)
         reader.running.add_done_callback(self._reading.discard)
         return reader

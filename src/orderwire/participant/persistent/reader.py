@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 from msgspec.structs import replace
@@ -23,6 +23,8 @@ _LOG = logging.getLogger(__name__)
 POLL_MIN_S = 0.001
 POLL_MAX_S = 0.02
 """Interval at which a reader that is up to date examines the log."""
+WAITING_S = 1.0
+"""Interval of the check for live samples that wait for the log."""
 BUSY_S = 0.0005
 """An event-loop iteration that takes longer has probably left more work."""
 LIVE_TURN_S = 0.1
@@ -57,15 +59,20 @@ class PersistentReader(Reader):
         pattern: Pattern,
         merge: Merge,
         tail: Tail,
-        me: str,
+        ignored: Set[int],
         **options: Any,
     ) -> None:
+        """`ignored`: the streams whose samples the application does not want."""
         super().__init__(domain, pattern, **options)
         self._merge = merge
         self._tail = tail
-        self._ignored = None if self._own else me
+        self._ignored = ignored
         self._past = domain.past if domain.causal else None
         self._issued = Unread() if tail.group else None
+        if self._issued is not None:
+            tail.on_diverged = self._issued.diverge
+        self._waiting: dict[int, tuple[int, bool]] = {}
+        """Stream → its first waiting live sample at the last check, and whether it was reported."""
         self._lost_reported = 0
         self._committing = asyncio.Lock()
         self._released = False
@@ -80,7 +87,24 @@ class PersistentReader(Reader):
     def obstacles(self) -> list[str]:
         """Internal: also brokers that have not responded yet."""
         waiting = [] if self._merge.attached else [f"still connecting to {self._tail.brokers}"]
-        return self.incompatible + waiting
+        return self.incompatible + waiting + list(map(self._describe, self._merge.waiting()[:3]))
+
+    def _describe(self, entry: Entry) -> str:
+        return (
+            f"the live samples of {entry.source!r} on {entry.topic!r} wait for "
+            f"{self._tail.brokers}, because earlier samples may exist only in the log"
+        )
+
+    def _warn_of_waiting(self) -> None:
+        merge, before = self._merge, self._waiting
+        self._waiting = {}
+        if (self.pending or merge.replaying) and not self._tail.brokers.failing:
+            return
+        for entry in merge.waiting():
+            sequence, warned = before.get(entry.stream, (0, False))
+            if (stuck := sequence == entry.sequence) and not warned:
+                _LOG.warning("reader of %r: %s", self.pattern.text, self._describe(entry))
+            self._waiting[entry.stream] = entry.sequence, stuck
 
     def expire(self) -> None:
         """Internal: persistent samples are marked as replayed instead of expiring."""
@@ -144,8 +168,8 @@ class PersistentReader(Reader):
             return False
         if self._past is not None:
             self._past.extend(entries)
-        if self._ignored is not None:
-            entries = [entry for entry in entries if entry.source != self._ignored]
+        if self._ignored:
+            entries = [entry for entry in entries if entry.stream not in self._ignored]
         if entries and (lost := counters.lost - self._lost_reported):
             self._lost_reported += lost
             entries[0].sample = replace(entries[0].sample, dropped_before=lost)
@@ -156,14 +180,16 @@ class PersistentReader(Reader):
 
     async def _run(self) -> None:
         maintaining = self._loop.create_task(self._tail.maintain())
-        pause_s, now = POLL_MIN_S, self._loop.time
+        pause_s, now, check_at = POLL_MIN_S, self._loop.time, 0.0
         try:
             while not self.closed:
                 if maintaining.done():
                     maintaining.result()
                 if self._issued is not None:
                     self._issued.keep(len(self._queue))
-                began = now()
+                if (began := now()) >= check_at:
+                    check_at = began + WAITING_S
+                    self._warn_of_waiting()
                 if self._tail.fetch(self._clock.now()) | self._release():
                     pause_s, share_s = 0, (now() - began) * LIVE_SHARE
                     await yield_while_busy(now, share_s if self._tail.lags else LIVE_TURN_S)

@@ -4,14 +4,15 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.worker import Worker
 from orderwire.participant.samples import NO_HEADERS, TOMBSTONE, Headers, Sample
-from orderwire.persistence.marks import decode_marks, encode_marks, has_all_marks
+from orderwire.persistence.epochs import Verdict
+from orderwire.persistence.marks import decode_log, decode_marks, encode_marks, has_all_marks
 from orderwire.persistence.merge import ENTRY_BYTES, Checkpoint, Entry, Merge, Partition
 from orderwire.persistence.names import ALIASES_TOPIC, topic_name
 from orderwire.persistence.records import HEADER, PARTITION, SCHEMA_HEADER, decode_header_cached
@@ -70,6 +71,11 @@ class Tail:
         """The partitions of the last batch."""
         self._paused: set[_Key] = set()
         self._out_of_range: set[_Key] = set()
+        self._diverged: dict[_Key, int] = {}
+        """Offsets at which to continue, once the records fetched before have been examined."""
+        self._verified: set[_Key] = set()
+        """Partitions whose `history` was measured on the log that is being read."""
+        self.on_diverged: Callable[[int, int], None] = lambda plain, offset: None
         self._at = kafka().TopicPartition
         self._consumer = brokers.client(
             kafka().Consumer,
@@ -123,41 +129,101 @@ class Tail:
                 self._add(key, run, now)
             else:
                 self._add_aliases(run)
+        if self.brokers.failing and any(each.error() is None for each in messages):
+            self.brokers.recovered()
         self._active = runs.keys() & self._partitions.keys() or self._active
         return len(messages) == FETCH_RECORDS
 
     def _steer(self) -> None:
         """Apply rewinds and per-partition backpressure."""
         for key, partition in self._partitions.items():
+            if key in self._diverged and not partition.queue:
+                self._diverge(key, self._diverged.pop(key))
             if partition.rewound or partition.size > PARTITION_BYTES_MAX:
                 partition.rewound = False
                 if key not in self._paused:
                     self._paused.add(key)
                     self._consumer.incremental_unassign([self._at(*key)])
-            if key in self._paused and partition.size < PARTITION_BYTES_MAX // 2:
+            if (
+                key in self._paused
+                and partition.size < PARTITION_BYTES_MAX // 2
+                and key not in self._diverged
+            ):
                 self._paused.remove(key)
-                self._consumer.incremental_assign([self._at(*key, partition.fetched)])
+                offset = partition.epochs.resume(partition.fetched)
+                self._consumer.incremental_assign([self._at(*key, offset)])
 
-    def _add(self, key: _Key, messages: Sequence[Any], now: Instant) -> None:
+    def _diverge(self, key: _Key, offset: int) -> None:
+        _LOG.warning(
+            "partition %s[%d] has lost its records from offset %d, as after an unclean leader "
+            "election; reading again from there",
+            *key,
+            offset,
+        )
         partition = self._partitions[key]
-        log, name, fetched = key[0], self._names[key[0]], partition.fetched
-        is_home = key[1] == PARTITION
-        entries: list[Entry] = []
-        stream, skipped = 0, 0.0  # of the last entry
+        if key in self._verified:
+            self._verified.remove(key)
+            unread = max(0, partition.history - max(partition.fetched, offset))
+            self._merge.lost += unread
+            partition.absent += unread
+            partition.history = min(partition.history, offset)
+        self._merge.diverge(partition, offset)
+        self.on_diverged(partition.plain, offset)
+
+    def _records(self, key: _Key, messages: list[Any]) -> tuple[list[Any], int]:
+        """Handle errors and check leader epochs; return the new records and the next offset."""
+        partition = self._partitions[key]
+        epochs, fetched = partition.epochs, partition.fetched
+        first, last = messages[0], messages[-1]
+        if (
+            epochs.anchored
+            and not any(map(type(first).error, messages))
+            and first.offset() == fetched == epochs.horizon
+            and last.offset() == fetched + len(messages) - 1
+            and first.leader_epoch() == last.leader_epoch()
+        ):
+            epochs.check(last.offset(), _epoch_of(last), fetched)
+            return messages, fetched + len(messages)
+        records = []
         for message in messages:
-            offset = message.offset()
-            if (error := message.error()) is not None:
-                if error.name() == "_PARTITION_EOF":  # also skips transaction markers
-                    fetched = max(fetched, offset)
-                    partition.end = min(partition.end, fetched)
-                elif error.name() == "_AUTO_OFFSET_RESET":
+            offset, error = message.offset(), message.error()
+            if error is None:
+                verdict = epochs.check(offset, _epoch_of(message), partition.fetched)
+            elif error.name() == "_PARTITION_EOF":
+                verdict = epochs.check_end(offset)
+            else:
+                if error.name() == "_AUTO_OFFSET_RESET":  # out of range, or truncated
                     self._out_of_range.add(key)
                 else:
                     self._report(error)
                 continue
-            if offset < fetched:
-                continue
-            fetched = offset + 1
+            if verdict is not Verdict.CONSISTENT:
+                if verdict is Verdict.DIVERGED:
+                    self._diverged[key] = offset
+                partition.rewound = True
+                break
+            if error is not None:  # the end also skips transaction markers
+                partition.absent += max(0, offset - fetched)
+                fetched = max(fetched, offset)
+                partition.end = min(partition.end, fetched)
+                partition.history = min(partition.history, fetched)
+            elif offset >= fetched:
+                partition.absent += offset - fetched
+                fetched = offset + 1
+                records.append(message)
+        if records:
+            self._verified.add(key)
+        return records, fetched
+
+    def _add(self, key: _Key, messages: list[Any], now: Instant) -> None:
+        partition = self._partitions[key]
+        log, name = key[0], self._names[key[0]]
+        records, fetched = self._records(key, messages)
+        is_home = key[1] == PARTITION
+        entries: list[Entry] = []
+        stream, skipped = 0, 0.0  # of the last entry
+        for message in records:
+            offset = message.offset()
             pairs, header, encoded = _headers_of(message), None, b""
             if pairs and pairs[0][0] == HEADER:
                 header = decode_header_cached(encoded := pairs.pop(0)[1] or b"")
@@ -182,7 +248,7 @@ class Tail:
                 source, number, place = f"kafka:{log}:{key[1]}", offset, 0
                 last_ns = stamp + NS_PER_MS - 1
                 entry = Entry(
-                    partition.plain, fetched, name, source, last_ns, (), size, offset, None
+                    partition.plain, offset + 1, name, source, last_ns, (), size, offset, None
                 )
             elif self._matches(header.topic):
                 stamp, source, number, place = (
@@ -236,6 +302,13 @@ class Tail:
                 self._report(error)
 
     def _report(self, error: Any) -> None:
+        if error.name() == "GROUP_AUTHORIZATION_FAILED":
+            if self.group is None:
+                return  # librdkafka looks for the coordinator of a group that is never used
+            raise PersistenceError(
+                f"cannot use position {self.group!r} on {self.brokers}: {error.str()}; allow Read "
+                "on the consumer group of that name"
+            )
         if is_denied(error) or error.name() in ("_BAD_MSG", "_BAD_COMPRESSION", "_NOT_IMPLEMENTED"):
             raise PersistenceError(f"cannot read from {self.brokers}: {error.str()}")
         self.brokers.report(error)
@@ -312,7 +385,7 @@ class Tail:
         self._listed = {(log, n) for log, found in listed.items() for n in found.partitions}
         self._searches += 1
         self._skip_deleted()
-        await self._check_topic_ids()
+        await self._check_topic_ids(self._partitions.keys() - self._deleted)
         self._merge.attached = True
 
     def _skip_deleted(self) -> None:
@@ -327,9 +400,9 @@ class Tail:
             partition.rewound = True  # discards prefetched records, which now count as lost
         self._deleted = deleted
 
-    async def _check_topic_ids(self) -> None:
+    async def _check_topic_ids(self, keys: Iterable[_Key]) -> None:
         """Detect a recreated topic, in which the consumer would continue at its old offset."""
-        if not (logs := {log for log, _ in self._partitions.keys() - self._deleted}):
+        if not (logs := {log for log, _ in keys}):
             return
         if self._admin is None:
             self._admin = self.brokers.client(kafka().admin.AdminClient, {})
@@ -348,6 +421,8 @@ class Tail:
                     )
 
     async def _assign(self, keys: Sequence[_Key]) -> None:
+        if self.group:
+            await self._check_topic_ids(keys)
         ends = await self._offsets(keys, kafka().OFFSET_END)
         # All records of a partition that appears later are new, whatever their timestamps.
         new = self._merge.attached and not self._merge.replays and self._listed.isdisjoint(keys)
@@ -358,16 +433,31 @@ class Tail:
         committed = await self._ask(self._consumer.committed, keys, 0) if self.group else {}
         for key in keys:
             start = starts[key] if starts[key] >= 0 else ends[key]
+            low = start if since is None else 0
             plain, marks = decode_marks(None)
-            partial = start > 0
-            if key in committed and committed[key].offset >= 0:
-                start = committed[key].offset
-                plain, marks = decode_marks(committed[key].metadata)
-                partial = start > 0 and not has_all_marks(committed[key].metadata)
+            partial, epochs = start > 0, dict[int, int]()
+            if (position := committed.get(key)) is not None and position.offset >= 0:
+                plain, marks = decode_marks(position.metadata)
+                topic_id, epochs = decode_log(position.metadata)
+                if topic_id and self._topic_ids.setdefault(key[0], topic_id) != topic_id:
+                    _LOG.warning(
+                        "Kafka topic %r was deleted and recreated after position %r was "
+                        "committed; starting at its oldest record",
+                        key[0],
+                        self.group,
+                    )
+                    plain, epochs = 0, {}
+                else:
+                    start = position.offset
+                    partial = start > 0 and not has_all_marks(position.metadata)
+                    if not epochs and position.leader_epoch is not None:
+                        epochs = {position.leader_epoch: start}
             partition = self._partitions[key] = self._merge.add_partition(
                 start, start if new else ends[key]
             )
             partition.partial = partial and since is None
+            partition.epochs.low = low
+            partition.epochs.restore(epochs, start)
             self._paused.add(key)
             if plain:
                 self._merge.delivered[partition.plain] = plain
@@ -377,7 +467,9 @@ class Tail:
 
     async def _reset(self, key: _Key) -> None:
         low, end = await self._bounds(key)
+        await self._check_topic_ids([key])
         partition = self._partitions[key]
+        partition.epochs.low = low
         if partition.fetched < low:
             _LOG.warning(
                 "retention deleted offsets %d to %d of %s[%d] before they were read",
@@ -386,6 +478,8 @@ class Tail:
                 *key,
             )
             self._merge.truncate(partition, low)
+        elif partition.fetched > end and partition.epochs.horizon:
+            self._diverged.setdefault(key, end)
         elif partition.fetched > end:
             raise PersistenceError(
                 f"Kafka topic {key[0]!r} ends at offset {end}, before this reader's offset "
@@ -406,7 +500,10 @@ class Tail:
                 continue
             topics = {topic for topic, home in self._merge.homes.items() if home is partition}
             offset, plain, marks = checkpoint.of(partition, topics)
-            offsets.append(self._at(*key, offset, encode_marks(plain, marks)))
+            epochs = checkpoint.epochs.get(partition, {})
+            metadata = encode_marks(plain, marks, self._topic_ids.get(key[0], ""), epochs)
+            epoch = next((e for e, end in epochs.items() if end >= offset), max(epochs, default=-1))
+            offsets.append(self._at(*key, offset, metadata, epoch))
         if not offsets:
             return True
         try:
@@ -417,6 +514,11 @@ class Tail:
         if error is None or any(word in error.name() for word in _RETRIED):
             return error is None
         raise PersistenceError(f"cannot commit position {self.group!r}: {error.str()}")
+
+
+def _epoch_of(message: Any) -> int:
+    epoch: int | None = message.leader_epoch()
+    return -1 if epoch is None else epoch
 
 
 def _headers_of(message: Any) -> Any:

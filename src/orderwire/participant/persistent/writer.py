@@ -12,8 +12,9 @@ from msgspec.structs import force_setattr
 from orderwire.kernel import BufferFullError, LocalProtocolError, MessageTooLargeError
 from orderwire.participant.envelopes import KEY_BYTES_MAX, Envelope, HeaderValues, Key
 from orderwire.participant.matching import Outlet
-from orderwire.participant.persistent.appender import Appender, Stream
+from orderwire.participant.persistent.appender import Appender
 from orderwire.participant.persistent.meta import FIXED, TAG, encode_causes, encode_past
+from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.qos import SelectiveTotal, Unordered
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
@@ -246,5 +247,5 @@ class PersistentTotalWriter(PersistentWriter):
         """Internal: also fail the samples that the group has not ordered."""
         super().lose(why)
         stream = self._stream
-        if stream.header.sequence + len(stream.pending) < stream.written:
-            self._appender.fail(stream, why)
+        if (ordered := stream.header.sequence + len(stream.pending)) < stream.written:
+            stream.end_after(ordered, why)
