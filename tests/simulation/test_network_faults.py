@@ -468,3 +468,19 @@ def test_messages_survive_a_broken_stream():
         assert [sample.data for sample in samples] == payloads
 
     simulate(scenario, {"ana": Link(), "ben": Link(megabits=20)})
+
+
+@pytest.mark.parametrize("size", [2_000_000, 40_000])
+def test_an_urgent_message_in_its_own_ordering_domain_passes_a_backlog(size):
+    async def scenario(ana, ben):
+        bulk, images = await connect(Topic("images", Fifo()), ana, ben)
+        urgent, alarms = await connect(Topic("alarms", Fifo(domain="urgent")), ana, ben)
+        for _ in range(2_000_000 // size):
+            bulk.write(bytes(size))
+        await asyncio.sleep(0.5)
+        urgent.write(b"emergency")
+        await ana.flush()
+        assert alarms[0].delay_ms < 150
+        assert images[-1].delay_ms > 1_500
+
+    simulate(scenario, {"ana": Link(), "ben": Link(megabits=10)})

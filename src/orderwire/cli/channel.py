@@ -34,12 +34,12 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
     "--listen",
     default=DEFAULT_ADDRESS,
     show_default=True,
-    help="HOST:PORT to listen on. Port 0 picks a free port.",
+    help="HOST:PORT to listen on, TCP and UDP. Port 0 picks a free port.",
 )
 @click.option(
     "--multicast",
     metavar="GROUP:PORT",
-    help="IP multicast group to send to. Default: unicast to each member.",
+    help="IP multicast group for small messages to all members. Default: unicast only.",
 )
 @click.option(
     "--multicast-interface",
@@ -59,7 +59,7 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
     "--repeats/--no-repeats",
     default=True,
     show_default=True,
-    help="Repeat the previous datagram's messages in each datagram, to mask single losses.",
+    help="Repeat small messages in the next datagram, so that a single loss needs no repair.",
 )
 @click.option(
     "--receive-buffer",
@@ -118,13 +118,13 @@ def command(
 ) -> None:
     """Run the relay (sequencer) of a total-order group.
 
-    The relay numbers the members' messages and forwards them to all members. Members recover lost
-    messages from each other. Runs until SIGINT or SIGTERM.
+    The relay numbers the members' messages and forwards them to their destinations; other members
+    receive only the header. Runs until SIGINT or SIGTERM.
 
     With --zookeeper a group can have several relays. If the active one fails, a standby takes over
     through a view change, without message loss. Only the active relay's --loss applies.
 
-    With --tls-cert the relay encrypts its traffic, and also listens on the same TCP port.
+    With --tls-cert the relay encrypts its traffic.
     """
     try:
         host, _ = split_address(listen)

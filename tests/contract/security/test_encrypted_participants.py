@@ -393,16 +393,19 @@ async def test_brokers_on_other_hosts_need_tls(ca, monkeypatch):
         assert sink.call_args.kwargs == {"producer_settings": tls}
 
 
-@pytest.mark.parametrize("secured", [False, True])
+@pytest.mark.parametrize(
+    ("secured", "mtu", "warning"),
+    [(False, 0, "UDP does not reach member"), (True, 1_280, "large datagrams do not reach member")],
+)
 @in_a_loop
-async def test_total_order_bypasses_a_black_hole(secured, ca, monkeypatch, caplog):
+async def test_total_order_bypasses_a_black_hole(secured, mtu, warning, ca, monkeypatch, caplog):
     def send(udp, data, address, original=socket.socket.sendto):
-        return original(udp, data, address) if len(data) <= 1_280 - 28 else len(data)
+        return original(udp, data, address) if len(data) <= mtu - 28 else len(data)
 
     monkeypatch.setattr(socket.socket, "sendto", send)
-    monkeypatch.setattr("orderwire.aio.total.port.is_loopback", lambda _: False)
-    monkeypatch.setattr("orderwire.aio.total.port.datagram_bytes", lambda _: 1_472)
+    monkeypatch.setattr("orderwire.aio.net.datagram._enable_offload", lambda _: False)
+    monkeypatch.setattr("orderwire.aio.pubsub.endpoint.datagram_bytes", lambda _: 1_472)
     own = {name: ca.credentials(name) if secured else None for name in ("relay", "ana", "ben")}
     async with relay_with(own.pop("relay")) as (_, order), group(**own) as (ana, ben):
         await exchange(ana, [ben], [SECRET * 82, SECRET, SECRET * 6_000], Topic("t", order))
-    assert "large datagrams do not pass the path to the relay at 127.0.0.1" in caplog.text
+    assert f"{warning} relay" in caplog.text

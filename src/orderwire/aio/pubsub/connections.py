@@ -71,6 +71,8 @@ class Connections:
         self.on_connected: Callable[[ProcessId], None] | None = None
         self.on_disconnected: Callable[[ProcessId], None] | None = None
         self.on_statistics: Callable[[Identity | None], bytes] | None = None
+        self.screen: Callable[[Stream, int, memoryview], bool] | None = None
+        """Sees the first frame of each stream, and returns whether it has dealt with it."""
         self.name_of: Callable[[ProcessId], str] = str
         self.incompatible: dict[ProcessId, str] = {}
         """The members that use another wire version, each with an explanation."""
@@ -283,6 +285,8 @@ class Connections:
             raise RemoteProtocolError(f"unexpected frame of kind {kind} after the handshake")
 
     def _greet(self, stream: Stream, kind: int, content: memoryview) -> None:
+        if self.screen is not None and self.screen(stream, kind, content):
+            return
         if kind == FrameKind.STATISTICS and self.on_statistics is not None:
             if stream.open:
                 stream.send(FrameKind.STATISTICS, self.on_statistics(stream.identity))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Self
 
-from orderwire.aio.net.accepting import accept_no_more
+from orderwire.aio.net.accepting import accept_no_more, turns
 from orderwire.aio.net.allocator import retain_freed_memory
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.datagram import (
@@ -50,7 +50,7 @@ class Endpoint:
         me: ProcessId,
         clock: GroupClock,
         settings: EndpointSettings,
-        server: asyncio.Server,
+        server: asyncio.Server | None,
         udp: socket.socket,
         offload: bool,
         impairment: Impairment | Fates | None,
@@ -391,7 +391,7 @@ class Endpoint:
         self._udp.close()
         # And let the transports tell that they are closed, or their sockets are left to the
         # collector.
-        await accept_no_more(self._server)
+        await (turns() if self._server is None else accept_no_more(self._server))
 
     # Sending: what channels and links call.
 

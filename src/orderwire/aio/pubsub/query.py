@@ -1,4 +1,4 @@
-"""Request a participant's statistics at its data address, without becoming one of its peers."""
+"""One request to a data address, such as for statistics, without being one of its peers."""
 
 import asyncio
 from contextlib import closing
@@ -12,17 +12,18 @@ from orderwire.kernel import RemoteProtocolError
 
 
 class _Query:
-    def __init__(self) -> None:
+    def __init__(self, kind: FrameKind, request: bytes) -> None:
+        self._kind, self._request = kind, request
         self.response: asyncio.Future[tuple[bytes, Identity | None] | Exception] = (
             asyncio.get_running_loop().create_future()
         )
 
     def stream_opened(self, stream: Stream) -> None:
-        stream.send(FrameKind.STATISTICS)
+        stream.send(self._kind, self._request)
 
     def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
-        if kind != FrameKind.STATISTICS:
-            raise RemoteProtocolError(f"response of kind {kind}, expected STATISTICS")
+        if kind != self._kind:
+            raise RemoteProtocolError(f"response of kind {kind}, expected {self._kind.name}")
         if not self.response.done():
             self.response.set_result((bytes(content), stream.identity))
 
@@ -35,12 +36,20 @@ class _Query:
             self.response.set_result(error or ConnectionError(closed))
 
 
-async def query(address: Address, credentials: Credentials | None) -> tuple[bytes, Identity | None]:
+async def query(
+    address: Address,
+    credentials: Credentials | None,
+    kind: FrameKind = FrameKind.STATISTICS,
+    request: bytes = b"",
+    local_host: str | None = None,
+) -> tuple[bytes, Identity | None]:
     """Return the response, and with TLS its sender. Raises OSError, RemoteProtocolError."""
-    owner = _Query()
+    owner = _Query(kind, request)
     stream = Stream(owner)
     protocol = stream if credentials is None else TlsLayer(stream, credentials, server=False)
-    transport, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, *address)
+    transport, _ = await asyncio.get_running_loop().create_connection(
+        lambda: protocol, *address, local_addr=None if local_host is None else (local_host, 0)
+    )
     with closing(transport):
         response = await owner.response
     if isinstance(response, Exception):

@@ -42,6 +42,8 @@ class FrameKind(IntEnum):
     """The same bytes as a datagram."""
     STATISTICS = 3
     """Instead of a hello: an empty request from the web console, and the single response."""
+    JOIN = 4
+    """Instead of a hello: a total-order member's request to its relay, and the single response."""
     KEY = 16
     """A key for the sender's datagrams. Only over TLS."""
 

@@ -1,7 +1,7 @@
 """Numbered PDUs on their way: batched into datagrams, with what the former one carried if wanted.
 
-A receiver takes only what has a greater number than all before.  So copies cost nothing but bytes,
-and one datagram that is lost takes nothing with it when the next one carries its PDUs again.
+A receiver takes each number once, so copies cost only bytes. When a datagram is lost and the next
+one carries its PDUs again, the receiver need not wait for the transport's repair.
 """
 
 import asyncio
@@ -75,7 +75,7 @@ class Batch:
             copies = last[begin:]
             datagram = self._head(first - len(copies)) + b"".join(copies) + b"".join(pdus)
             self._last = pdus
-            self.last_datagram = datagram
+            self.last_datagram = datagram if self._bytes <= self._limit else b""
         else:
             datagram = self._head(first) + b"".join(pdus)
         self._pdus = []

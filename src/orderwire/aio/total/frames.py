@@ -1,18 +1,20 @@
-"""Datagrams between a 1C channel's relay and its members.  [S003:sec.2]
+"""Messages between a 1C channel's relay and its members.  [S003:sec.2]
 
 All begin with the magic and the kind, one byte.  Then:
 
-    HELLO    relay (8) · member (2) · incarnation (8)           member → relay: I am here
-    BYE      the same                                           member → relay: no longer
+    HELLO    relay (8) · member (2) · incarnation (8) · version (1) · UDP port (2)
     WELCOME  relay (8) · group (4) · port (2) · loss (8) · seed (8) · bit mask of who is here
     REFUSED  relay (8) · why, in UTF-8
     UP       relay (8) · member (2) · incarnation (8) · number of the first PDU (8) · PDUs
     DOWN     relay (8) · CSN of the first PDU (8) · PDUs
-    PROBE and PIECE: see `path`
 
-All integers are little endian; a PDU is its source (2), its length (2) and its bytes.  `relay` is
-the relay's incarnation, 0 from who does not know it yet.  The PDUs of a datagram are numbered one
-after the other: by their sender in UP, by the channel (CSN) in DOWN.
+A member sends HELLO on a TCP connection of its own and gets WELCOME or REFUSED. UP and DOWN then
+travel on the transport. Releases up to 0.2.0 send HELLO and BYE as bare datagrams, without the last
+two fields; those are used only to recognise them.
+
+All integers are little endian; a PDU is its source (2), its length (2), its route (`with_route`)
+and its bytes.  `relay` is the relay's incarnation, 0 from who does not know it yet.  The PDUs of a
+datagram are numbered one after the other: by their sender in UP, by the channel (CSN) in DOWN.
 """
 
 import socket
@@ -22,13 +24,21 @@ from typing import Any
 import msgspec
 
 from orderwire.aio.net.datagram import Address
-from orderwire.kernel import GROUP_SIZE_MAX, RemoteProtocolError
+from orderwire.aio.net.identity import Identity
+from orderwire.kernel import GROUP_SIZE_MAX, ProcessId, RemoteProtocolError, parsed, read_varint
+from orderwire.ordering.wire import decode_set, encode_set, encode_varint
 
 MAGIC = b"O1"
-HELLO, BYE, WELCOME, REFUSED, UP, DOWN, PROBE, PIECE = range(8)
+HELLO, BYE, WELCOME, REFUSED, UP, DOWN = range(6)
+VERSION = 2
+RELAY_ID = ProcessId(GROUP_SIZE_MAX)
+"""The relay's id on the transport, and the source of its own PDUs. The lower id dials."""
+OLDER_MEMBER = "it runs Orderwire 0.2.0 or older; upgrade it"
+"""Short: a response to a bare HELLO must be under three times its size, as in QUIC."""
 
 _HEAD_BYTES = 3
 _CALL = struct.Struct("<QHQ")
+_JOIN = struct.Struct("<QHQBH")
 _WELCOME = struct.Struct("<Q4sHdQ")
 _RELAY = struct.Struct("<Q")
 _UP = struct.Struct("<QHQQ")
@@ -80,6 +90,63 @@ class Up(msgspec.Struct, frozen=True, gc=False):
     member: int
     incarnation: int
     first: int
+
+
+class Roster(msgspec.Struct, frozen=True, array_like=True):
+    """The members at the relay: all for a new connection, then each change in a PDU."""
+
+    csn: int
+    """The first PDU to which it applies."""
+    present: bytes
+    """Bit mask of the connected members."""
+    holders: list[tuple[int, int, Identity]]
+    """Member id, incarnation and certificate."""
+
+
+_roster = msgspec.msgpack.Decoder(Roster)
+
+
+def decode_roster(data: bytes | memoryview) -> Roster:
+    """Parse a roster.  Raises RemoteProtocolError."""
+    roster: Roster = parsed(_roster.decode, data, "roster")
+    for member, _, _ in roster.holders:
+        _check_member(member)
+    return roster
+
+
+def encode_join(call: Call, port: int) -> bytes:
+    """Return the HELLO of a member with this UDP port."""
+    return _KINDS[HELLO] + _JOIN.pack(call.relay, call.member, call.incarnation, VERSION, port)
+
+
+def decode_join(data: bytes | memoryview) -> tuple[Call, int, int]:
+    """Return the call, version and UDP port of a HELLO.  Raises RemoteProtocolError."""
+    *_, version, port = _unpack(_JOIN, data)
+    return decode_call(data), version, port
+
+
+def with_route(pdu: bytes, destinations: int = 0, header_bytes: int = 0) -> bytes:
+    """Prefix a PDU with its route: other members than `destinations` get only its header.
+
+    The route is the header's length, a varint, and unless that is 0 the set of destinations.
+    """
+    if not header_bytes:
+        return b"\0" + pdu
+    return b"".join((encode_varint(header_bytes), encode_set(destinations), pdu))
+
+
+def read_route(data: bytes, at: int, end: int) -> tuple[int, int, int]:
+    """Return the destinations (-1: all), and where the PDU begins and its header ends.
+
+    Raises RemoteProtocolError.
+    """
+    if not data[at]:
+        return -1, at + 1, end
+    header_bytes, at = read_varint(data, at)
+    destinations, at = decode_set(data, at, GROUP_SIZE_MAX)
+    if at + header_bytes > end:
+        raise RemoteProtocolError(f"a header of {header_bytes} bytes with {end - at} bytes left")
+    return destinations, at, at + header_bytes
 
 
 def kind_of(data: bytes | memoryview) -> int:
@@ -170,7 +237,7 @@ def decode_pdus(data: bytes, at: int) -> list[tuple[int, int, int]]:
             raise RemoteProtocolError(f"datagram has {end - at} trailing bytes")
         source, length = unpack(data, at)
         at += PDU_HEAD_BYTES
-        if at + length > end or source >= GROUP_SIZE_MAX or not length:
+        if at + length > end or source > RELAY_ID or not length:
             raise RemoteProtocolError(
                 f"a PDU of {length} bytes of process {source} with {end - at} bytes left"
             )
@@ -189,5 +256,5 @@ def _unpack(form: struct.Struct, data: bytes | memoryview) -> tuple[Any, ...]:
 
 
 def _check_member(member: int) -> None:
-    if member >= GROUP_SIZE_MAX:
+    if not 0 <= member < GROUP_SIZE_MAX:
         raise RemoteProtocolError(f"process {member}, expected less than {GROUP_SIZE_MAX}")

@@ -30,12 +30,16 @@ from orderwire.kernel import (
     ProcessId,
     RemoteProtocolError,
     Send,
+    read_varint,
 )
 from orderwire.ordering.pdu import Delivered, Multicast, Sent
 from orderwire.ordering.total.pdu import (
     ChangeView,
+    Data,
     Excluded,
     Installed,
+    Pdu,
+    Rtx,
     Suspected,
     Turn,
     is_request,
@@ -244,7 +248,7 @@ class TotalMember:
 
     def _settle(self) -> None:
         """Give the core what it can take, do what is due, and send it all."""
-        if self._closed:
+        if self._closed or (self._port is not None and self._port.is_stalled):
             return
         core = self.core
         if self._queue:
@@ -300,7 +304,7 @@ class TotalMember:
         for effect in effects:
             if isinstance(effect, Broadcast):
                 if self._port is not None:
-                    self._port.send(self._codec.encode(effect.pdu))
+                    self._broadcast(self._port, effect.pdu)
             elif isinstance(effect, Indicate):
                 indication = effect.indication
                 if type(indication) is Turn:
@@ -315,6 +319,18 @@ class TotalMember:
                 raise AssertionError("ST broadcasts only")
             else:
                 assert_never(effect)
+
+    def _broadcast(self, port: ChannelPort, pdu: Pdu) -> None:
+        data = self._codec.encode(pdu)
+        if not isinstance(pdu, Data | Rtx):
+            port.send(data, key=(type(pdu), pdu.epoch))
+        elif not pdu.payload:
+            port.send(data)
+        else:
+            # The header includes the number of the pack's first message, which traces record.
+            header_bytes = len(data) - len(pdu.payload) + read_varint(pdu.payload, 0)[1]
+            key = (pdu.epoch, pdu.tseq) if isinstance(pdu, Rtx) else None
+            port.send(data, pdu.destinations, header_bytes, key)
 
     def _strip(self, installed: Installed) -> None:
         """Take who has departed off the destinations of what waits: its id may be given again."""

@@ -1,53 +1,48 @@
-"""A member's end of a 1C channel: numbers what it sends, drops what does not increase."""
+"""A member's end of a 1C channel: it keeps a connection to the relay and restores its order."""
 
 import asyncio
 import contextlib
 import logging
 import socket
 import time
-from collections import Counter
-from collections.abc import Callable
-from random import Random
-from typing import TYPE_CHECKING, Self
+from collections import Counter, deque
+from collections.abc import Callable, Hashable
+from typing import Self
 
 import msgspec
 
 from orderwire.aio.net.addresses import is_loopback, join_address
-from orderwire.aio.net.datagram import (
-    Address,
-    DatagramSocket,
-    datagram_bytes,
-    open_multicast_socket,
-    open_socket,
-)
+from orderwire.aio.net.datagram import Address, open_socket
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
+from orderwire.aio.pubsub.endpoint import EndpointSettings
+from orderwire.aio.total.admission import (
+    TIMEOUT_S,
+    PlaintextRelayError,
+    RefusedError,
+    join,
+    runs_older_release,
+)
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
-    BYE,
-    DOWN,
     DOWN_HEAD_BYTES,
-    HELLO,
     PDU_BYTES_MAX,
-    PIECE,
-    PROBE,
-    REFUSED,
+    RELAY_ID,
     UP_HEAD_BYTES,
-    WELCOME,
     Call,
+    Roster,
     Up,
     Welcome,
     decode_down,
     decode_pdus,
-    decode_refused,
-    decode_welcome,
-    encode_call,
+    decode_roster,
     encode_pdu,
     encode_up,
-    kind_of,
+    read_route,
+    with_route,
 )
-from orderwire.aio.total.path import Pieces, RelayPath
-from orderwire.aio.total.relay import LOOPBACK_DATAGRAM_BYTES, limit_receive_buffer
+from orderwire.aio.total.relay import limit_receive_buffer
+from orderwire.aio.total.transport import RelayEndpoint, Resequencer, batch_bytes
 from orderwire.kernel import (
     NS_PER_MS,
     NS_PER_S,
@@ -58,14 +53,11 @@ from orderwire.kernel import (
     stream,
 )
 
-if TYPE_CHECKING:
-    from orderwire.aio.security.keyring import Keyring
-    from orderwire.aio.total.key_exchange import KeyClient
-
 _LOG = logging.getLogger(__name__)
 
-OTHER_WELCOMES_MAX = 3
-"""Consecutive welcomes from a lower relay incarnation that prove a restart."""
+STALLED_S = 1.0
+"""A member pauses when the relay has owed it a PDU and sent none for this long."""
+_INCARNATIONS_MAX = 16
 
 
 class Deaf(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -79,16 +71,16 @@ class PortSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """How a member uses the channel."""
 
     datagram_bytes_max: int | None = None
-    """None: 8,192 on this machine, else what the path takes unfragmented."""
+    """None: what the path takes unfragmented."""
     multicast_interface: str = "127.0.0.1"
     repeats: bool = True
     """Whether each datagram carries the PDUs of the one before once more: its loss is none then."""
     repeat_ns: int = 2 * NS_PER_MS
     """After this the last datagram is sent once more, when none has followed."""
     hello_ns: int = 1 * NS_PER_S
-    """How often the relay is told that the member is here."""
+    """The longest pause between attempts to connect."""
     hello_first_ns: int = 50 * NS_PER_MS
-    """The same until it has answered."""
+    """The first such pause."""
     silence_ns: int = 5 * NS_PER_S
     """A relay that has not answered for so long is told of in the log."""
     receive_bytes: int | None = None
@@ -97,6 +89,36 @@ class PortSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     credentials: Credentials | None = None
     insecure: bool = False
     """Whether a certificate without a name may use an unencrypted relay on another host."""
+
+
+class _Connection:
+    """The state that ends with a connection. What was in flight is lost, and ST recovers it."""
+
+    def __init__(self, port: "ChannelPort", endpoint: RelayEndpoint, welcome: Welcome) -> None:
+        settings, loop = port.settings, asyncio.get_running_loop()
+        self.endpoint = endpoint
+        self.welcome = welcome
+        self.started = asyncio.Event()
+        self.ended = asyncio.Event()
+        self.down = Resequencer(port.counters, None)
+        self.up = Batch(
+            lambda first: encode_up(Up(welcome.relay, port.me, port.incarnation, first)),
+            self._send,
+            head_bytes=UP_HEAD_BYTES,
+            bytes_max=batch_bytes(port.address[0], settings.datagram_bytes_max),
+            repeats=settings.repeats,
+        )
+        self.repeater = Repeater(loop, settings.repeat_ns, self.up.repeat)
+        self.chance = stream(welcome.seed, f"channel/down/{port.me}")
+        self.lossless = not welcome.loss and not settings.outages
+        self.in_flight: deque[Hashable] = deque()
+        """If `lossless`, the key of each own PDU that the relay has not returned yet."""
+        self.keys: set[Hashable] = set()
+
+    def _send(self, datagram: bytes) -> None:
+        self.endpoint.pdus.send(RELAY_ID, datagram)
+        if self.up.last_datagram:
+            self.repeater.sent()
 
 
 class ChannelPort:
@@ -117,6 +139,7 @@ class ChannelPort:
         drained: Callable[[], None],
         told: Callable[[], None],
         now: Callable[[], Instant],
+        offload: bool = False,
     ) -> None:
         self.me = me
         self.incarnation = incarnation
@@ -133,66 +156,31 @@ class ChannelPort:
         self.relay: tuple[Address, int] | None = None
         """The relay and its incarnation, once it has answered."""
         self.last_csn = 0
+        self._udp = udp
+        self._offload = offload
         self._received = received
         self._drained = drained
         self._told = told
         self._now = now
         self._loop = asyncio.get_running_loop()
-        self._began_s = self._loop.time()
-        self._socket = DatagramSocket(
-            udp, offload=False, received=self._datagram, drained=drained, now=now
-        )
+        self._began_s = self._heard_s = self._loop.time()
         self._address: Address | None = None
         self._wanted: int | None = None
         """The only incarnation that is listened to; None: that which answers first."""
-        self._other_welcomes = 0
         self._is_fixed = False
         """Whether no view will ever name another relay."""
-        self._group: DatagramSocket | None = None
-        self._group_address: Address | None = None
-        self._loss = 0.0
-        self._chance = Random()
-        self._batch: Batch | None = None
-        self._hello_timer: asyncio.TimerHandle | None = None
-        self._is_heard = True
-        """Whether the relay has said anything since the last hello."""
-        self._heard_s = self._began_s
-        self._is_missed = False
-        self._repeater = Repeater(self._loop, settings.repeat_ns, self._repeat)
-        self._pieces = Pieces()
-        self._path: RelayPath | None = None
-        self._keyring: Keyring | None = None
-        self._keys: KeyClient | None = None
-        if settings.credentials is not None:
-            self._encrypt(settings.credentials)
-
-    def _encrypt(self, credentials: Credentials) -> None:
-        from orderwire.aio.security.keyring import Keyring  # imports cryptography
-        from orderwire.aio.total.key_exchange import KeyClient
-
-        def refused(why: str) -> None:
-            self.refused = why
-            self._told()
-
-        def protect(data: list[bytes], to: Address) -> list[tuple[list[bytes], Address]]:
-            return [(data, to)] if keys.plaintext else keyring.protect(data, to)
-
-        def on_plaintext(data: memoryview, address: Address, arrived: Instant) -> bool:
-            if keys.plaintext:
-                self._datagram(data, address, arrived)
-            return keys.plaintext
-
-        keyring = Keyring(credentials.identity, self._datagram, self._drained, self.counters)
-        keyring.on_plaintext = on_plaintext
-        keys = KeyClient(credentials, keyring, refused)
-        self._keyring, self._keys = keyring, keys
-        self._socket.encrypt(protect, keyring.receive)
+        self._connection: _Connection | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._watch_timer: asyncio.TimerHandle | None = None
+        self._is_missed = self._plaintext = False
+        self._holders: dict[int, dict[int, Identity]] = {}
 
     def identity(self, member: int, incarnation: int) -> Identity | None:
         """Return what a member may do, or None if the relay has not authenticated it."""
-        if self._keys is None or self._keys.plaintext:
+        if self.settings.credentials is None or self._plaintext:
             return Identity()
-        return self._keys.identity(member, incarnation)
+        holders = self._holders.get(member, {})  # a fixed group's view has no real incarnations
+        return holders.get(incarnation) or next(reversed(holders.values()), None)
 
     @classmethod
     def open(
@@ -209,7 +197,7 @@ class ChannelPort:
     ) -> Self:
         """Bind a socket of this member; port 0 is a free one."""
         settings = settings or PortSettings()
-        udp, _ = open_socket(bind, offload=False)
+        udp, offload = open_socket(bind)
         with contextlib.ExitStack() as stack:
             stack.callback(udp.close)
             limit_receive_buffer(udp, settings.receive_bytes)
@@ -222,6 +210,7 @@ class ChannelPort:
                 drained=drained,
                 told=told,
                 now=now,
+                offload=offload,
             )
             stack.pop_all()
         return port
@@ -235,244 +224,262 @@ class ChannelPort:
             return
         self._address, self._wanted = relay, incarnation
         self._is_fixed = incarnation is None
-        self._is_heard = True
+        self._stop()
         self.relay = None
-        self.present = 0
-        self.last_csn = 0
-        self._batch = None
-        self._repeater.stop()
-        self._stop_probing()
-        if self._keys is not None:
-            # Programs written for release 0.1.0 combine their certificates with a plain relay.
-            assert self.settings.credentials is not None
-            unnamed = self.settings.credentials.identity == Identity()
-            trusted = self.settings.insecure or is_loopback(relay[0])
-            self._keys.connect(relay, allow_plaintext=unnamed and trusted)
-        self._say_hello()
+        self.present = self.last_csn = 0
+        self._heard_s = self._loop.time()
+        self._task = self._loop.create_task(self._run(relay, self._task))
+        self._watch(relay)
 
-    def send(self, pdu: bytes) -> None:
+    @property
+    def is_stalled(self) -> bool:
+        """Whether sending is pointless until the next call of `drained`.
+
+        A member that cannot receive then falls silent too, so that the others can expel it.
+        """
+        connection = self._connection
+        if connection is None or not connection.started.is_set():
+            return True
+        return bool(connection.in_flight) and self._loop.time() - self._heard_s > STALLED_S
+
+    def send(
+        self, pdu: bytes, destinations: int = 0, header_bytes: int = 0, key: Hashable = None
+    ) -> None:
         """Put a PDU on the channel; it leaves with `flush` at the latest.
 
+        With `header_bytes`, members other than `destinations` get only that part. A PDU is dropped
+        while another with its `key` is in flight, so that repetitions do not fill a slow link.
         It is lost while there is no relay.  Raises LocalProtocolError when it is too large.
         """
         if len(pdu) > PDU_BYTES_MAX:
             raise LocalProtocolError(f"a PDU of {len(pdu)} bytes, at most {PDU_BYTES_MAX}")
-        if self._batch is None:
+        connection = self._connection
+        if connection is None or not connection.started.is_set():
             self.counters["unsent"] += 1
             return
-        self._batch.add(encode_pdu(self.me, pdu))
+        if connection.lossless:
+            if key is not None:
+                if key in connection.keys:
+                    return
+                connection.keys.add(key)
+            if not connection.in_flight:
+                self._heard_s = self._loop.time()
+            connection.in_flight.append(key)
+        connection.up.add(encode_pdu(self.me, with_route(pdu, destinations, header_bytes)))
 
     def flush(self) -> None:
         """Send what waits."""
-        if self._batch is not None:
-            self._batch.flush()
+        if (connection := self._connection) is not None:
+            connection.up.flush()
+            connection.endpoint.pdus.flush()
 
     def close(self) -> None:
-        """Take leave of the relay and close the sockets."""
-        if self._hello_timer is not None:
-            self._hello_timer.cancel()
+        """Send what waits and close the sockets; `closed` waits for that."""
         self.flush()
-        self._repeater.stop()
-        if self.relay is not None:
-            address, incarnation = self.relay
-            self._socket.send(
-                [encode_call(BYE, Call(incarnation, self.me, self.incarnation))], address
-            )
-        self._batch = None
-        if self._keys is not None:
-            self._keys.close()
-        self._stop_probing()
-        self._leave_group()
-        self._socket.close()
+        self._stop()
+        self._udp.close()
 
-    def _stop_probing(self) -> None:
-        if self._path is not None:
-            self._path.close()
-            self._path = None
+    async def closed(self) -> None:
+        """Wait until `close` has taken effect."""
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    def _stop(self) -> None:
+        self._end(self._connection)
+        for each in (self._task, self._watch_timer):
+            if each is not None:
+                each.cancel()
+
+    def _end(self, connection: _Connection | None) -> None:
+        if connection is not None:
+            connection.endpoint.pdus.detach()
+            connection.repeater.stop()
+            connection.ended.set()
+            if connection is self._connection:
+                self._connection = None
+
+    # ------------------------------------------------------------------ connecting
+
+    async def _run(self, relay: Address, former: asyncio.Task[None] | None) -> None:
+        """Stay connected."""
+        if former is not None:
+            await asyncio.wait([former])  # it reads the same socket
+        pause_ns = self.settings.hello_first_ns
+        while self.replaced is None:
+            try:
+                if await self._connect(relay):
+                    pause_ns = self.settings.hello_first_ns
+            except RefusedError as error:
+                self._refuse(str(error))
+            except PlaintextRelayError:
+                pass
+            except (OSError, RemoteProtocolError) as error:
+                _LOG.debug("no connection with the relay at %s: %r", relay, error)
+                retried = pause_ns > self.settings.hello_first_ns
+                if retried and await runs_older_release(relay, self.address[0]):
+                    self._refuse(
+                        f"the relay at {join_address(*relay)} runs Orderwire 0.2.0 or older; run "
+                        "the same release on the relay and all members"
+                    )
+            await asyncio.sleep(pause_ns / NS_PER_S)
+            pause_ns = min(2 * pause_ns, self.settings.hello_ns)
+
+    def _refuse(self, why: str) -> None:
+        if why != self.refused:
+            _LOG.error("%s", why)
+        self.refused = why
+        self._told()
+
+    async def _join(self, relay: Address) -> tuple[Welcome, Identity, Credentials | None]:
+        call, own = Call(self._wanted or 0, self.me, self.incarnation), self.settings.credentials
+        try:
+            return *await join(relay, self.address, call, own), own
+        except PlaintextRelayError:
+            # Programs written for release 0.1.0 combine their certificates with a plain relay.
+            assert own is not None
+            if own.identity != Identity() or not (self.settings.insecure or is_loopback(relay[0])):
+                raise
+        joined = await join(relay, self.address, call, None)
+        if not self._plaintext:
+            _LOG.warning(
+                "the relay at %s does not offer TLS; total-order traffic is not encrypted",
+                join_address(*relay),
+            )
+        return *joined, None
+
+    async def _connect(self, relay: Address) -> bool:
+        """Be admitted, and use one connection until it ends; return whether it was established."""
+        welcome, identity, credentials = await self._join(relay)
+        self._plaintext = credentials is None
+        if self._wanted not in (None, welcome.relay):
+            self.counters["of another relay"] += 1
+            if self._is_fixed:
+                self.replaced = (
+                    f"the relay at {join_address(*relay)} restarted and lost this group's state"
+                )
+                self._told()
+            return False
+        self._wanted = welcome.relay
+        settings = EndpointSettings(
+            offload=self._offload,
+            datagram_bytes_max=self.settings.datagram_bytes_max,
+            multicast=welcome.multicast,
+            multicast_interface=self.settings.multicast_interface,
+        )
+        try:
+            endpoint = RelayEndpoint(self.me, self._udp, settings, credentials, self.counters)
+        except OSError as error:
+            if welcome.multicast is None:
+                raise
+            raise RefusedError(f"cannot receive the relay's multicast datagrams: {error}") from None
+        connection = self._connection = _Connection(self, endpoint, welcome)
+        try:
+            endpoint.connections.name_of = lambda _: identity.qualify("relay")
+            endpoint.on_control(lambda _, data: self._start(connection, relay, identity, data))
+            endpoint.on_disconnected(lambda _: self._end(connection))
+            endpoint.pdus.attach(self._take, lambda *_: None, self._drained)
+            endpoint.add_peer_at(RELAY_ID, relay)
+            async with asyncio.timeout(TIMEOUT_S):
+                await connection.started.wait()
+            await connection.ended.wait()
+        finally:
+            self._end(connection)
+            closing = self._loop.create_task(endpoint.close())
+            try:
+                await asyncio.shield(closing)
+            finally:
+                await closing
+        return True
+
+    def _start(
+        self, connection: _Connection, relay: Address, identity: Identity, data: memoryview
+    ) -> None:
+        """Take the roster with which the relay begins a connection."""
+        if connection is not self._connection or connection.started.is_set():
+            return
+        try:
+            if connection.endpoint.connections.identities.get(RELAY_ID, identity) != identity:
+                raise RemoteProtocolError("it has another certificate than at admission")
+            roster = decode_roster(data)
+            self.relay, self.refused = (relay, connection.welcome.relay), None
+            connection.down.next = roster.csn
+            connection.started.set()
+            self._update(roster)
+            self._deliver(connection)
+        except RemoteProtocolError as error:
+            self._reset(connection, error)
+        self._drained()
+
+    def _update(self, roster: Roster) -> None:
+        for member, incarnation, identity in roster.holders:
+            holders = self._holders.setdefault(member, {})
+            holders.setdefault(incarnation, identity)
+            if len(holders) > _INCARNATIONS_MAX:
+                del holders[next(iter(holders))]
+        self.present |= int.from_bytes(roster.present, "little")
+        self._told()
+
+    def _reset(self, connection: _Connection, error: RemoteProtocolError) -> None:
+        self.counters["malformed"] += 1
+        _LOG.warning("resetting the connection to the relay: %s", error)
+        self._end(connection)
 
     # ------------------------------------------------------------------ receiving
 
-    def _datagram(self, data: memoryview, address: Address, arrived: Instant) -> None:
-        if address != self._address:
-            self.counters["of strangers"] += 1
-            return
-        self._is_heard = True
+    def _take(self, _: ProcessId, view: memoryview, __: Instant) -> None:
+        connection = self._connection
+        assert connection is not None
+        lost = not connection.lossless and (
+            connection.chance.random() < connection.welcome.loss or self._is_deaf()
+        )
         try:
-            kind = kind_of(data)
-            if kind == DOWN:
-                self._take(bytes(data), arrived)
-            elif kind == PIECE:
-                if whole := self._pieces.join(data):
-                    self._take(whole, arrived)
-            elif kind == PROBE and self._path is not None:
-                self._path.returned(len(data))
-            elif kind == WELCOME:
-                self._welcome(decode_welcome(data), address)
-            elif kind == REFUSED:
-                refused = decode_refused(data)
-                if self._wanted in (None, refused.relay):
-                    self.refused = f"the relay rejected this member: {refused.why}"
-                    self._told()
+            data = bytes(view)
+            pdus = decode_pdus(data, DOWN_HEAD_BYTES)
+            lost = lost and all(source != RELAY_ID for source, _begin, _end in pdus)
+            connection.down.add(decode_down(data)[1], data, pdus, lost=lost)
+            if lost:
+                self.counters["lost on purpose"] += 1
             else:
-                self.counters["not for a member"] += 1
+                self._deliver(connection)
         except RemoteProtocolError as error:
-            self.counters["malformed"] += 1
-            _LOG.debug("from %s: %s", address, error)
+            self._reset(connection, error)
 
-    def _take(self, data: bytes, arrived: Instant) -> None:
-        relay, csn = decode_down(data)
-        if self.relay is None or relay != self.relay[1]:
-            self.counters["of another relay"] += 1
-            return
-        if (self._loss and self._chance.random() < self._loss) or self._is_deaf():
-            self.counters["lost on purpose"] += 1
-            return
-        last = self.last_csn
-        if csn > last + 1:
-            self.counters["missed"] += csn - last - 1 if last else 0
-        received = self._received
-        for source, begin, end in decode_pdus(data, DOWN_HEAD_BYTES):
-            if csn > last:
-                self.last_csn = csn
-                received(ProcessId(source), data[begin:end], csn, arrived)
-            else:
-                self.counters["copies"] += 1
-            csn += 1
+    def _deliver(self, connection: _Connection) -> None:
+        self._heard_s, arrived = self._loop.time(), self._now()
+        for csn, source, routed in connection.down.ready():
+            pdu = routed[read_route(routed, 0, len(routed))[1] :]
+            self.last_csn = csn
+            if source == RELAY_ID:
+                self._update(decode_roster(pdu))
+                continue
+            if source == self.me and connection.in_flight:
+                connection.keys.discard(connection.in_flight.popleft())
+            self._received(ProcessId(source), pdu, csn, arrived)
 
     def _is_deaf(self) -> bool:
-        outages = self.settings.outages
-        if not outages:
-            return False
         at_s = self._loop.time() - self._began_s
-        return any(outage.from_s <= at_s < outage.until_s for outage in outages)
-
-    def _welcome(self, welcome: Welcome, address: Address) -> None:
-        if self._wanted is None:
-            self._wanted = welcome.relay
-        if welcome.relay != self._wanted:
-            self.counters["of another relay"] += 1
-            self._other_welcomes += 1
-            # A lower incarnation is a delayed datagram, unless it persists: a clock was set back.
-            persists = self._other_welcomes >= OTHER_WELCOMES_MAX
-            if self._is_fixed and (welcome.relay > self._wanted or persists):
-                self.replaced = (
-                    f"the relay at {join_address(*address)} restarted and lost this group's state"
-                )
-                self._told()
-            return
-        self._other_welcomes = 0
-        if self.relay is None and not self._attach(welcome, address):
-            return
-        self.present = welcome.present
-        self._told()
-
-    def _attach(self, welcome: Welcome, address: Address) -> bool:
-        """Use this relay, if what it sends can be received."""
-        incarnation = welcome.relay
-        if welcome.multicast != self._group_address:
-            self._leave_group()
-            if welcome.multicast is not None:
-                try:
-                    self._join_group(welcome.multicast)
-                except OSError as error:
-                    self.refused = f"cannot receive the relay's multicast datagrams: {error}"
-                    _LOG.error("%s", self.refused)
-                    self._told()
-                    return False
-        self.relay = (address, incarnation)
-        self.refused = None
-        self._loss = welcome.loss
-        self._chance = stream(welcome.seed, f"channel/down/{self.me}")
-        size = self.settings.datagram_bytes_max
-        if size is None:
-            size = LOOPBACK_DATAGRAM_BYTES
-            if not is_loopback(address[0]):
-                size = min(size, datagram_bytes(address))
-        if self._keyring is not None:
-            size -= self._keyring.overhead_bytes
-        self._batch = Batch(
-            lambda first: encode_up(Up(incarnation, self.me, self.incarnation, first)),
-            self._send,
-            head_bytes=UP_HEAD_BYTES,
-            bytes_max=size,
-            repeats=self.settings.repeats,
-        )
-        if not is_loopback(address[0]):
-            self._path = RelayPath(
-                join_address(*address),
-                min(datagram_bytes(address) + 1, PDU_BYTES_MAX),
-                lambda probes: self._socket.send(probes, address),
-            )
-            self._path.probe()
-        return True
-
-    def _join_group(self, group: Address) -> None:
-        udp = open_multicast_socket(group, self.settings.multicast_interface, offload=False)
-        try:
-            limit_receive_buffer(udp, self.settings.receive_bytes)
-            self._group = DatagramSocket(
-                udp,
-                offload=False,
-                received=self._datagram,
-                drained=self._drained,
-                now=self._now,
-            )
-        except BaseException:
-            udp.close()
-            raise
-        if self._keyring is not None:
-            self._group.encrypt(self._keyring.protect, self._keyring.receive)
-        self._group_address = group
-
-    def _leave_group(self) -> None:
-        if self._group is not None:
-            self._group.close()
-        self._group = self._group_address = None
-
-    # ------------------------------------------------------------------ sending
-
-    def _send(self, datagram: bytes) -> None:
-        assert self.relay is not None
-        splits = self._path is not None and self._path.splits
-        self._socket.send(self._pieces.split(datagram) if splits else [datagram], self.relay[0])
-        if self.settings.repeats:
-            self._repeater.sent()
-
-    def _repeat(self) -> None:
-        if self._batch is not None:
-            self._batch.repeat()
-
-    def _say_hello(self) -> None:
-        if self._hello_timer is not None:
-            self._hello_timer.cancel()
-        if self._address is not None:
-            self._watch(self._address)
-            call = Call(self._wanted or 0, self.me, self.incarnation)
-            self._socket.send([encode_call(HELLO, call)], self._address)
-        if self._path is not None:
-            self._path.probe()
-        settings = self.settings
-        wait_ns = settings.hello_ns if self.relay is not None else settings.hello_first_ns
-        self._hello_timer = self._loop.call_later(wait_ns / NS_PER_S, self._say_hello)
+        return any(outage.from_s <= at_s < outage.until_s for outage in self.settings.outages)
 
     def _watch(self, relay: Address) -> None:
         """Tell when the relay has fallen silent: nothing moves then, and nobody else says so."""
-        now_s = self._loop.time()
-        silence_ns = self.settings.silence_ns
-        where = join_address(*relay)
-        if self._is_heard:
-            if self._is_missed:
-                _LOG.warning("the relay at %s is responding again", where)
-            self._is_heard = self._is_missed = False
+        connection, now_s = self._connection, self._loop.time()
+        if connection is not None and connection.started.is_set() and not connection.in_flight:
             self._heard_s = now_s
-        elif not self._is_missed and now_s - self._heard_s >= silence_ns / NS_PER_S:
-            self._is_missed = True
+        silent_s = now_s - self._heard_s
+        is_missed = silent_s >= self.settings.silence_ns / NS_PER_S and self.refused is None
+        if is_missed and not self._is_missed:
             _LOG.warning(
                 "the relay at %s has not responded for %.1f s; sending and delivery are blocked. "
-                "Check that it runs and that firewalls pass UDP to and from its port",
-                where,
-                now_s - self._heard_s,
+                "Check that it runs and that firewalls pass TCP to its port",
+                join_address(*relay),
+                silent_s,
             )
+        elif self._is_missed and not is_missed and self.refused is None:
+            _LOG.warning("the relay at %s is responding again", join_address(*relay))
+        self._is_missed = is_missed
+        self._watch_timer = self._loop.call_later(
+            self.settings.hello_ns / NS_PER_S, self._watch, relay
+        )
 
 
 def monotonic_now() -> Instant:

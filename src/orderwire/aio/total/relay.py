@@ -1,13 +1,12 @@
 """The relay of a 1C channel: it puts the PDUs of all members in one order.  [S003:sec.2]
 
-Members send it datagrams; it gives every PDU the next channel number, CSN, and sends it to all of
-them, its sender too.  Who receives drops what is not greater than all before: so reordering on the
-way is loss, and every member gets a part of one order.  ST decides without a leader, but it orders
-through this one process: when it dies, a relay of another incarnation follows with the next view.
+It gives every PDU the next channel number, CSN, and sends it to all members, its sender too: whole
+to its destinations, and only the header to the others. A member misses PDUs only while it is not
+connected.  ST decides without a leader, but it orders through this one process: when it dies, a
+relay of another incarnation follows with the next view.
 """
 
 import asyncio
-import contextlib
 import errno
 import ipaddress
 import logging
@@ -15,65 +14,72 @@ import secrets
 import socket
 import time
 from collections import Counter
-from random import Random
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import msgspec
 
-from orderwire.aio.net.addresses import PORT_MAX, is_loopback
-from orderwire.aio.net.datagram import (
-    DATAGRAM_BYTES_MAX,
-    Address,
-    DatagramSocket,
-    datagram_bytes,
-    open_socket,
-    send_multicasts_on,
-)
+from orderwire.aio.net.addresses import PORT_MAX
+from orderwire.aio.net.datagram import DATAGRAM_BYTES_MAX, Address, open_socket
+from orderwire.aio.net.fork import close_on_fork
+from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
+from orderwire.aio.pubsub.endpoint import EndpointSettings
+from orderwire.aio.pubsub.stream import FrameKind, Stream
+from orderwire.aio.total.admission import PROBE
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
-    BYE,
     DOWN_HEAD_BYTES,
     HELLO,
-    MAGIC,
+    OLDER_MEMBER,
+    PDU_BYTES_MAX,
     PDU_HEAD_BYTES,
-    PIECE,
-    PROBE,
-    UP,
+    RELAY_ID,
     UP_HEAD_BYTES,
+    VERSION,
     Call,
     Refused,
+    Roster,
     Welcome,
     decode_call,
+    decode_join,
     decode_pdus,
     decode_up,
     encode_down,
+    encode_pdu,
     encode_refused,
     encode_welcome,
     kind_of,
+    read_route,
+    with_route,
 )
-from orderwire.aio.total.path import PIECE_BYTES, Pieces, asks_for_pieces
+from orderwire.aio.total.transport import (
+    BACKLOG_BYTES_MAX,
+    LOOPBACK_DATAGRAM_BYTES,
+    RelayEndpoint,
+    Resequencer,
+    batch_bytes,
+)
 from orderwire.kernel import (
     GROUP_SIZE_MAX,
     NS_PER_MS,
     NS_PER_S,
     Instant,
     LocalProtocolError,
+    ProcessId,
     RemoteProtocolError,
     stream,
 )
 
-if TYPE_CHECKING:
-    from orderwire.aio.total.key_exchange import KeyServer
+__all__ = ["LOOPBACK_DATAGRAM_BYTES", "ChannelRelay", "RelaySettings"]
 
 _LOG = logging.getLogger(__name__)
 
-LOOPBACK_DATAGRAM_BYTES = 8_192
-"""Largest datagram on this machine: more would fill a receiver's buffer with few."""
 DATAGRAM_BYTES_MIN = 256
 RECEIVE_BYTES_MIN = 2_304
 RECEIVE_BYTES_MAX = 1 << 30
 _PORT_TRIES = 16
+_OLDER_REFUSED = FrameKind.DATA
+"""The kind of frame that release 0.2.0 reads as a refusal."""
 
 
 class RelaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -83,20 +89,20 @@ class RelaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Group and port to which it sends; None: to each member by itself."""
     multicast_interface: str = "127.0.0.1"
     datagram_bytes_max: int | None = None
-    """None: 8,192 on this machine, else what the path takes unfragmented."""
+    """None: what the path takes unfragmented."""
     repeats: bool = True
     """Whether each datagram carries the PDUs of the one before once more: its loss is none then."""
     repeat_ns: int = 2 * NS_PER_MS
     """After this the last datagram is sent once more, when none has followed."""
     loss: float = 0.0
-    """Share of all datagrams, up and down, that is lost on purpose."""
+    """Share of all datagrams, up and down, that is dropped above the transport, for tests."""
     seed: int = 0
     """Of what is lost: each member has its own streams."""
     receive_bytes: int | None = None
     """SO_RCVBUF; None: as much as the kernel gives."""
     members_max: int = 256
     silence_ns: int = 10 * NS_PER_S
-    """A member that says nothing for so long is sent nothing, until it speaks again."""
+    """A member that does not respond for this long is disconnected."""
 
     def __post_init__(self) -> None:
         """Refuse what cannot be."""
@@ -118,57 +124,70 @@ class RelaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class _Member:
-    """What the relay knows of one."""
+    """One admission of a member, which lasts for one connection."""
 
-    __slots__ = ("address", "heard_ns", "incarnation", "last", "loss", "pieces", "splits")
-
-    def __init__(self, call: Call, address: Address, loss: Random) -> None:
-        self.incarnation = call.incarnation
-        self.address = address
-        self.last = 0
-        """The number of its last PDU."""
-        self.heard_ns = time.monotonic_ns()
-        self.loss = loss
-        self.pieces = Pieces()
-        self.splits = False
+    def __init__(
+        self, call: Call, identity: Identity, settings: RelaySettings, counters: Counter[str]
+    ) -> None:
+        self.holder = (call.member, call.incarnation, identity)
+        self.admitted_ns = time.monotonic_ns()
+        self.pdus = Resequencer(counters)
+        self.loss = stream(settings.seed, f"channel/up/{call.member}")
 
 
 class ChannelRelay:
     """One relay.  `counters` says what it has done, and what it has dropped by reason."""
 
-    def __init__(self, udp: socket.socket, settings: RelaySettings, incarnation: int) -> None:
+    def __init__(
+        self,
+        udp: socket.socket,
+        settings: RelaySettings,
+        incarnation: int,
+        *,
+        credentials: Credentials | None = None,
+        offload: bool = False,
+    ) -> None:
+        """Serve on a bound socket, and on the same TCP port.  Raises OSError."""
         self.settings = settings
         self.incarnation = incarnation
         host, port = udp.getsockname()[:2]
         self.address: Address = (host, port)
         self.counters: Counter[str] = Counter()
-        self._members: dict[int, _Member] = {}
-        """Who is here, by its id."""
-        self._incarnations: dict[int, int] = {}
-        """The newest incarnation of every id that was ever here."""
         self.reuses_ids = False
         """Whether a newer incarnation may follow: only where views say who is a member."""
-        self._pieces = Pieces()
-        self._keys: KeyServer | None = None
+        self.datagram_bytes = batch_bytes(host, settings.datagram_bytes_max)
+        self._members: dict[ProcessId, _Member] = {}
+        """The connected members."""
+        self._admitted: dict[ProcessId, _Member] = {}
+        """The members that are about to connect."""
+        self._holders: dict[int, tuple[int, int, Identity]] = {}
+        """The newest incarnation and certificate of every id that was ever admitted."""
         self._loop = asyncio.get_running_loop()
-        self._socket = DatagramSocket(
-            udp,
-            offload=False,
-            received=self._received,
-            drained=self._drained,
-            now=lambda: Instant(time.monotonic_ns()),
-        )
-        if settings.multicast is not None:
-            send_multicasts_on(udp, settings.multicast_interface)
-        size = settings.datagram_bytes_max
-        if size is None:
-            size = LOOPBACK_DATAGRAM_BYTES
-            if not is_loopback(host):
-                size = min(size, datagram_bytes(settings.multicast or (host, port)))
-        self.datagram_bytes = size
         self._batch = self._new_batch()
         self._repeater = Repeater(self._loop, settings.repeat_ns, self._repeat)
-        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._listener = socket.create_server(self.address)
+        try:
+            close_on_fork(self._listener)
+            transport = EndpointSettings(
+                offload=offload,
+                datagram_bytes_max=settings.datagram_bytes_max,
+                multicast=settings.multicast,
+                multicast_interface=settings.multicast_interface,
+                silence_s=settings.silence_ns / NS_PER_S,
+            )
+            endpoint = RelayEndpoint(RELAY_ID, udp, transport, credentials, self.counters)
+        except BaseException:
+            self._listener.close()
+            raise
+        udp.close()
+        self._endpoint = endpoint
+        endpoint.on_bare = self._refuse_datagram
+        endpoint.connections.screen = self._screen
+        endpoint.connections.name_of = self._name_of
+        endpoint.on_connected(self._connected)
+        endpoint.on_disconnected(self._disconnected)
+        endpoint.pdus.attach(self._received, lambda *_: None, self._flush)
+        self._listening = self._loop.create_task(endpoint.listen(self._listener))
         self._sweep()
 
     def _new_batch(self) -> Batch:
@@ -185,7 +204,10 @@ class ChannelRelay:
         """Begin again as another relay, that nobody has come to yet."""
         self.incarnation = incarnation
         self._members.clear()
+        self._admitted.clear()
         self._batch = self._new_batch()
+        for peer in self._endpoint.peers:
+            self._endpoint.remove_peer(peer)
 
     @classmethod
     async def open(
@@ -196,58 +218,31 @@ class ChannelRelay:
         incarnation: int | None = None,
         credentials: Credentials | None = None,
     ) -> Self:
-        """Bind a relay to this address; port 0 is a free one.
+        """Bind a relay to this UDP and TCP address; port 0 is a free one.
 
         `incarnation`: greater than that of every relay before it; None: by the clock.
-        With `credentials` it encrypts, and also listens on the same TCP port.
+        With `credentials` it encrypts.
         """
         settings = settings or RelaySettings()
         incarnation = new_incarnation() if incarnation is None else incarnation
-        for left in reversed(range(_PORT_TRIES)):
-            udp, _ = open_socket(address, offload=False)
-            async with contextlib.AsyncExitStack() as stack:
-                stack.callback(udp.close)
-                limit_receive_buffer(udp, settings.receive_bytes)
-                relay = cls(udp, settings, incarnation)
-                stack.push_async_callback(relay.close)
-                try:
-                    if credentials is not None:
-                        await relay._encrypt(credentials)
-                except OSError as error:
-                    if address[1] or not left or error.errno != errno.EADDRINUSE:
-                        raise
-                    continue  # the free UDP port is taken on TCP
-                stack.pop_all()
-            break
-        return relay
-
-    async def _encrypt(self, credentials: Credentials) -> None:
-        from orderwire.aio.security.keyring import Keyring  # imports cryptography
-        from orderwire.aio.total.key_exchange import KeyServer
-
-        identity, settings = credentials.identity, self.settings
-        if identity.restricted:
+        if credentials is not None and credentials.identity.restricted:
             raise LocalProtocolError(
-                f"the certificate of {identity.name!r} restricts its topics, but a relay forwards "
-                "all of them; create one without --publish and --subscribe"
+                f"the certificate of {credentials.identity.name!r} restricts its topics, but a "
+                "relay forwards all of them; create one without --publish and --subscribe"
             )
-        keyring = Keyring(
-            identity, self._received, self._drained, self.counters, settings.multicast
-        )
-        keyring.on_plaintext = self._refuse_plaintext
-        self._socket.encrypt(keyring.protect, keyring.receive)
-        self.datagram_bytes -= keyring.overhead_bytes
-        self._batch = self._new_batch()
-        keys = KeyServer(credentials, keyring, settings.members_max, self._socket.read_all)
-        await keys.listen(self.address)
-        self._keys = keys
-
-    def _refuse_plaintext(self, data: memoryview, address: Address, _: Instant) -> bool:
-        # The response is under three times the size of the request, QUIC's amplification limit.
-        refusal = encode_refused(Refused(self.incarnation, "it requires credentials (--tls-cert)"))
-        if data[:3] == MAGIC + bytes([HELLO]) and len(refusal) <= 3 * len(data):
-            self._socket.send_unprotected([refusal], address)
-        return False
+        for left in reversed(range(_PORT_TRIES)):
+            udp, offload = open_socket(address)
+            try:
+                with udp:
+                    limit_receive_buffer(udp, settings.receive_bytes)
+                    relay = cls(
+                        udp, settings, incarnation, credentials=credentials, offload=offload
+                    )
+                break
+            except OSError as error:  # a free UDP port may be taken on TCP
+                if address[1] or not left or error.errno != errno.EADDRINUSE:
+                    raise
+        return relay
 
     @property
     def present(self) -> int:
@@ -259,155 +254,209 @@ class ChannelRelay:
         """The number of the next PDU."""
         return self._batch.next_number
 
+    @property
+    def send_errors(self) -> int:
+        """Datagrams that the kernel did not take."""
+        return self._endpoint.send_errors
+
     async def close(self) -> None:
         """Stop."""
-        if self._sweep_timer is not None:
-            self._sweep_timer.cancel()
-        self._batch.flush()
-        if self._keys is not None:
-            await self._keys.close()
+        self._sweep_timer.cancel()
+        self._flush()
+        self._members.clear()
         self._repeater.stop()
-        self._socket.close()
+        await self._listening
+        await self._endpoint.close()
 
-    # ------------------------------------------------------------------ receiving
+    # ------------------------------------------------------------------ admitting
 
-    def _received(self, data: memoryview, address: Address, _: Instant) -> None:
+    def _screen(self, connection: Stream, kind: int, content: memoryview) -> bool:
+        """Respond to a connection that begins with a HELLO, or with the key of release 0.2.0."""
+        if kind == FrameKind.JOIN:
+            if connection.open:
+                connection.send(FrameKind.JOIN, self._admit(connection, content))
+        elif kind == FrameKind.HELLO and connection.identity is not None and content[:2] != b"OW":
+            self._log_older(connection.host)
+            connection.send(_OLDER_REFUSED, f"this member is refused: {OLDER_MEMBER}".encode())
+        else:
+            return False
+        connection.close()
+        return True
+
+    def _refuse_datagram(self, data: memoryview, address: Address) -> None:
         try:
-            kind = kind_of(data)
-            if kind == UP:
-                self._take(bytes(data), address)
-            elif kind == HELLO:
-                self._greet(decode_call(data), address)
-            elif kind in (PROBE, PIECE):
-                self._take_path(kind, data, address)
-            elif kind == BYE:
-                self._part(decode_call(data), address)
-            else:
-                self.counters["not for a relay"] += 1
-        except RemoteProtocolError as error:
+            if kind_of(data) != HELLO:
+                self.counters["from nobody here"] += 1
+                return
+            if decode_call(data) != PROBE:
+                self._log_older(address[0])
+        except RemoteProtocolError:
             self.counters["malformed"] += 1
-            _LOG.debug("from %s: %s", address, error)
+            return
+        self._endpoint.send_bare([encode_refused(Refused(self.incarnation, OLDER_MEMBER))], address)
 
-    def _take_path(self, kind: int, data: memoryview, address: Address) -> None:
-        member = next((each for each in self._members.values() if each.address == address), None)
-        if member is None:
-            self.counters["from nobody here"] += 1
-        elif kind == PROBE:
-            member.splits |= asks_for_pieces(data)
-            self._socket.send([bytes(data)], address)
-        elif whole := member.pieces.join(data):
-            self._take(whole, address)
+    def _log_older(self, host: str) -> None:
+        self.counters["refused"] += 1
+        self._endpoint.connections.refusals.add(f"a member at {host}", OLDER_MEMBER)
 
-    def _take(self, data: bytes, address: Address) -> None:
-        up = decode_up(data)
-        member = self._members.get(up.member)
-        if member is None or member.address != address or member.incarnation != up.incarnation:
-            self.counters["from nobody here"] += 1
-            return
-        if up.relay != self.incarnation:
-            self.counters["for another relay"] += 1
-            return
-        if member.loss.random() < self.settings.loss:
-            self.counters["lost on purpose"] += 1
-            return
-        pdus = decode_pdus(data, UP_HEAD_BYTES)
-        skipped = member.last + 1 - up.first
-        if skipped > 0:
-            self.counters["copies"] += min(skipped, len(pdus))
-            pdus = pdus[skipped:]
-        elif skipped < 0:
-            self.counters["missed"] -= skipped
-        if not pdus:
-            return
-        number = up.member
-        if any(source != number for source, _, _ in pdus):
-            raise RemoteProtocolError(f"process {number} sent PDUs with another source id")
-        member.last = up.first + max(skipped, 0) + len(pdus) - 1
-        member.heard_ns = time.monotonic_ns()
-        add = self._batch.add
-        for _, begin, end in pdus:
-            add(data[begin - PDU_HEAD_BYTES : end])
-
-    def _greet(self, call: Call, address: Address) -> None:
-        member = self._members.get(call.member)
-        newest = self._incarnations.get(call.member, call.incarnation)
-        why = ""
-        if call.incarnation < newest:
-            why = f"a newer incarnation of process {call.member} is connected"
-        elif call.incarnation > newest and not self.reuses_ids:
-            why = f"process {call.member} cannot rejoin a fixed group after a restart"
-        elif member is None and len(self._members) >= self.settings.members_max:
-            why = f"the limit of {len(self._members)} members is reached"
-        elif self._keys and not self._keys.claim(call.member, call.incarnation, address):
-            why = f"process {call.member} is connected with another certificate"
-        if why:
+    def _admit(self, connection: Stream, hello: memoryview) -> bytes:
+        """Return the response to a HELLO.  Raises RemoteProtocolError."""
+        call, version, port = decode_join(hello)
+        identity = connection.identity or Identity()
+        if why := self._objection(call, version, identity):
             self.counters["refused"] += 1
-            self._socket.send([encode_refused(Refused(self.incarnation, why))], address)
-            return
-        is_new = member is None or member.incarnation != call.incarnation
-        if is_new:
-            loss = stream(self.settings.seed, f"channel/up/{call.member}")
-            member = _Member(call, address, loss)
-            self._members[call.member] = member
-            self._incarnations[call.member] = call.incarnation
-            _LOG.info("member %d connected from %s", call.member, address)
-        assert member is not None
-        member.address = address
-        member.heard_ns = time.monotonic_ns()
-        settings = self.settings
-        welcome = encode_welcome(
+            self._endpoint.connections.refusals.add(f"a member at {connection.host}", why)
+            return encode_refused(Refused(self.incarnation, why))
+        settings, endpoint, peer = self.settings, self._endpoint, ProcessId(call.member)
+        if call.relay in (0, self.incarnation):
+            member = self._admitted[peer] = _Member(call, identity, settings, self.counters)
+            self._holders[peer] = member.holder
+            self._members.pop(peer, None)
+            if peer in endpoint.peers:
+                endpoint.connections.cut(peer)
+                endpoint.remove_peer(peer)
+            endpoint.add_peer_at(peer, (connection.host, port))
+        return encode_welcome(
             Welcome(
                 self.incarnation, settings.multicast, settings.loss, settings.seed, self.present
             )
         )
-        # All hear at once of somebody new: they may be waiting for it.
-        for each in self._members.values() if is_new else (member,):
-            self._socket.send([welcome], each.address)
 
-    def _part(self, call: Call, address: Address) -> None:
-        member = self._members.get(call.member)
-        if member is not None and (member.incarnation, member.address) == (
-            call.incarnation,
-            address,
-        ):
-            del self._members[call.member]
+    def _objection(self, call: Call, version: int, identity: Identity) -> str:
+        _, newest, holder = self._holders.get(call.member, (0, call.incarnation, identity))
+        others = (self._members.keys() | self._admitted.keys()) - {call.member}
+        if version != VERSION:
+            return f"it uses relay protocol {version}, the relay {VERSION}; run the same release"
+        if identity.restricted and not identity.total_order:
+            return (
+                f"the certificate of {identity.name!r} restricts its topics, but a member of a "
+                "total-order group is trusted with the group's order; to allow that, create it "
+                "with `orderwire certs --total-order`"
+            )
+        if len(msgspec.msgpack.encode(identity)) > PDU_BYTES_MAX:
+            return f"the permissions in its certificate exceed {PDU_BYTES_MAX} bytes"
+        if call.incarnation < newest:
+            return f"a newer incarnation of process {call.member} is connected"
+        if call.incarnation > newest and not self.reuses_ids:
+            return f"process {call.member} cannot rejoin a fixed group after a restart"
+        if call.incarnation == newest and identity != holder:
+            return f"process {call.member} is connected with another certificate"
+        if len(others) >= self.settings.members_max:
+            return f"the limit of {len(others)} members is reached"
+        return ""
+
+    def _name_of(self, peer: ProcessId) -> str:
+        return self._holders[peer][2].qualify(str(peer)) if peer in self._holders else str(peer)
+
+    def _connected(self, peer: ProcessId) -> None:
+        member, endpoint = self._admitted.pop(peer, None), self._endpoint
+        identity = endpoint.connections.identities.get(peer, Identity())
+        if member is None or identity != member.holder[2]:
+            endpoint.remove_peer(peer)
+            return
+        _LOG.info("member %d connected", peer)
+        self._flush()
+        self._members[peer] = member
+        endpoint.send_control(peer, self._roster(list(self._holders.values())))
+        self._announce([member.holder])
+
+    def _disconnected(self, peer: ProcessId) -> None:
+        endpoint = self._endpoint
+        endpoint.read_all()  # its last PDUs
+        if self._members.pop(peer, None) is not None:
+            if endpoint.connections.is_unreachable(peer):
+                self.counters["gone silent"] += 1
+            endpoint.remove_peer(peer)
+
+    def _roster(self, holders: list[tuple[int, int, Identity]]) -> bytes:
+        present = self.present
+        mask = present.to_bytes((present.bit_length() + 7) // 8, "little")
+        return msgspec.msgpack.encode(Roster(self.next_csn, mask, holders))
+
+    def _announce(self, holders: list[tuple[int, int, Identity]]) -> None:
+        """Send a roster in the channel's order, so that it precedes the PDUs of a new member."""
+        self._batch.add(encode_pdu(RELAY_ID, with_route(self._roster(holders))))
+        self._flush()
 
     def _sweep(self) -> None:
-        """Forget who says nothing any more."""
-        now = time.monotonic_ns()
-        for number, member in list(self._members.items()):
-            if now - member.heard_ns > self.settings.silence_ns:
-                del self._members[number]
-                self.counters["gone silent"] += 1
-        self._sweep_timer = self._loop.call_later(
+        """Forget admissions that were not used, and reset connections that cannot keep up."""
+        endpoint, now = self._endpoint, time.monotonic_ns()
+        for peer, member in list(self._admitted.items()):
+            if now - member.admitted_ns > self.settings.silence_ns:
+                del self._admitted[peer]
+                endpoint.remove_peer(peer)
+        for peer in self._members:
+            if endpoint.backlog_bytes(peer) > BACKLOG_BYTES_MAX:
+                endpoint.connections.cut(peer)
+        self._sweep_timer: asyncio.TimerHandle = self._loop.call_later(
             self.settings.silence_ns / 4 / NS_PER_S, self._sweep
         )
 
-    # ------------------------------------------------------------------ sending
+    # ------------------------------------------------------------------ relaying
 
-    def _drained(self) -> None:
+    def _received(self, peer: ProcessId, view: memoryview, _: Instant) -> None:
+        member = self._members.get(peer)
+        if member is None:
+            self.counters["from nobody here"] += 1
+            return
+        try:
+            data = bytes(view)
+            pdus = decode_pdus(data, UP_HEAD_BYTES)
+            for source, begin, end in pdus:
+                if source != peer:
+                    raise RemoteProtocolError(f"a PDU with the source id {source}")
+                read_route(data, begin, end)
+            loss = self.settings.loss
+            lost = loss > 0 and member.loss.random() < loss
+            framed = [(source, begin - PDU_HEAD_BYTES, end) for source, begin, end in pdus]
+            member.pdus.add(decode_up(data).first, data, framed, lost=lost)
+        except RemoteProtocolError as error:
+            self.counters["malformed"] += 1
+            _LOG.warning("resetting the connection of member %d: %s", peer, error)
+            self._endpoint.connections.cut(peer)
+            return
+        if lost:
+            self.counters["lost on purpose"] += 1
+            return
+        for _number, _source, pdu in member.pdus.ready():
+            self._batch.add(pdu)
+
+    def _flush(self) -> None:
         self._batch.flush()
+        self._endpoint.pdus.flush()
 
     def _send_all(self, datagram: bytes) -> None:
         self.counters["datagrams"] += 1
-        whole = pieces = [datagram]
-        if len(datagram) > PIECE_BYTES and any(each.splits for each in self._members.values()):
-            pieces = self._pieces.split(datagram)
-        if self.settings.multicast is not None:
-            self._socket.send(pieces, self.settings.multicast)
+        channel, members = self._endpoint.pdus, self._members
+        pdus = [
+            (source, begin, end, *read_route(datagram, begin, end))
+            for source, begin, end in decode_pdus(datagram, DOWN_HEAD_BYTES)
+        ]
+        whole = -1  # the members that are destinations of every PDU
+        for pdu in pdus:
+            whole &= pdu[3]
+        multicasts = self.settings.multicast is not None and not self.present & ~whole
+        if multicasts and channel.peers == sorted(members):  # a broadcast also goes to former peers
+            channel.broadcast(datagram)
         else:
-            for member in self._members.values():
-                self._socket.send(pieces if member.splits else whole, member.address)
-        if self.settings.repeats:
+            for peer in members:
+                channel.send(peer, datagram if whole >> peer & 1 else _cut(datagram, pdus, peer))
+        if self.settings.repeats and self._batch.last_datagram:
             self._repeater.sent()
 
     def _repeat(self) -> None:
         self._batch.repeat()
 
-    @property
-    def send_errors(self) -> int:
-        """Datagrams that the kernel did not take."""
-        return self._socket.send_errors
+
+def _cut(datagram: bytes, pdus: list[tuple[int, int, int, int, int, int]], member: int) -> bytes:
+    """Return a DOWN without the payloads that are not for a member."""
+    parts = [datagram[:DOWN_HEAD_BYTES]]
+    for source, begin, end, destinations, header_begin, header_end in pdus:
+        if destinations >> member & 1:
+            parts.append(datagram[begin - PDU_HEAD_BYTES : end])
+        else:
+            parts.append(encode_pdu(source, with_route(datagram[header_begin:header_end])))
+    return b"".join(parts)
 
 
 def limit_receive_buffer(udp: socket.socket, size: int | None) -> None:

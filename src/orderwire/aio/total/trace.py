@@ -7,7 +7,7 @@ message that it carries.
 from typing import TYPE_CHECKING
 
 from orderwire.aio.total.pack import decode_pack
-from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
+from orderwire.kernel import Instant, ProcessId, RemoteProtocolError, read_varint
 from orderwire.ordering.pdu import Delivered
 from orderwire.ordering.total.pdu import Data, Excluded, Installed, Pdu, Rtx, traced_kind
 from orderwire.trace.log_progress import LogProgress
@@ -66,7 +66,7 @@ class TotalTrace:
         if not kind:
             assert isinstance(pdu, Data | Rtx)
             try:
-                number, _ = decode_pack(pdu.payload)
+                number, _ = read_varint(pdu.payload, 0)  # only destinations get the rest
             except RemoteProtocolError:
                 kind = MALFORMED
         self._tracer.receive(self._at, source, number, kind, incarnation, csn)

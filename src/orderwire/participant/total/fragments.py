@@ -11,8 +11,8 @@ from orderwire.aio.pubsub.streaming import Reassembly
 from orderwire.aio.total.member import PackLimits
 from orderwire.kernel import ProcessId, RemoteProtocolError
 
-FRAGMENT_BYTES = 8_000
-"""Small, because IP splits a fragment further and the loss of any part loses all of it."""
+FRAGMENT_BYTES = 16_000
+"""Small, because acknowledgements queue behind a window of them on a slow link."""
 
 _WHOLE_BYTES_MAX = PackLimits().message_bytes_max
 _MARK = b"\x01"

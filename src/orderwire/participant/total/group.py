@@ -649,8 +649,8 @@ class TotalGroup:
         if self._port.relay is not None:
             return ""
         if self._settings.credentials is None:
-            return " (the relay needs an open UDP port)"
-        return " (with credentials, the relay needs --tls-cert and an open TCP and UDP port)"
+            return " (the relay needs an open TCP port)"
+        return " (with credentials, the relay needs --tls-cert and an open TCP port)"
 
     def _heed(self) -> None:
         """Act on what the relay has said."""
@@ -686,6 +686,7 @@ class TotalGroup:
         except (TimeoutError, LocalProtocolError):
             pass
         self._end(rested=rested)
+        await self._port.closed()
         if self._views is not None:
             await self._views.leave()
         if self._tracing is not None:
@@ -694,6 +695,7 @@ class TotalGroup:
     async def _abandon(self) -> None:
         """Leave before the group has begun for us."""
         self._end()
+        await self._port.closed()
         if self._tracing is not None:
             with contextlib.suppress(TraceError, OSError):
                 await self._tracing.close()

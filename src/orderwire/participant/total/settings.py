@@ -32,16 +32,16 @@ class TotalGroupSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     """Maximum batches in flight per member."""
     buffers: int = 1_024
     """Maximum batches buffered at a receiver, including those the application has not read."""
-    pack_bytes: int = 4_096
+    pack_bytes: int = 16_384
     """Maximum size of a batch of queued messages with the same destinations."""
     queue_messages_max: int = 4_096
     """Capacity of the send buffer in messages. `TotalGroup.write` waits while it is full."""
     receive_bytes: int | None = None
     """Local socket receive buffer size (`SO_RCVBUF`); `None` for as much as the kernel allows."""
     datagram_bytes_max: int | None = None
-    """Maximum datagram size; `None` for 8,192 bytes on loopback, otherwise by the path MTU."""
+    """Maximum datagram size; `None` to derive it from the path MTU."""
     repeats: bool = True
-    """Repeat the previous datagram's messages in each datagram, to mask single losses."""
+    """Repeat small messages in the next datagram, so that a single loss needs no repair."""
     multicast_interface: str = "127.0.0.1"
     """Address of the local interface that receives the relay's multicast datagrams."""
     outages: tuple[Deaf, ...] = ()

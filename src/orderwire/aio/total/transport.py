@@ -1,0 +1,135 @@
+"""The publish/subscribe transport as a relay and its members use it.
+
+Each member is a peer of the relay's endpoint, so their traffic has its congestion control, repair,
+path probing, TCP fallback and encryption. The transport delivers datagrams as they arrive;
+`Resequencer` restores the order of the PDUs in them.
+"""
+
+import asyncio
+import socket
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+from orderwire.aio.net.addresses import is_loopback
+from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.net.datagram import Address
+from orderwire.aio.net.fork import close_on_fork
+from orderwire.aio.net.tls import Credentials
+from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
+from orderwire.aio.total.frames import MAGIC
+from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
+
+LOOPBACK_DATAGRAM_BYTES = 8_192
+"""Largest batch of PDUs on this machine."""
+BATCH_BYTES = 1_200
+"""Largest batch of PDUs between hosts, so that it fits one datagram on common paths."""
+BACKLOG_BYTES_MAX = 128 << 20
+"""A connection is reset if more waits to be sent, or for an earlier PDU. Windows allow far less."""
+_HELD_PDU_BYTES = 128
+
+
+def batch_bytes(host: str, datagram_bytes_max: int | None) -> int:
+    """Return the size up to which PDUs to or from a host are batched."""
+    usual = LOOPBACK_DATAGRAM_BYTES if is_loopback(host) else BATCH_BYTES
+    return min(usual, datagram_bytes_max or usual)
+
+
+class RelayEndpoint(Endpoint):
+    """An endpoint with one reliable channel, on a duplicate of a bound socket."""
+
+    def __init__(
+        self,
+        me: ProcessId,
+        udp: socket.socket,
+        settings: EndpointSettings,
+        credentials: Credentials | None,
+        rejected: Counter[str],
+    ) -> None:
+        """Until `listen` it only dials. Raises OSError."""
+        self.on_bare: Callable[[memoryview, Address], None] = lambda *_: None
+        """Called with unencrypted datagrams that are not from a peer's transport."""
+        own = udp.dup()
+        close_on_fork(own)
+        super().__init__(me, GroupClock(), settings, None, own, settings.offload, None)
+        self.rejected = rejected
+        self.read_all = self._udp.read_all
+        self.send_bare = self._udp.send_unprotected
+        try:
+            if settings.multicast is not None:
+                self._join_group(udp, settings.multicast)
+        except OSError:
+            self._udp.close()
+            raise
+        if credentials is not None:
+            self._encrypt(credentials)
+            assert self.connections.keyring is not None
+            self.connections.keyring.on_plaintext = self._take_bare
+        self.pdus = self.channel(0)
+        self.pdus.enforces_limit = False
+
+    async def listen(self, listener: socket.socket) -> None:
+        """Accept connections on a listening socket."""
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(self.connections.protocol, sock=listener)
+
+    @property
+    def send_errors(self) -> int:
+        """Datagrams that the kernel did not take."""
+        return self._udp.send_errors
+
+    def backlog_bytes(self, peer: ProcessId) -> int:
+        """Return how much waits to be sent to a peer."""
+        return self.link(peer).lanes[self.pdus.number].outbound.backlog
+
+    def _take_bare(self, data: memoryview, address: Address, _: Instant) -> bool:
+        if data[: len(MAGIC)] != MAGIC:
+            return False
+        self.on_bare(data, address)
+        return True
+
+    def _received(self, data: memoryview, address: Address, arrived: Instant) -> None:
+        if address in self._by_address:
+            super()._received(data, address, arrived)
+        elif address != self.address:  # our own multicasts come back
+            self.on_bare(data, address)
+
+
+class Resequencer:
+    """Returns numbered PDUs once each, in order."""
+
+    def __init__(self, counters: Counter[str], first: int | None = 1) -> None:
+        self.next = first
+        """The number that is awaited; `None` holds everything until it is set."""
+        self._counters = counters
+        self._held: dict[int, tuple[int, bytes] | None] = {}
+        self._held_bytes = 0
+
+    def add(
+        self, first: int, data: bytes, pdus: list[tuple[int, int, int]], *, lost: bool = False
+    ) -> None:
+        """Take the result of `decode_pdus`. Raises RemoteProtocolError.
+
+        If it is `lost`, a simulated fault, `ready` skips those that no later datagram repeats.
+        """
+        held = self._held
+        for number, (source, begin, end) in enumerate(pdus, first):
+            if number < (self.next or 0) or held.get(number) is not None:
+                self._counters["copies"] += 1
+                continue
+            self._held_bytes += 0 if lost else end - begin
+            self._held_bytes += 0 if number in held else _HELD_PDU_BYTES
+            held[number] = None if lost else (source, data[begin:end])
+        if self._held_bytes > BACKLOG_BYTES_MAX:
+            raise RemoteProtocolError(f"{self._held_bytes} bytes of PDUs wait for PDU {self.next}")
+
+    def ready(self) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the number, source and bytes of each PDU whose predecessors have all come."""
+        held = self._held
+        while (number := self.next) is not None and number in held:
+            self.next = number + 1
+            self._held_bytes -= _HELD_PDU_BYTES
+            if (pdu := held.pop(number)) is None:
+                self._counters["missed"] += 1
+            else:
+                self._held_bytes -= len(pdu[1])
+                yield number, *pdu
