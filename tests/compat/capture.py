@@ -6,6 +6,7 @@
 Commit 69ff7de wrote the folder `0.1.0`, and 2e32016b `0.2.0`. Never regenerate one with newer code.
 """
 
+import asyncio
 import contextlib
 import json
 import lzma
@@ -13,13 +14,16 @@ import shutil
 import sys
 import tarfile
 import tempfile
+import time
 from pathlib import Path
 
 import released
-from confluent_kafka import Consumer, TopicPartition, admin
+from confluent_kafka import Consumer, Producer, TopicPartition, admin
+from loopback import free_members
 from public_interface import command_line, is_supported, json_keys, python_names
 from released import digest, finish, login, results, run, serving, spawn
 
+from orderwire import Participant, Topic
 from orderwire.cli.main import main
 from orderwire.participant.recording import Recording
 from orderwire.pipeline.lake import Lake
@@ -42,11 +46,53 @@ def interface(_):
     return {"python": modules, "cli": dict(command_line(main))}
 
 
+def join_and_commit(client, protocol):
+    """Commit offsets 3 and 5 as a member of a group that is named after its protocol."""
+    settings = {"group.id": protocol, "group.protocol": protocol, "enable.auto.commit": False}
+    with contextlib.closing(Consumer(client | settings)) as member:
+        member.subscribe(["orders"])
+        while len(member.assignment()) < 2:
+            member.poll(0.1)
+        offsets = [TopicPartition("orders", 0, 3), TopicPartition("orders", 1, 5)]
+        member.commit(offsets=offsets, asynchronous=False)
+
+
+def compact(client):
+    """Write ten values of three keys and delete one key, then wait for the cleaner."""
+    producer = Producer(client)
+    values = [(key, f"{key}={number}") for number in range(10) for key in "abc"]
+    for key, value in (*values, ("b", None), ("end", "x" * 700), ("end", "y" * 700)):
+        producer.produce("prices", value, key=key, partition=0, timestamp=1_700_000_000_000)
+        producer.flush()
+    while (rows := released.records(client, 1, "prices"))[0][1] < 27 or len(rows) > 5:
+        time.sleep(0.2)
+    return rows
+
+
+def transact(client):
+    """Commit one transaction with offsets, abort one, and leave one open."""
+    producer = released.transaction(client, "committed", "committed")
+    with contextlib.closing(Consumer(client | {"group.id": "transactional"})) as group:
+        offsets = [TopicPartition("orders", 0, 11), TopicPartition("orders", 1, 13)]
+        producer.send_offsets_to_transaction(offsets, group.consumer_group_metadata())
+    producer.commit_transaction()
+    released.transaction(client, "aborted", "aborted").abort_transaction()
+    released.transaction(client, "open", "open")
+
+
+def remove_logs(folder):
+    """Process logs and generated configuration name local paths."""
+    for path in (*folder.glob("*.log"), *folder.glob("zookeeper*/*")):
+        if path.is_file():
+            path.unlink()
+
+
 def deployment(folder):
     users = folder.parent / "users"
     users.touch(0o600)
     users.write_text("root=root-password\nreader=reader-password\n")
-    with released.start(folder.name, folder, f"--users={users}") as brokers:
+    options = () if IS_FIRST else ("--cleaner-interval-ms=200",)
+    with released.start(folder.name, folder, f"--users={users}", *options) as brokers:
         client = login(brokers.address, "root")
         root = admin.AdminClient(client)
         config = {"retention.ms": "-1", "segment.bytes": "1024"}
@@ -62,11 +108,20 @@ def deployment(folder):
             offsets = [TopicPartition("orders", 0, 7), TopicPartition("orders", 1, 31)]
             group.committed(offsets, released.TIMEOUT_S)  # waits for the coordinator
             group.commit(offsets=offsets, asynchronous=False)
+        more = {}
+        if not IS_FIRST:
+            compacted = config | {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0"}
+            compacted["delete.retention.ms"] = str(2**42)
+            results(root.create_topics([admin.NewTopic("prices", 2, config=compacted)]))
+            more["prices"] = compact(client)
+            for protocol in ("classic", "consumer"):
+                join_and_commit(client, protocol)
+            if folder.name in released.TRANSACTIONAL:
+                results(root.create_topics([admin.NewTopic("payments", 2, config=config)]))
+                transact(client)
         content = released.broker_content(brokers.address)
-    for path in (*folder.glob("*.log"), *folder.glob("zookeeper/*")):
-        if path.is_file():  # process logs and generated configuration name local paths
-            path.unlink()
-    return content
+    remove_logs(folder)
+    return content | more
 
 
 def files(folder):
@@ -98,6 +153,96 @@ def files(folder):
     }
 
 
+def typed(folder):
+    """A typed table of two batches, whose topic has two dead letters among ten records."""
+    rows = [
+        {"id": n, "price": n + 0.25, "at": f"2026-01-0{n + 1}T12:00:00Z", "labels": {"k": f"v{n}"}}
+        | {"place": {"shelf": n}, "tags": ["a"] * n}
+        for n in range(8)
+    ]
+    lines = [*map(json.dumps, rows[:4]), "not JSON", '{"id": "x"}', *map(json.dumps, rows[4:])]
+    options = ("--listen=127.0.0.1:0", "--topic-config=retention.ms=-1")
+    with serving("broker", "--data", folder / "broker", *options) as broker:
+        source = ("--bootstrap", broker[0]["listen"])
+        run("topic", "write", "sales", *source, stdin="\n".join(lines))
+        target = ("--lake", folder / "lake", *released.TYPED, "--rows-max=5")
+        printed = finish(spawn("ingest", *source, *target, f"--schema={released.SCHEMA}"))
+    lake = Lake(folder / "lake")
+    tables = {name: digest(lake.read_arrow(name)) for name in lake.tables()}
+    return {"lake": tables, "ingest": sorted(json_keys(printed))}
+
+
+def up(folder):
+    """Six samples per persistent topic, four of them consumed, and a recording."""
+    from orderwire import Persistent, Position, sync  # not in 0.1.0
+
+    options = ("--listen=127.0.0.1:0", "--no-web", "--replicas=1")
+    with serving("up", "--data", folder / "data", *options) as printed:
+        address = printed[0]["address"]
+        with (
+            sync.Participant("ana", address=address) as ana,
+            sync.Participant("ben", address=address) as ben,
+        ):
+            for name, order in released.PLANT.items():
+                topic = Topic(name, order=order, durability=Persistent(retention_ms=-1))
+                writer = ana.writer(topic)
+                reader = ben.reader(topic, start=Position(name.replace("/", "-")))
+                writer.wait_matched(1, released.TIMEOUT_S)
+                for number in range(6):
+                    writer.write(b"%d" % number, key=b"k%d" % number, headers={"h": b"\xff"})
+                writer.flush()
+                assert [reader.take(30).data for _ in range(4)] == [b"0", b"1", b"2", b"3"]
+                reader.commit()
+            recorder = spawn(
+                "record",
+                folder / "recording.arrow",
+                "--me=rec",
+                "--count=2",
+                "--address",
+                address,
+                "--order=fifo",
+                "--read=chat",
+            )
+            writer = ana.writer(Topic("chat", order=released.PLANT["plant/orders"]))
+            writer.wait_matched(1, released.TIMEOUT_S)
+            writer.write(b"one", key=b"k", headers={"h": b"\xff"})
+            writer.write(b"two")
+            finish(recorder)
+    remove_logs(folder / "data")
+    return {}
+
+
+def inputs(folder):
+    """The protocol inputs of a writer and a reader of consecutive writes, which form bursts."""
+
+    async def exchange():
+        members = free_members("ana", "ben")
+        async with (
+            Participant("ana", members=members, record=folder) as ana,
+            Participant("ben", members=members, record=folder) as ben,
+        ):
+            for name, order in released.PLANT.items():
+                topic = Topic(name, order=order)
+                reader, writer = ben.reader(topic), ana.writer(topic)
+                await writer.wait_matched(1, released.TIMEOUT_S)
+                for number in range(20):
+                    writer.write(b"%d" % number)
+                writer.write(b"keyed", key=b"k")
+                writer.write_many([b"a", b"b"])
+                for _ in range(23):
+                    await reader.read(released.TIMEOUT_S)
+
+    asyncio.run(exchange())
+    return {file.name: run("sim", "replay", "--inputs", file)[0] for file in folder.iterdir()}
+
+
+def certificates(folder):
+    restricted = ("--publish=plant/**", "--subscribe=plant/*", "--total-order", "--host=10.0.0.1")
+    for arguments in (("ana",), ("ben", *restricted)):
+        main(["certs", str(folder), *arguments], standalone_mode=False)
+    return {}
+
+
 def history(folder):
     folder.mkdir()
     printed = finish(spawn(*released.CHAOS, "--data", folder.parent / "chaos"))
@@ -107,8 +252,9 @@ def history(folder):
 
 
 def keys(folder):
-    inputs = released.unpack("files", folder.parent, RELEASE)
-    return {each.__name__: released.output_keys(each, inputs) for each in released.OUTPUTS}
+    inputs = released.unpack("files", folder.parent)
+    outputs = released.FIRST_OUTPUTS if IS_FIRST else released.OUTPUTS
+    return {each.__name__: released.output_keys(each, inputs) for each in outputs}
 
 
 if __name__ == "__main__":
@@ -116,11 +262,15 @@ if __name__ == "__main__":
     target.mkdir(exist_ok=True)
     parts = dict.fromkeys(released.DEPLOYMENTS, deployment)
     parts |= {part.__name__: part for part in (interface, files, history, keys)}
+    if not IS_FIRST:
+        parts |= {part.__name__: part for part in (typed, up, inputs, certificates)}
     for name in sys.argv[2:] or parts:
         with tempfile.TemporaryDirectory() as scratch:
             data = Path(scratch) / name
             text = json.dumps(parts[name](data), sort_keys=True)
             (target / f"{name}.json.xz").write_bytes(lzma.compress(text.encode()))
+            for commit in data.glob("lake/*/_delta_log/*.json"):  # its history names the location
+                commit.write_text(commit.read_text().replace(scratch, ""))
             if data.exists():
                 with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:
                     archive.add(data, name)

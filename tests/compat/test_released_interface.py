@@ -9,6 +9,7 @@ from public_interface import accepts_old_calls, command_line, parameters
 
 from orderwire.cli.main import main
 
+QUICK = (*released.OUTPUTS[:3], released.lake_outputs)
 each_release = pytest.mark.parametrize("release", released.RELEASES)
 
 
@@ -38,20 +39,21 @@ def test_commands_flags_and_choices(release):
 
 @pytest.mark.parametrize(
     "outputs",
-    [
-        *released.OUTPUTS[:3],
-        *(pytest.param(o, marks=pytest.mark.extended) for o in released.OUTPUTS[3:]),
-    ],
+    [o if o in QUICK else pytest.param(o, marks=pytest.mark.extended) for o in released.OUTPUTS],
 )
-def test_json_keys(outputs, tmp_path):
+def test_json_keys_and_http_routes(outputs, tmp_path):
     keys = released.output_keys(outputs, released.unpack("files", tmp_path))
-    assert set(released.expected("keys")[outputs.__name__]) - set(keys) == set()
+    for release in released.RELEASES:
+        assert (
+            set(released.expected("keys", release).get(outputs.__name__, ())) - set(keys) == set()
+        )
 
 
 @pytest.mark.extended
 def test_json_keys_of_chaos():
     (printed,) = released.finish(released.spawn(*released.CHAOS))
-    assert set(released.expected("history")["chaos"]) <= set(printed)
+    for release in released.RELEASES:
+        assert set(released.expected("history", release)["chaos"]) <= set(printed)
 
 
 def test_incompatible_parameters_are_detected():

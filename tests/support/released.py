@@ -4,16 +4,20 @@ import contextlib
 import hashlib
 import json
 import lzma
+import re
 import subprocess
 import sys
 import tarfile
 import time
+import urllib.parse
+import urllib.request
 from pathlib import Path
 
 from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition, admin
 from public_interface import json_keys
 
+from orderwire import DeltaCausal, Fifo
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
@@ -25,6 +29,11 @@ DEPLOYMENTS = ("standalone", *(mode.value for mode in Mode))
 TIMEOUT_S = 90
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 CHAOS = ("chaos", "--rounds=1", "--partitions=1", "--fault=kill-original", "--engine=local")
+TRANSACTIONAL = ("standalone", "active-standby")
+PLANT = {"plant/orders": Fifo(), "plant/heat": DeltaCausal(lifetime_ms=5_000)}
+"""The persistent topics of the `up` fixture, and their orders."""
+TYPED = ("--topic=sales", "--table=sales", "--format=json")
+SCHEMA = "id long, price decimal(9,2), at timestamp, labels map<string,string>"
 
 
 def expected(name, release="0.1.0"):
@@ -78,13 +87,13 @@ def produce(client, codec):
     assert errors == [None] * 20
 
 
-def records(client, count):
-    """Read `orders` until `count` records and the end of both partitions have arrived."""
+def records(client, count, topic="orders"):
+    """Read a topic until `count` records and the end of its two partitions have arrived."""
     settings = {"group.id": "billing", "enable.auto.commit": False, "enable.partition.eof": True}
     rows, ended = [], set()
     deadline = time.monotonic() + TIMEOUT_S
     with contextlib.closing(Consumer(client | settings)) as consumer:
-        consumer.assign([TopicPartition("orders", partition, 0) for partition in (0, 1)])
+        consumer.assign([TopicPartition(topic, partition, 0) for partition in (0, 1)])
         while len(rows) < count or len(ended) < 2:
             assert time.monotonic() < deadline, f"{len(rows)} of {count} records arrived"
             if (record := consumer.poll(0.2)) is None:
@@ -97,6 +106,23 @@ def records(client, count):
     return sorted(rows)
 
 
+def offsets(client, group):
+    with contextlib.closing(Consumer(client | {"group.id": group})) as consumer:
+        found = consumer.committed([TopicPartition("orders", p) for p in (0, 1)], TIMEOUT_S)
+    return [partition.offset for partition in found]
+
+
+def transaction(client, name, value):
+    """Return the producer of an open transaction that wrote to both partitions of `payments`."""
+    producer = Producer(client | {"transactional.id": name, "transaction.timeout.ms": 900_000})
+    producer.init_transactions(TIMEOUT_S)
+    producer.begin_transaction()
+    for partition in (0, 1):
+        producer.produce("payments", value, partition=partition, timestamp=1_700_000_000_000)
+    assert producer.flush(TIMEOUT_S) == 0
+    return producer
+
+
 def broker_content(address):
     """Everything that clients can see of a fixture's deployment."""
     rows = records(login(address, "reader"), 20 * len(CODECS))
@@ -104,14 +130,12 @@ def broker_content(address):
     metadata = root.list_topics(timeout=TIMEOUT_S)
     everything = admin.AclBindingFilter("ANY", None, "ANY", None, None, "ANY", "ANY")
     (configs,) = results(root.describe_configs([admin.ConfigResource("TOPIC", "orders")]))
-    with contextlib.closing(Consumer(login(address, "reader") | {"group.id": "billing"})) as group:
-        offsets = group.committed([TopicPartition("orders", p) for p in (0, 1)], TIMEOUT_S)
     return {
         "cluster": metadata.cluster_id,
         "topics": {n: len(t.partitions) for n, t in metadata.topics.items() if n[0] != "_"},
         "configs": [configs[k].value for k in ("retention.ms", "segment.bytes", "orderwire.mode")],
         "records": rows,
-        "offsets": [partition.offset for partition in offsets],
+        "offsets": offsets(login(address, "reader"), "billing"),
         "users": sorted(root.describe_user_scram_credentials().result(TIMEOUT_S)),
         "acls": sorted(
             [rule.principal, rule.restype.name, rule.name, rule.operation.name]
@@ -214,7 +238,69 @@ def spark_outputs(files):
     yield "count", finish(spawn("count", files / "lake", "--topic=lines"))
 
 
-OUTPUTS = (offline_outputs, broker_outputs, pubsub_outputs, cluster_outputs, spark_outputs)
+def lake_outputs(files):
+    for action in ("status", "optimize", "vacuum"):
+        yield f"lake {action}", run("lake", action, "--lake", files / "lake")
+
+
+def get(url):
+    with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
+        return response.read()
+
+
+def console_outputs(url, trace):
+    """The console's routes, while `up_outputs` has a reader, a record and a group."""
+    for page in ("", "plotly.js", "static/index.html", "api/messages/value?topic=t&start=offset"):
+        yield "GET", {page.replace("/", " "): get(url + page)}
+    for table in ("live/endpoints", "cluster/positions"):
+        deadline = time.monotonic() + TIMEOUT_S
+        while not json.loads(get(f"{url}api/{table}"))["rows"]:
+            assert time.monotonic() < deadline, f"{table} stays empty"
+            time.sleep(0.1)
+    tables = {
+        "live": ("participants", "endpoints", "topics", "mismatches"),
+        "cluster": ("brokers", "topics", "partitions", "groups", "positions"),
+    }
+    routes = [*tables, *(f"{source}/{table}" for source in tables for table in tables[source])]
+    routes += ["messages?topic=t", "audit/sources", "audit?source=", "audit/violations?source="]
+    for route in routes:
+        source = urllib.parse.quote(str(trace)) if route.endswith("=") else ""
+        yield f"GET api/{route}", json.loads(get(f"{url}api/{route}{source}"))
+
+
+def up_outputs(files):
+    trace = files / "trace.parquet"
+    options = ("--listen=127.0.0.1:0", "--web=127.0.0.1:0", "--http=127.0.0.1:0", "--replicas=1")
+    with serving("up", "--data", files / "up", *options, f"--web-option=--audit={trace}") as up:
+        address = ("--address", up[0]["address"])
+        reader = spawn("sub", "t", *address, "--position=p", "--count=2")
+        try:
+            message = ("pub", "t", "m", "--key=k", "-Hh=v", "--durability=persistent", *address)
+            yield "pub", finish(spawn(*message))
+            yield from console_outputs(up[0]["web"], trace)
+            finish(spawn(*message))
+            yield "sub", finish(reader)
+        finally:
+            reader.kill()
+        for route in ("healthz", "readyz"):
+            yield "GET", {route: get(f"http://{up[0]['http']}/{route}")}
+        metrics = get(f"http://{up[0]['http']}/metrics").decode()
+        yield "GET metrics", dict.fromkeys(re.findall(r"^# TYPE (orderwire_\w+)", metrics, re.M))
+    yield "up", up
+
+
+def scaling_outputs(files):
+    with serving("zookeeper", "--port=0") as zookeeper:
+        ensemble, data = f"--zookeeper={zookeeper[0]['listen']}", f"--data={files / 'cluster'}"
+        with serving("cluster", "up", "--replicas=1", ensemble, data) as cluster:
+            run("topic", "write", "t", "--bootstrap", cluster[0]["bootstrap"], stdin="line\n")
+            yield "cluster rebalance", finish(spawn("cluster", "rebalance", ensemble, "--dry-run"))
+        plan = spawn("cluster", "recover", f"{ensemble}/new", data, "--dry-run")
+        yield "cluster recover", finish(plan)
+
+
+FIRST_OUTPUTS = (offline_outputs, broker_outputs, pubsub_outputs, cluster_outputs, spark_outputs)
+OUTPUTS = (*FIRST_OUTPUTS, lake_outputs, up_outputs, scaling_outputs)
 
 
 def output_keys(outputs, files):
