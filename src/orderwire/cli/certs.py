@@ -1,4 +1,4 @@
-"""`orderwire certs`: create a CA and member certificates."""
+"""`orderwire certs`: create a CA, and create, renew and revoke member certificates."""
 
 from pathlib import Path
 
@@ -36,6 +36,16 @@ from orderwire.participant.topics import Pattern
     type=click.IntRange(1, CA_DAYS),
     help="Validity period. A certificate expires with its CA at the latest.",
 )
+@click.option(
+    "--renew",
+    is_flag=True,
+    help="Replace existing certificates and keys, keeping their permissions and hosts.",
+)
+@click.option(
+    "--revoke",
+    is_flag=True,
+    help="Add every certificate of these names to DIRECTORY/ca.crl.",
+)
 def command(
     directory: Path,
     names: tuple[str, ...],
@@ -44,15 +54,27 @@ def command(
     total_order: bool,
     hosts: tuple[str, ...],
     days: int,
+    renew: bool = False,
+    revoke: bool = False,
 ) -> None:
     """Create NAME.pem and NAME.key in DIRECTORY for each name.
 
     The first call also creates the CA: ca.pem, which every host needs, and ca.key, which only this
-    command needs. No file is overwritten.
+    command needs. No file is overwritten without --renew.
 
     A certificate allows all topics, unless --publish or --subscribe is given: then it allows only
     what they list.
+
+    Running members load renewed files, and a ca.crl next to their ca.pem, without a restart.
     """
+    if renew or revoke:
+        if publish or subscribe or total_order or hosts:
+            raise click.UsageError(
+                "--renew and --revoke cannot change permissions or hosts; to change them, move "
+                "NAME.pem and NAME.key away and create new ones"
+            )
+        _change(directory, names, days, renew=renew, revoke=revoke)
+        return
     hosts = tuple(dict.fromkeys((*hosts, *LOOPBACK_HOSTS)))
     try:
         for pattern in (*publish, *subscribe):
@@ -71,3 +93,22 @@ def command(
             emit(f"created {cert} and {key}")
     except (LocalProtocolError, OSError) as error:
         raise click.UsageError(str(error)) from None
+
+
+def _change(
+    directory: Path, names: tuple[str, ...], days: int, *, renew: bool, revoke: bool
+) -> None:
+    try:
+        authority = Authority(directory)
+        for name in names:  # an unknown name changes no file
+            authority.certificates_of(name)
+        for name in dict.fromkeys(names):
+            if revoke:
+                emit(f"revoked {authority.revoke(name)} certificate(s) of {name}")
+            if renew:
+                cert, key = authority.renew(name, days=days)
+                emit(f"renewed {cert} and {key}")
+    except (LocalProtocolError, OSError) as error:
+        raise click.UsageError(str(error)) from None
+    if revoke:
+        emit(f"copy {authority.crl} next to the CA certificate on every host")

@@ -7,6 +7,8 @@ from typing import Protocol
 from msgspec.structs import asdict
 
 from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
+from orderwire.aio.net.renewal import files_of
+from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import NS_PER_S, OrderwireError
 from orderwire.ordering.clock_sync import PeerClock
 from orderwire.participant.reader import Reader
@@ -17,6 +19,7 @@ class Measured(Protocol):
     """What metrics read of a participant."""
 
     name: str
+    _credentials: Credentials | None
 
     @property
     def counters(self) -> Counters:
@@ -44,7 +47,9 @@ def serve_metrics(
         clocks = {} if failure() else participant.clocks
         return _families(participant.name, participant.counters, readers, clocks)
 
-    monitor = Monitor(address)
+    credentials = participant._credentials
+    files = None if credentials is None else files_of(credentials.server)
+    monitor = Monitor(address, lambda: [] if files is None else [files])
     monitor.attach(Source(metrics, unhealthy=failure))
     return monitor.address, monitor.close
 

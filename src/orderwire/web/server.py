@@ -9,6 +9,7 @@ from pathlib import Path
 import uvicorn
 
 from orderwire.aio.net.addresses import join_address, looked_up, split_address
+from orderwire.aio.net.renewal import TlsFiles
 from orderwire.kernel import LocalProtocolError
 from orderwire.web.app import Console, ConsoleSettings
 from orderwire.web.guard import Guard
@@ -40,16 +41,12 @@ async def serving(
         proxy_headers=False,
         server_header=False,
         timeout_graceful_shutdown=SHUTDOWN_S,
-        ssl_certfile=str(tls[0]) if tls else None,
-        ssl_keyfile=str(tls[1]) if tls else None,
     )
+    config.load()
     try:
-        config.load()
-    except OSError as error:
-        raise LocalProtocolError(
-            f"cannot load --https-cert and --https-key: {error}; expected a certificate and its "
-            "key in PEM format"
-        ) from None
+        config.ssl = TlsFiles(*tls).server if tls else None
+    except LocalProtocolError as error:
+        raise LocalProtocolError(f"--https-cert and --https-key: {error}") from None
     family, address = await looked_up(listen)
     try:
         listener = socket.create_server(address, family=family)

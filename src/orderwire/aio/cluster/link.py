@@ -17,6 +17,7 @@ from orderwire.aio.cluster.frames import (
     read_hello,
 )
 from orderwire.aio.net.framing import FrameBuffer
+from orderwire.aio.net.renewal import watch_peer
 from orderwire.kernel.errors import RemoteProtocolError
 
 BACKLOG_BYTES_MAX = 256 << 20
@@ -96,6 +97,7 @@ class Link(BufferedProtocol):
         if self._mine is not None:
             self._write(hello_frame(self._mine))
         self._timer = self._loop.call_later(HELLO_WAIT_S, self._look)
+        watch_peer(transport.get_extra_info("ssl_object"), self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell that it is over."""

@@ -8,6 +8,7 @@ from typing import Protocol, cast
 
 from orderwire.aio.discovery.frames import FrameKind, FrameReader, Hello, frame
 from orderwire.aio.net.keepalive import watch_silence
+from orderwire.aio.net.renewal import watch_peer
 from orderwire.kernel import RemoteProtocolError
 
 UNSENT_BYTES_MAX = 128 << 10
@@ -115,6 +116,7 @@ class DiscoveryStream(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX, low=UNSENT_BYTES_MAX // 4)
         self.opened = self.used = self._progressed = self._now()
         self._owner.stream_opened(self)
+        watch_peer(transport.get_extra_info("ssl_object"), self._transport)
 
     def data_received(self, data: bytes) -> None:
         """Hand over what is whole."""

@@ -26,8 +26,9 @@ from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from orderwire.aio.monitoring.children import FAMILIES_PATH
-from orderwire.aio.monitoring.families import Family, Probe, Source, gauge
+from orderwire.aio.monitoring.families import Family, Probe, Source, by, gauge
 from orderwire.aio.net.addresses import is_loopback, join_address, split_address
+from orderwire.aio.net.renewal import TlsFiles
 
 _LOG = logging.getLogger(__name__)
 
@@ -45,8 +46,12 @@ _T = TypeVar("_T")
 class Monitor:
     """Listens until `close`. It reports "starting" until a source is attached."""
 
-    def __init__(self, address: str) -> None:
-        """Raises LocalProtocolError for a malformed address and OSError for an unusable one."""
+    def __init__(self, address: str, tls: Callable[[], Sequence[TlsFiles]] = tuple) -> None:
+        """`tls` returns the certificates to report on.
+
+        Raises LocalProtocolError for a malformed address and OSError for an unusable one.
+        """
+        self._tls = tls
         host, port = split_address(address)
         self._attached: tuple[asyncio.AbstractEventLoop, Source] | None = None
         self._scraping = threading.Lock()
@@ -93,12 +98,25 @@ class Monitor:
             return ["starting"]
         if not self._attached[0].is_running():
             return ["stopping"]
-        return list(self._ask(lambda source: source.unready))
+        problems = (problem for files in self._certificates() for problem in files.problems())
+        return [*self._ask(lambda source: source.unready), *dict.fromkeys(problems)]
+
+    def _certificates(self) -> Sequence[TlsFiles]:
+        found = self._tls()
+        for files in found:
+            files.refresh()
+        return found
 
     def _families(self) -> list[Family]:
         ready = not (self._ask(lambda source: source.unhealthy) or self._unready())
+        remaining = {
+            str(path): end - time.time()
+            for files in self._certificates()
+            for path, end in files.contents.expiries.items()
+        }
         return [
             self._build,
+            gauge("certificate_remaining_seconds", "Time until expiry.", by("file", remaining)),
             gauge("ready", "Whether /readyz succeeds.", ready),
             *self._ask(lambda source: source.metrics),
             *(

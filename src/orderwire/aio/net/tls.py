@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from orderwire.aio.net.identity import Identity
-from orderwire.kernel import LocalProtocolError
+from orderwire.aio.net.renewal import TlsFiles
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -29,6 +29,9 @@ class Credentials(msgspec.Struct, frozen=True):
     def load(cls, *, cert: Path | str, key: Path | str, ca: Path | str) -> "Credentials":
         """Load credentials from PEM files.
 
+        New connections use a renewed certificate as soon as its files replace these. Peers in the
+        revocation list next to the CA certificate (`ca.crl` for `ca.pem`) are refused.
+
         Args:
             cert: This participant's certificate.
             key: The certificate's private key.
@@ -36,24 +39,8 @@ class Credentials(msgspec.Struct, frozen=True):
 
         Raises:
             LocalProtocolError: A file is unreadable or invalid, the key does not match, or the
-                certificate has expired or is from another CA.
+                certificate has expired, is revoked or is from another CA.
         """
-        from orderwire.aio.net.certificates import checked_identity  # imports cryptography
-
-        contexts = []
-        for protocol in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT):
-            context = ssl.SSLContext(protocol)
-            context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.check_hostname = False  # Members are known by the CA, not by their names.
-            context.verify_mode = ssl.CERT_REQUIRED
-            try:
-                context.load_verify_locations(ca)
-                context.load_cert_chain(cert, key)
-            except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-                raise LocalProtocolError(
-                    f"cannot load TLS files {cert}, {key} and {ca}: {error}; expected a "
-                    "certificate, its key and a CA certificate, each in PEM format"
-                ) from error
-            contexts.append(context)
+        loaded = TlsFiles(cert, key, ca)
         files = tuple(Path(each).absolute() for each in (cert, key, ca))
-        return cls(contexts[0], contexts[1], checked_identity(Path(cert), Path(ca)), files=files)
+        return cls(loaded.server, loaded.client, loaded.contents.identity, files=files)

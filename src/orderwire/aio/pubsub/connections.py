@@ -34,6 +34,9 @@ ANONYMOUS_MAX = 64
 HELLO_WAIT_S = 5.0
 """How long a connection may take to say who it is."""
 
+KEYS_LINGER_S = 5.0
+"""How long datagrams in flight stay readable after their sender's stream has ended."""
+
 _CONNECT_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 _CONNECT_WAIT_S = 3.0
 _UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL)
@@ -106,6 +109,8 @@ class Connections:
         """How often in a row a member has closed before it said hello: it may not know us yet."""
         self._keyed: dict[Address, ProcessId] = {}
         """The owner of each address's keys. A restarted member may have a new id."""
+        self._lingering: dict[ProcessId, asyncio.TimerHandle] = {}
+        """Keys expire without a stream, because only a stream checks the member's certificate."""
         self._moved: set[ProcessId] = set()
         self._unreachable: set[ProcessId] = set()
         """These two hold the members that were logged since they last connected."""
@@ -118,10 +123,8 @@ class Connections:
 
     def remove(self, peer: ProcessId) -> None:
         """Have nothing to do with this member until it is added again."""
-        address = self._addresses.pop(peer)
-        if self.keyring is not None and self._keyed.get(address) == peer:
-            del self._keyed[address]
-            self.keyring.detach(address)
+        self._discard_keys(peer)
+        del self._addresses[peer]
         self._waiting.pop(peer, None)
         self._refused.pop(peer, None)
         self.incompatible.pop(peer, None)
@@ -131,6 +134,14 @@ class Connections:
         stream = self._streams.get(peer)
         if stream is not None:
             stream.close()
+
+    def _discard_keys(self, peer: ProcessId) -> None:
+        if (timer := self._lingering.pop(peer, None)) is not None:
+            timer.cancel()
+        address = self._addresses.get(peer)
+        if self.keyring is not None and address is not None and self._keyed.get(address) == peer:
+            del self._keyed[address]
+            self.keyring.detach(address)
 
     def is_connected(self, peer: ProcessId) -> bool:
         """Whether the stream to this member stands."""
@@ -336,6 +347,8 @@ class Connections:
         if self.keyring is not None:
             assert identity is not None
             self.identities[peer] = identity
+            if (timer := self._lingering.pop(peer, None)) is not None:
+                timer.cancel()
             self._keyed[known] = peer
             self.keyring.connect(known, identity, partial(stream.send, FrameKind.KEY))
         self._welcome(peer, hello)
@@ -368,6 +381,11 @@ class Connections:
             _LOG.warning("stream of member %s closed: %s", self.name_of(peer), stream.failed)
         if self._streams.get(peer) is stream:
             del self._streams[peer]
+            if isinstance(error, HandshakeError):
+                self._discard_keys(peer)
+            elif self.keyring is not None and not self._closing:
+                timer = self._loop.call_later(KEYS_LINGER_S, self._discard_keys, peer)
+                self._lingering[peer] = timer
             if not self._closing:
                 if isinstance(error, OSError) and error.errno in _UNREACHABLE:
                     self.report_unreachable(peer)

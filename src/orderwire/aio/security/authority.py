@@ -1,11 +1,16 @@
-"""A certificate authority in a directory: `ca.pem`, `ca.key`, and two such files per member."""
+"""A certificate authority in a directory: `ca.pem`, `ca.key`, and two such files per member.
 
+`ca.issued` holds a copy of every certificate, so that a name can be revoked after its files have
+been moved or renewed. `ca.crl` lists the revoked ones.
+"""
+
+import fcntl
 import ipaddress
 import os
 import re
 import secrets
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -14,25 +19,28 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from orderwire.aio.net.certificates import require_current
+from orderwire.aio.net.certificates import read_crls, require_current
 from orderwire.aio.net.identity import Identity
 from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.files import make_directories, sync_data, sync_directory
+from orderwire.kernel.files import make_directories, sync_data, sync_directory, write_atomically
 
 CA_DAYS = 3_650
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost")
 _BACKDATE = timedelta(days=1)
 """Lets hosts with a slow clock accept a new certificate."""
 _NAME_BYTES_MAX = 64
+_PEM = serialization.Encoding.PEM
 
 
 class Authority:
-    """Issues certificates. Never overwrites a file. Raises LocalProtocolError and OSError."""
+    """Issues, renews and revokes certificates. Raises LocalProtocolError and OSError."""
 
     def __init__(self, directory: Path) -> None:
         """Open the CA in this directory."""
         self._directory = directory
         self.ca, key_path = _files(directory, "ca")
+        self.crl = self.ca.with_suffix(".crl")
+        self._issued = self.ca.with_suffix(".issued")
         try:
             self._certificate = x509.load_pem_x509_certificate(self.ca.read_bytes())
             key = serialization.load_pem_private_key(key_path.read_bytes(), None)
@@ -73,24 +81,114 @@ class Authority:
         check `hosts`.
         """
         check_request(self._directory, name, hosts)
-        key = ec.generate_private_key(ec.SECP256R1())
         uris = map(x509.UniformResourceIdentifier, (identity or Identity(name)).uris())
+        names = x509.SubjectAlternativeName([*map(_host, hosts), *uris])
+        with self._locked():
+            return _save(self._directory, name, *self._sign(name, names, days))
+
+    def renew(self, name: str, *, days: float = 365) -> tuple[Path, Path]:
+        """Replace a member's files: a new key, with the same name, permissions and hosts."""
+        cert_path, key_path = _files(self._directory, name)
+        with self._locked():
+            known = self.certificates_of(name)
+            try:
+                names = known[-1].extensions.get_extension_for_class(x509.SubjectAlternativeName)
+            except x509.ExtensionNotFound:
+                raise LocalProtocolError(f"{cert_path} is not from `orderwire certs`") from None
+            self._record(*known)
+            certificate, key = self._sign(name, names.value, days)
+            write_atomically(key_path, _private_pem(key), sync=True, mode=0o600)
+            write_atomically(cert_path, certificate.public_bytes(_PEM), sync=True, mode=0o644)
+        return cert_path, key_path
+
+    def revoke(self, name: str) -> int:
+        """Add all certificates of this name to the revocation list, and return their number."""
+        with self._locked():
+            serials = {each.serial_number for each in self.certificates_of(name)}
+            ours, foreign = [], []
+            for each in read_crls(self.crl) if self.crl.exists() else ():
+                signed = each.is_signature_valid(self._key.public_key())
+                (ours if signed else foreign).append(each)
+            entries = {entry.serial_number: entry for each in ours for entry in each}
+            now = datetime.now(UTC)
+            for serial in serials - entries.keys():
+                entries[serial] = x509.RevokedCertificateBuilder(serial, now).build()
+            # It is valid as long as the CA, because members refuse all peers once it is not.
+            valid = now - _BACKDATE, self._certificate.not_valid_after_utc
+            crl = (
+                x509.CertificateRevocationListBuilder(
+                    self._certificate.subject, *valid, [], list(entries.values())
+                )
+                .add_extension(x509.CRLNumber(len(entries)), critical=False)
+                .add_extension(self._key_identifier(), critical=False)
+                .sign(self._key, hashes.SHA256())
+            )
+            data = b"".join(each.public_bytes(_PEM) for each in (crl, *foreign))
+            write_atomically(self.crl, data, sync=True, mode=0o644)
+        return len(serials)
+
+    def certificates_of(self, name: str) -> list[x509.Certificate]:
+        """Return the certificates that this CA issued to a name, at least one, current one last."""
+        _check_name(name)
+        path, _ = _files(self._directory, name)
+        wanted = _subject(name), self._certificate.subject
+        known = [*_read_certificates(self._issued), *_read_certificates(path)]
+        found = [each for each in known if (each.subject, each.issuer) == wanted]
+        if not found:
+            raise LocalProtocolError(
+                f"the CA {self.ca} knows no certificate of {name!r}; check the name, or copy its "
+                f"certificate to {path}"
+            )
+        return found
+
+    def _sign(
+        self, name: str, names: x509.SubjectAlternativeName, days: float
+    ) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+        key = ec.generate_private_key(ec.SECP256R1())
         end = min(datetime.now(UTC) + timedelta(days=days), self._certificate.not_valid_after_utc)
-        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         certificate = (
             _builder(_subject(name), key, end, is_ca=False)
             .issuer_name(self._certificate.subject)
-            .add_extension(x509.SubjectAlternativeName([*map(_host, hosts), *uris]), critical=False)
+            .add_extension(names, critical=False)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-            .add_extension(issuer, critical=False)
+            .add_extension(self._key_identifier(), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        return _save(self._directory, name, certificate, key)
+        self._record(certificate)
+        return certificate, key
+
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+
+    def _record(self, *certificates: x509.Certificate) -> None:
+        data = self._issued.read_bytes() if self._issued.exists() else b""
+        blocks = dict.fromkeys(each.public_bytes(_PEM) for each in certificates)
+        data += b"".join(block for block in blocks if block not in data)
+        write_atomically(self._issued, data, sync=True, mode=0o644)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Keep concurrent commands from losing each other's entries."""
+        with self.ca.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
 
 
 def check_request(directory: Path, name: str, hosts: Sequence[str]) -> None:
     """Raise LocalProtocolError if this certificate cannot be issued."""
+    _check_name(name)
+    for host in hosts:
+        _host(host)
+    for path in _files(directory, name):
+        if os.path.lexists(path):
+            raise LocalProtocolError(
+                f"{path} already exists; pass --renew, or to change its permissions or hosts, "
+                f"move {name}.pem and {name}.key away first"
+            )
+
+
+def _check_name(name: str) -> None:
     if (
         not name.isprintable()
         or not 0 < len(name.encode()) <= _NAME_BYTES_MAX
@@ -101,13 +199,17 @@ def check_request(directory: Path, name: str, hosts: Sequence[str]) -> None:
             f"name {name!r} must be 1 to {_NAME_BYTES_MAX} printable bytes without '/' or '@', "
             "and not 'ca'"
         )
-    for host in hosts:
-        _host(host)
-    for path in _files(directory, name):
-        if os.path.lexists(path):
-            raise LocalProtocolError(
-                f"{path} already exists; to renew it, move {name}.pem and {name}.key away first"
-            )
+
+
+def _read_certificates(path: Path) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(path.read_bytes()) if path.exists() else []
+    except ValueError as error:
+        raise LocalProtocolError(f"{path} does not hold certificates in PEM format") from error
+
+
+def _private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
 
 
 def _files(directory: Path, name: str) -> tuple[Path, Path]:
@@ -160,13 +262,11 @@ def _save(
     directory: Path, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey
 ) -> tuple[Path, Path]:
     """Create both files or neither."""
-    pem = serialization.Encoding.PEM
     cert_path, key_path = _files(directory, name)
-    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     with ExitStack() as undo:
         for path, data, mode in (
-            (key_path, secret, 0o600),
-            (cert_path, certificate.public_bytes(pem), 0o644),
+            (key_path, _private_pem(key), 0o600),
+            (cert_path, certificate.public_bytes(_PEM), 0o644),
         ):
             with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
                 undo.callback(path.unlink)

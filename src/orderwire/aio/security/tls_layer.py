@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from orderwire.aio.net.identity import Identity
+from orderwire.aio.net.renewal import watch_peer
 from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import RemoteProtocolError
 
@@ -58,7 +59,7 @@ class Refusals:
 
 def explain(error: BaseException) -> str:
     """Describe the failure of a TLS handshake, with its remedy."""
-    remedy = "all members need unexpired certificates from the same CA"
+    remedy = "all members need unexpired, unrevoked certificates from the same CA"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the peer's certificate is not trusted ({error.verify_message}); {remedy}"
     if isinstance(error, ConnectionResetError):
@@ -139,11 +140,17 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._tls.do_handshake()
         certificate: dict[str, Any] = self._tls.getpeercert() or {}
         names = certificate.get("subjectAltName", ())
+        watch_peer(self._tls, self, self._reject)
+        if self.is_closing():
+            return
         self._identity = Identity.from_uris(value for kind, value in names if kind == "URI")
         pending, self._pending = self._pending, bytearray()
         self.write(pending)
         if self._secured is not None:
             self._secured(self._identity)
+
+    def _reject(self, reason: str) -> None:
+        self._error = HandshakeError(reason)
 
     def _read(self) -> None:
         space = memoryview(self._inner.get_buffer(-1))

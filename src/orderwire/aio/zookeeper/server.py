@@ -20,6 +20,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,8 +30,10 @@ import msgspec
 
 from orderwire.aio.child_process import log_tail, reap, spawn
 from orderwire.aio.net.addresses import is_loopback, join_address
+from orderwire.aio.net.renewal import CHECK_S, TlsFiles, files_of
 from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
+from orderwire.kernel.files import write_atomically
 from orderwire.kernel.java import find_java
 
 _LOG = logging.getLogger(__name__)
@@ -292,6 +295,9 @@ class ManagedZookeeper:
                 self._end(kill=True)
                 raise
         self._port = port_number
+        if settings.tls is not None and (files := files_of(self._probe)) is not None:
+            arguments = files, settings.tls, data, self._java
+            threading.Thread(target=_follow_renewals, args=arguments, daemon=True).start()
 
     def _watch(self) -> None:
         """See to it that the server ends with this process."""
@@ -402,13 +408,32 @@ def _jars(begins: tuple[str, ...]) -> list[Path]:
     return jars
 
 
+def _write_key_store(tls: ZookeeperTls, data: Path) -> Path:
+    both = data / "server.pem"
+    pem = tls.key.read_bytes() + b"\n" + tls.cert.read_bytes()
+    write_atomically(both, pem, sync=False, mode=0o600)
+    return both
+
+
+def _follow_renewals(
+    files: TlsFiles, tls: ZookeeperTls, data: Path, java: "subprocess.Popen[bytes]"
+) -> None:
+    """Copy each renewed certificate to the file that ZooKeeper watches, until the server ends."""
+    copied = files.contents.serial
+    while java.returncode is None:
+        files.refresh()
+        if (serial := files.contents.serial) != copied:
+            with contextlib.suppress(OSError):  # tried again
+                _write_key_store(tls, data)
+                copied = serial
+        time.sleep(CHECK_S)
+
+
 def _tls_configuration(tls: ZookeeperTls, data: Path, port: int) -> dict[str, object]:
     """Return ZooKeeper's settings for TLS; it wants certificate and key in one file."""
-    both = data / "server.pem"
-    descriptor = os.open(both, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with open(descriptor, "wb") as file:
-        file.write(tls.key.read_bytes() + b"\n" + tls.cert.read_bytes())
+    both = _write_key_store(tls, data)
     return {
+        "client.certReload": "true",
         "secureClientPort": port,
         "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
         "ssl.keyStore.location": both,

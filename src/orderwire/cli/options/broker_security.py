@@ -9,6 +9,7 @@ from typing import Any
 import click
 import msgspec
 
+from orderwire.aio.net.renewal import TlsFiles
 from orderwire.broker.security.credentials import Mechanism, check_user, prepared
 from orderwire.broker.security.guard import SecuritySettings
 from orderwire.cli.options.protection import FILE
@@ -27,13 +28,7 @@ def server_tls(
         return None
     if cert is None or key is None:
         raise click.UsageError(f"{option}-cert and {option}-key must be used together")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    try:
-        context.load_cert_chain(cert, key)
-    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-        raise LocalProtocolError(f"cannot load the TLS files {cert} and {key}: {error}") from error
-    return context
+    return TlsFiles(cert, key).server
 
 
 class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -123,9 +123,11 @@ class _ServerCommand(click.Command):
         with self._naming_sources(ctx), _logging_at(settings["log_level"]):
             if settings["http"] is not None:
                 from orderwire.aio.monitoring.monitor import Monitor  # needs prometheus-client
+                from orderwire.aio.net import renewal
 
                 try:
-                    settings["monitor"] = ctx.with_resource(closing(Monitor(settings["http"])))
+                    started = Monitor(settings["http"], renewal.loaded)
+                    settings["monitor"] = ctx.with_resource(closing(started))
                 except LocalProtocolError as error:
                     raise click.UsageError(f"--http: {error}") from None
                 except OSError as error:

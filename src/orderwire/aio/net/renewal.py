@@ -1,0 +1,231 @@
+"""TLS files that change while a process runs: renewal, expiry and revocation.
+
+Nothing here runs in the background. Files are checked, at most once a second, when a handshake
+begins, while a mutually authenticated connection is open, and when metrics are read.
+"""
+
+import asyncio
+import logging
+import math
+import ssl
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from orderwire.kernel import LocalProtocolError
+
+if TYPE_CHECKING:
+    from orderwire.aio.net.certificates import Contents
+
+_LOG = logging.getLogger(__name__)
+
+CHECK_S = 1.0
+_DAY_S = 86_400
+WARNING_S = 30 * _DAY_S
+"""A file that expires sooner is reported once a day."""
+
+_loaded: "weakref.WeakValueDictionary[int, TlsFiles]" = weakref.WeakValueDictionary()
+
+
+def loaded() -> "list[TlsFiles]":
+    """Return the TLS files that this process uses."""
+    return [files for reference in _loaded.valuerefs() if (files := reference()) is not None]
+
+
+class RenewingContext(ssl.SSLContext):
+    """A context whose new connections use the newest valid version of its files."""
+
+    files: "TlsFiles"
+    renewed: ssl.SSLContext | None = None
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        """Begin a connection over memory buffers, as asyncio does."""
+        self.files.refresh()
+        return (self.renewed or super()).wrap_bio(*args, **kwargs)
+
+    def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
+        """Begin a connection over a socket."""
+        self.files.refresh()
+        return (self.renewed or super()).wrap_socket(*args, **kwargs)
+
+
+class TlsFiles:
+    """A certificate and its key. With a CA, peers are authenticated too."""
+
+    def __init__(self, cert: Path | str, key: Path | str, ca: Path | str | None = None) -> None:
+        """Raises LocalProtocolError if the files do not fit. With `ca`, also if they expired."""
+        self.cert, self.key = Path(cert).absolute(), Path(key).absolute()
+        self.ca = None if ca is None else Path(ca).absolute()
+        self.crl = None if self.ca is None else self.ca.with_suffix(".crl")
+        self._next_check = time.monotonic() + CHECK_S
+        self._logged: dict[str, float] = {}
+        self._versions = self._stat()
+        self.server, self.client, self.contents = self._load(None)
+        self.revoked = self.contents.revoked
+        if self.contents.serial in self.revoked:
+            raise LocalProtocolError(self._revocation())
+        _loaded[id(self)] = self
+        self._report()
+
+    def refresh(self) -> None:
+        """Load files that have changed, and log those that expire soon or cannot be loaded."""
+        if time.monotonic() < self._next_check:
+            return
+        self._next_check = time.monotonic() + CHECK_S
+        if (versions := self._stat()) != self._versions:
+            try:
+                self._reload(is_complete=None not in versions[:2])
+                self._versions = versions
+            except LocalProtocolError as error:
+                self._log(logging.ERROR, f"{error}; continuing with the files loaded earlier")
+        self._report()
+
+    def problems(self) -> list[str]:
+        """Return the reasons why peers refuse new connections."""
+        found = [
+            f"{path} expired on {_date(end)}; replace it with a renewed file"
+            for path, end in self.contents.expiries.items()
+            if end < time.time()
+        ]
+        if self.contents.serial in self.revoked:
+            found.append(self._revocation())
+        return found
+
+    def _revocation(self) -> str:
+        return (
+            f"certificate {self.cert} is revoked in {self.crl}; get a new one with `orderwire "
+            "certs --renew`"
+        )
+
+    def _stat(self) -> list[tuple[int, int, int] | None]:
+        versions: list[tuple[int, int, int] | None] = []
+        for path in filter(None, (self.cert, self.key, self.ca, self.crl)):
+            versions.append(None)
+            with suppress(OSError):
+                status = path.stat()
+                versions[-1] = status.st_ino, status.st_size, status.st_ctime_ns
+        return versions
+
+    def _reload(self, *, is_complete: bool) -> None:
+        from orderwire.aio.net.certificates import read_revocations, require_current_file
+
+        if self.crl is not None and self.crl.exists():  # applies even if the other files are bad
+            self.revoked = read_revocations(self.crl, self.contents.serial)[0]
+        if not is_complete:  # some programs delete the key once it is loaded
+            return
+        require_current_file(self.cert)
+        server, client, contents = self._load(lambda: "")  # never prompt for a passphrase
+        if self.ca is not None and contents.identity != self.contents.identity:
+            raise LocalProtocolError(
+                f"certificate {self.cert} has another name or other permissions, which takes a "
+                "restart"
+            )
+        self.server.renewed, self.client.renewed = server, client
+        self.contents, self.revoked = contents, contents.revoked
+        _LOG.info("reloaded the TLS files of %s", self.cert)
+
+    def _load(
+        self, password: Callable[[], str] | None
+    ) -> tuple[RenewingContext, RenewingContext, "Contents"]:
+        from orderwire.aio.net.certificates import read_contents  # imports cryptography
+
+        crl = self.crl if self.crl is not None and self.crl.exists() else None
+        server = RenewingContext(ssl.PROTOCOL_TLS_SERVER)
+        client = RenewingContext(ssl.PROTOCOL_TLS_CLIENT)
+        server.num_tickets = 0  # a resumed session verifies no certificate
+        for context in (server, client):
+            context.files = self
+            context.options |= ssl.OP_NO_TICKET
+            context.minimum_version = ssl.TLSVersion.TLSv1_2
+        try:
+            for context in (server,) if self.ca is None else (server, client):
+                context.load_cert_chain(self.cert, self.key, password)
+            contents = read_contents(self.cert, self.ca, crl)
+            if self.ca is not None:
+                for context in (server, client):
+                    _require_peer(context, self.ca, crl)
+        except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+            files, expected = f"{self.cert} and {self.key}", "a certificate and its key"
+            if self.ca is not None:
+                files = f"{self.cert}, {self.key} and {self.ca}"
+                expected = "a certificate, its key and a CA certificate"
+            raise LocalProtocolError(
+                f"cannot load TLS files {files}: {error}; expected {expected}, each in PEM format"
+            ) from error
+        return server, client, contents
+
+    def _report(self) -> None:
+        for problem in self.problems():
+            self._log(logging.ERROR, problem)
+        for path, end in self.contents.expiries.items():
+            if 0 <= end - time.time() < WARNING_S:
+                self._log(logging.WARNING, f"{path} expires on {_date(end)}; renew it before then")
+
+    def _log(self, level: int, message: str) -> None:
+        now = time.monotonic()
+        self._logged = {text: until for text, until in self._logged.items() if until > now}
+        if message not in self._logged:
+            self._logged[message] = now + _DAY_S
+            _LOG.log(level, "%s", message)
+
+
+def files_of(context: object) -> TlsFiles | None:
+    """Return the files behind a context, unless the application made it itself."""
+    return context.files if isinstance(context, RenewingContext) else None
+
+
+def watch_peer(
+    tls: ssl.SSLObject | None,
+    transport: asyncio.Transport,
+    ending: Callable[[str], None] | None = None,
+) -> None:
+    """End a connection once the peer's certificate is expired or revoked, which it may already be.
+
+    Call it after the handshake. `ending(reason)` is called before the transport is aborted.
+    """
+    if tls is None or not (certificate := tls.getpeercert()):
+        return
+    peer: dict[str, Any] = certificate
+    expiry = ssl.cert_time_to_seconds(peer["notAfter"])
+    issuer = frozenset(value for part in peer["issuer"] for _, value in part)
+    serial = issuer, int(peer["serialNumber"], 16)
+    files, loop = files_of(tls.context), asyncio.get_running_loop()
+
+    def check() -> None:
+        if transport.is_closing():
+            return
+        if files is not None:
+            files.refresh()
+        if files is not None and serial in files.revoked:
+            state = f"is revoked in {files.crl}"
+        elif time.time() > expiry:
+            state = f"expired on {_date(expiry)}"
+        else:  # aligned, so that all connections share one wake-up
+            loop.call_at((math.floor(loop.time() / CHECK_S + 0.5) + 1) * CHECK_S, check)
+            return
+        name = dict(each for part in peer["subject"] for each in part).get("commonName")
+        reason = f"the certificate of {name!r} {state}"
+        _LOG.warning("closing a connection: %s", reason)
+        if ending is not None:
+            ending(reason)
+        transport.abort()
+
+    check()
+
+
+def _require_peer(context: ssl.SSLContext, ca: Path, crl: Path | None) -> None:
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # members are known by the CA, not by their host names
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(ca)
+    if crl is not None:
+        context.load_verify_locations(crl)
+        context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
+
+
+def _date(timestamp: float) -> str:
+    return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M} UTC"
