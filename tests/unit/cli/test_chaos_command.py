@@ -20,3 +20,26 @@ def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
     done = CliRunner().invoke(main, ["chaos", f"--data={tmp_path}"])
     assert done.exit_code == 2
     assert "is not empty" in done.output
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--workload=pubsub", "--mode=active-standby"], "--mode needs --workload broker"),
+        (["--first-round=3"], "--first-round needs --workload pubsub"),
+        (["--fault=fork"], "the broker workload has no fault fork"),
+        (["--workload=pubsub", "--fault=torn-tail"], "the pubsub workload has no fault torn-tail"),
+    ],
+)
+def test_options_of_the_other_workload_are_refused(options: list[str], message: str) -> None:
+    done = CliRunner().invoke(main, ["chaos", *options])
+    assert done.exit_code == 2
+    assert message in done.output
+
+
+def test_unavailable_network_faults_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shutil.which", lambda name, path: None)
+    done = CliRunner().invoke(main, ["chaos", "--workload=pubsub", "--fault=cut"])
+    assert done.exit_code == 1
+    assert "skipping the fault cut: unshare, nsenter, ip, nft, tc not found" in done.output
+    assert "none of the requested faults is available" in done.output

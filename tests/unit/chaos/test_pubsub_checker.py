@@ -1,0 +1,244 @@
+"""Each rule of the publish/subscribe checker rejects a broken history and accepts its repair."""
+
+import ast
+import itertools
+import sys
+from pathlib import Path
+
+import pytest
+
+from orderwire.chaos.pubsub import checker
+from orderwire.chaos.pubsub.journal import Journal, Journals
+from orderwire.chaos.pubsub.plan import DURABILITIES, FAULTS, ORDERS, SERVER_FAULTS, draw
+
+
+class Story:
+    """A history of one channel: ana and ben write, carl and dora read."""
+
+    def __init__(self, order="fifo", durability="volatile", late=False):
+        self.events = []
+        self._times = itertools.count()
+        channel = {"channel": "c", "order": order, "durability": durability, "domain": "d"}
+        for name in ("carl", "dora"):
+            self.add("reader", name, id=name, late=late, **channel)
+        for name in ("ana", "ben"):
+            self.add("writer", name, id=name, name=name, topics=["t"], **channel)
+            self.add("matched", name, id=name)
+
+    def add(self, kind, process="run", **fields):
+        self.events.append({"kind": kind, "at": next(self._times), "process": process, **fields})
+        return self
+
+    def write(self, samples, *, key=None, clock=None, flushed=True):
+        for writer, seq in parse(samples):
+            fields = {"writer": writer, "seq": seq, "topic": "t"}
+            self.add("write", writer, key=key, clock=clock or {}, crc=seq, **fields)
+            if flushed:
+                self.add("flushed", writer, **fields)
+        return self
+
+    def read(self, readers, samples, **changed):
+        for reader, (writer, seq) in itertools.product(readers.split(), parse(samples)):
+            fields = {"writer": writer, "seq": seq, "topic": "t", "source": writer, "crc": seq}
+            fields |= {"replayed": False, "dropped_before": 0, "out_of_order": 0}
+            self.add("deliver", reader, reader=reader, **fields | changed)
+        return self
+
+    def drop(self, process, reason, count, domain="d", channel=None):
+        return self.add("drop", process, reason=reason, count=count, domain=domain, channel=channel)
+
+    @property
+    def broken(self):
+        return {each.rule for each in checker.check(checker.History(self.events))}
+
+
+def parse(samples):
+    return [({"a": "ana", "b": "ben"}[each[0]], int(each[1:])) for each in samples.split()]
+
+
+BOTH = "carl dora"
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("order", ORDERS)
+def test_complete_delivery_is_valid_and_a_duplicate_is_not(order, durability):
+    story = Story(order, durability).write("a1 b1 a2").read(BOTH, "a1 b1 a2")
+    assert story.broken == set()
+    assert story.read("dora", "a2", replayed=True).broken == {"duplicate"}
+
+
+@pytest.mark.parametrize("change", [{"source": "ben"}, {"topic": "u"}, {"crc": 0}], ids=str)
+def test_a_changed_sample(change):
+    assert Story().write("a1").read(BOTH, "a1", **change).broken == {"integrity"}
+
+
+def test_a_sample_that_no_write_accepted():
+    assert Story().read("carl", "a1").broken == {"integrity"}
+    story = Story().write("a1").add("rejected", writer="ana", seq=1)
+    assert story.broken == set()
+    assert story.read("carl", "a1").broken == {"integrity"}
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_sender_order(order):
+    story = Story(order).write("a1 a2").read(BOTH, "a2 a1")
+    assert story.broken == (set() if order == "unordered" else {"order"})
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_an_effect_before_its_cause(order):
+    story = Story(order).write("a1").write("b1", clock={"ana": 1}).read(BOTH, "b1 a1")
+    assert story.broken == (set() if order in ("unordered", "fifo") else {"order"})
+
+
+def test_a_late_cause_must_be_counted():
+    story = Story("causal", "persistent").write("a1 a2").write("b1", clock={"ana": 2})
+    assert story.read(BOTH, "b1").read(BOTH, "a1 a2", out_of_order=1).broken == {"order"}
+    story.events[-1]["out_of_order"] = story.events[-3]["out_of_order"] = 2
+    assert story.broken == set()
+
+
+@pytest.mark.parametrize(("order", "broken"), [("total", {"agreement"}), ("causal", set())])
+def test_readers_that_disagree(order, broken):
+    assert Story(order).write("a1 b1").read("carl", "a1 b1").read("dora", "b1 a1").broken == broken
+
+
+def test_no_report_excuses_a_gap_in_total_order():
+    story = Story("total").write("a1 a2 a3").read("carl", "a1 a2 a3").read("dora", "a1 a3")
+    assert story.drop("dora", "lost", 1).add("ended", id="dora").broken == {"total-gap"}
+
+
+def test_only_an_excluded_member_may_miss_the_end():
+    story = Story("total").write("a1 a2").read("carl", "a1 a2").read("dora", "a1")
+    assert story.broken == {"total-gap"}
+    assert story.add("ended", id="dora").broken == set()
+
+
+def test_survivors_deliver_a_killed_writers_last_sample_all_or_none():
+    story = Story("total").write("a1 a2").add("gone", "ana").read(BOTH, "a1")
+    assert story.broken == set()
+    assert story.read("carl", "a2").broken == {"total-gap"}
+
+
+def lossy():
+    return Story().write("a1 a2 a3 a4").read("carl", "a1 a2 a3 a4").read("dora", "a1")
+
+
+def test_a_loss_must_be_reported_in_full():
+    assert lossy().broken == {"silent-loss"}
+    assert lossy().drop("dora", "lost", 2).broken == {"silent-loss"}
+    assert lossy().drop("dora", "lost", 2).drop("ana", "unsent", 1).broken == set()
+    assert lossy().read("dora", "a4", dropped_before=2).broken == set()
+
+
+def test_reports_about_something_else_excuse_nothing():
+    story = lossy().drop("carl", "lost", 9).drop("ben", "unsent", 9).drop("ana", "lost", 9)
+    story.drop("dora", "unsent", 9).drop("dora", "lost", 9, domain="other")
+    story.drop("dora", "expired", 9, channel="other").add("unreachable", "dora", name="ana")
+    assert story.broken == {"silent-loss"}
+
+
+def test_a_report_counts_once():
+    story = lossy().read("dora", "a4", dropped_before=1).drop("dora", "lost", 1)
+    assert story.broken == {"silent-loss"}
+    story = Story().write("a1").drop("ana", "unsent", 1)
+    assert story.broken == {"silent-loss"}, "two readers missed it"
+    assert story.drop("ana", "unconfirmed", 1).broken == set()
+
+
+def test_a_killed_writer_must_be_reported():
+    story = lossy().add("gone", "ana")
+    assert story.broken == {"silent-loss"}
+    assert story.add("unreachable", "dora", name="ana").broken == set()
+
+
+def test_a_later_reader_is_owed_the_samples_after_its_first():
+    story = Story().write("a1 a2 a3 a4").read("carl", "a1 a2 a3 a4")
+    story.events[1]["at"] = 1_000
+    assert story.read("dora", "a2 a3").broken == {"silent-loss"}
+    assert story.read("dora", "a4").broken == set()
+
+
+def test_a_stale_last_value():
+    story = Story("causal", "transient").write("a1 a2", key="x").write("a3", key="y")
+    story.read(BOTH, "a1 a3").drop("carl", "expired", 1).drop("dora", "lost", 1)
+    assert story.broken == {"last-value"}
+    assert story.read(BOTH, "a2", replayed=True).broken == set()
+
+
+def test_an_older_value_must_not_replace_the_last():
+    story = Story("fifo", "transient").write("a1 a2", key="x").read(BOTH, "a2")
+    assert story.read("carl", "a1", replayed=True).broken == {"last-value"}
+
+
+def test_only_an_unclean_election_may_lose_a_flushed_sample():
+    story = Story(durability="persistent").write("a1").drop("carl", "lost", 1)
+    assert story.broken == {"flushed"}
+    assert story.add("election").broken == set()
+    assert story.write("b1").read("dora", "b1").broken == {"flushed"}
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_a_hole_in_the_log(late):
+    story = Story(durability="persistent", late=late).write("a1 a2 a3", flushed=False)
+    assert story.add("ended", id="ana").read(BOTH, "a1").broken == set()
+    assert story.read("carl", "a3").broken == {"log-hole"}
+    assert story.drop("carl", "lost", 1).broken == ({"log-hole"} if late else set())
+
+
+def requested(deadline=100):
+    return (
+        Story().add("request", "ana", id="q", deadline=deadline).add("handled", id="q", name="ben")
+    )
+
+
+def test_requests():
+    assert requested().add("reply", id="q", source="ben", text="q ben").broken == set()
+    assert requested().add("unanswered", id="q", error="TimeoutError").broken == set()
+    for story in (
+        requested(deadline=0),
+        requested().add("handled", id="q", name="carl"),
+        requested().add("handled", id="unknown", name="carl"),
+        requested().add("reply", id="q", source="carl", text="q ben"),
+        requested().add("reply", id="q", source="ben", text="other ben"),
+        requested().add("unanswered", id="q", error="NoRespondersError"),
+    ):
+        assert story.broken == {"request"}
+
+
+def test_recovery():
+    assert Story().write("a1", flushed=False).read(BOTH, "a1").broken == {"recovery"}
+    story = requested().write("a1 b1").read(BOTH, "a1 b1").add("healed")
+    assert len(list(checker.unconnected(checker.History(story.events)))) == 5
+    story.write("a2 b2").read(BOTH, "a2 b2").add("reply", "ana")
+    assert list(checker.unconnected(checker.History(story.events))) == []
+
+
+def test_an_unexpected_exception():
+    assert Story().add("error", "ana", text="KeyError").broken == {"error"}
+
+
+def test_the_checker_imports_only_the_standard_library():
+    nodes = list(ast.walk(ast.parse(Path(checker.__file__).read_text())))
+    names = [node.module for node in nodes if isinstance(node, ast.ImportFrom)]
+    names += [each.name for node in nodes if isinstance(node, ast.Import) for each in node.names]
+    assert {name.partition(".")[0] for name in names} <= sys.stdlib_module_names
+
+
+def test_a_partly_written_event_is_read_once_it_is_complete(tmp_path):
+    journals = Journals(tmp_path)
+    Journal(tmp_path, "ana").record("first")
+    with (tmp_path / "ana.jsonl").open("ab", buffering=0) as file:
+        file.write(b'{"kind": "second",')
+        assert [each["kind"] for each in journals.read()] == ["first"]
+        file.write(b' "at": 0}\n')
+    assert [each["kind"] for each in journals.read()] == ["first", "second"]
+
+
+def test_the_rounds_of_a_seed_cover_every_fault_order_and_durability():
+    plans = [draw(7, number, FAULTS) for number in range(1, 2 * len(FAULTS) + 1)]
+    assert plans[4] == draw(7, 5, FAULTS) != draw(8, 5, FAULTS)
+    assert sorted(plan.faults[0].kind for plan in plans) == sorted(FAULTS * 2)
+    assert all(each.kind not in SERVER_FAULTS for plan in plans for each in plan.faults[1:])
+    pairs = {(each.order, each.durability) for plan in plans for each in plan.channels}
+    assert pairs == set(itertools.product(ORDERS, DURABILITIES))
