@@ -30,7 +30,7 @@ def _attempt(client: Any, operation: str, topics: list[str]) -> bool:
         return all(each.leader >= 0 and SURVIVOR not in each.isrs for each in partitions)
     elif operation == "elect":
         places = [TopicPartition(name, 0) for name in topics]
-        client.elect_leaders(ElectionType.UNCLEAN, places, request_timeout=_REQUEST_S).result()
+        client.elect_leaders(ElectionType.UNCLEAN, places).result(_REQUEST_S)
         return all(each.leader == SURVIVOR for each in partitions)
     else:
         limit = {"lower-limit": LOW_LIMIT_BYTES, "restore-limit": 1 << 20}[operation]
@@ -54,8 +54,8 @@ def main() -> None:
         try:
             if _attempt(client, operation, topics):
                 return
-        except KafkaException as error:
-            sys.stderr.write(f"{operation}: {error}\n")
+        except (KafkaException, TimeoutError) as error:
+            sys.stderr.write(f"{operation}: {error!r}\n")
         time.sleep(0.2)
 
 
