@@ -23,6 +23,7 @@ BOOTSTRAP = "127.0.0.1:7400"
 
 def plan(me, n):
     """Return my written topics, my read topics, and how many of the former have a reader."""
+    # [S002:tab.3]
 
     def endpoints(k):
         return 630 if k % n % 8 == 7 else 79

@@ -19,27 +19,26 @@ def require_testbed() -> None:
         raise SystemExit("this node runs only on the test network; use benchmarks/peers_*.py")
 
 
-def configure_cyclone(interface: str = INTERFACE) -> None:
+def configure_cyclone() -> None:
     require_testbed()
     os.environ["CYCLONEDDS_URI"] = (
-        f"<General><Interfaces><NetworkInterface name='{interface}' multicast='true'/></Interfaces>"
+        f"<General><Interfaces><NetworkInterface name='{INTERFACE}' multicast='true'/></Interfaces>"
         "</General><Internal><SocketReceiveBufferSize max='4MB'/></Internal>"
     )
 
 
 class DdsTopic:
-    """A reliable keep-all topic of byte strings; a fixed `size` serialises faster."""
+    """A reliable keep-all topic of byte strings."""
 
-    def __init__(self, interface: str = INTERFACE, size: int = 0) -> None:
-        configure_cyclone(interface)
+    def __init__(self) -> None:
+        configure_cyclone()
         from cyclonedds.core import Policy, Qos
         from cyclonedds.domain import DomainParticipant
         from cyclonedds.idl import make_idl_struct, types
         from cyclonedds.topic import Topic
 
-        octets = types.array(types.uint8, size) if size else types.sequence(types.uint8)
+        octets = types.sequence(types.uint8)
         self._payload: Any = make_idl_struct("Payload", "Payload", {"data": octets})
-        self._size = size
         self._qos = Qos(
             Policy.Reliability.Reliable(DDS_BLOCK_NS),
             Policy.History.KeepAll,
@@ -57,7 +56,7 @@ class DdsTopic:
             time.sleep(0.02)
 
     def write(self, data: bytes) -> None:
-        self._writer.write(self._payload(data.ljust(self._size)))
+        self._writer.write(self._payload(data))
 
     def read(self) -> Iterator[bytes]:
         """Create a reader and yield its messages, blocking between them."""
@@ -74,10 +73,8 @@ class DdsTopic:
                     yield bytes(sample.data)
 
 
-def zenoh_session(listen: str, connect: Iterable[str], *, gossip: bool = False) -> Any:
+def zenoh_session(listen: str, connect: Iterable[str]) -> Any:
     """Open a peer-to-peer session over TCP, without multicast scouting or shared memory."""
-    if gossip:
-        require_testbed()
     import zenoh
 
     config = {
@@ -88,7 +85,7 @@ def zenoh_session(listen: str, connect: Iterable[str], *, gossip: bool = False) 
             # By default a peer that starts before its listener retries after a full second.
             "retry": {"period_init_ms": 50, "period_max_ms": 200, "period_increase_factor": 2},
         },
-        "scouting": {"multicast": {"enabled": False}, "gossip": {"enabled": gossip}},
+        "scouting": {"multicast": {"enabled": False}, "gossip": {"enabled": False}},
         "transport": {"shared_memory": {"enabled": False}},
     }
     return zenoh.open(zenoh.Config.from_json5(json.dumps(config)))

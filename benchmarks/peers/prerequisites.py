@@ -17,16 +17,13 @@ JGROUPS_JAR = "/usr/share/java/jgroups.jar"
 BUILD_TIMEOUT_S = 600
 MODULES = {
     "dds": "cyclonedds",
-    "cyc11": "cyclonedds",
     "zenoh": "zenoh",
-    "zen-gossip": "zenoh",
     "zmq": "zmq",
     "nats": "nats",
     "pysyncobj": "pysyncobj",
 }
 """System → its Python module, from the dependency group `bench`."""
 _JGROUPS = {"javac": "default-jdk-headless", JGROUPS_JAR: "libjgroups-java"}
-_FAST_DDS = {"g++": "g++", "/usr/include/fastdds": "libfastrtps-dev libfastcdr-dev"}
 PROGRAMS = {
     "network": {"ip": "iproute2", "nft": "nftables", "ethtool": "ethtool"},
     "nats": {"nats-server": "nats-server"},
@@ -35,9 +32,6 @@ PROGRAMS = {
     "cpg": {"corosync": "corosync libcpg4"},
     "jgroups-fifo": _JGROUPS,
     "jgroups-seq": _JGROUPS,
-    "cyc-c": {"gcc": "gcc", "idlc": "cyclonedds-tools", "/usr/include/dds": "cyclonedds-dev"},
-    "fast-sdp": _FAST_DDS,
-    "fast-ds": _FAST_DDS | {"fast-discovery-server": "fastdds-tools"},
 }
 """System → program on PATH, or absolute path → the Debian packages that provide it."""
 

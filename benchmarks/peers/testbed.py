@@ -12,9 +12,10 @@ import select
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 INTERFACE = "owbench0"
@@ -130,7 +131,7 @@ class Testbed:
 
 
 @contextlib.contextmanager
-def testbed(hosts: int) -> Iterator[Testbed]:
+def testbed(hosts: int, connect: Callable[[Testbed], None] | None = None) -> Iterator[Testbed]:  # noqa: PT028
     """Create the hosts. On exit, also by SIGTERM, stop all nodes and delete the namespaces."""
     if hosts > HOSTS_MAX:
         raise RunError(f"{hosts} hosts requested; the test network supports {HOSTS_MAX}")
@@ -143,8 +144,9 @@ def testbed(hosts: int) -> Iterator[Testbed]:
             for namespace in (bed.switch, *bed.namespaces):
                 _run("ip", "netns", "add", namespace)
                 stack.callback(_run, "ip", "netns", "del", namespace)
-            _connect(bed)
         stack.callback(_stop, bed.nodes)
+        if hosts:
+            (connect or _connect)(bed)
         yield bed
 
 
@@ -163,11 +165,28 @@ def free_ports(count: int) -> list[int]:
     raise RunError(f"fewer than {count} free ports from {PORTS[0]} to {PORTS[-1]}")
 
 
-def start_together(nodes: Sequence[Node], stagger_s: float = 0.0) -> None:
+def start_together(nodes: Sequence[Node]) -> None:
     """Send the nodes their start time, in nanoseconds on the machine's monotonic clock."""
     start_ns = time.monotonic_ns() + round(START_DELAY_S * 1e9)
-    for index, node in enumerate(nodes):
-        node.send(start_ns + round(index * stagger_s * 1e9))
+    for node in nodes:
+        node.send(start_ns)
+
+
+def connect_pair(bed: Testbed, delay_ms: float) -> None:
+    """Join two hosts by one link with segmentation offload, as a network card has."""
+    first, second = bed.namespaces
+    ends = [(first, "port0", bed.switch), (second, "port1", bed.switch)]
+    for namespace, peer, at in ends if delay_ms else [(first, INTERFACE, second)]:
+        lines = f"link add {INTERFACE} type veth peer name {peer} netns {at}"
+        _run("ip", "-n", namespace, *lines.split())
+        _run("ip", "-n", at, "link", "set", peer, "up")
+    for host, namespace in enumerate(bed.namespaces):
+        lines = f"link set lo up\naddr add {address(host)}/24 dev {INTERFACE}\n"
+        _run("ip", "-n", namespace, "-batch", "-", stdin=f"{lines}link set {INTERFACE} up")
+    if delay_ms:
+        command = [sys.executable, Path(__file__).with_name("delay_line.py"), delay_ms]
+        bed.nodes.append(Node([*_inside(bed.switch), *command], bed.folder / "delay.log"))
+        bed.nodes[-1].expect("ready")
 
 
 def _connect(bed: Testbed) -> None:

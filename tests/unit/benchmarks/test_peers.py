@@ -37,10 +37,8 @@ def run(command: str, **environment: str) -> Any:
 @pytest.mark.parametrize(
     ("command", "peer", "program"),
     [
-        ("peers_pubsub.py --names", "nats", "nats-server"),
         ("peers_order.py --rivals", "cpg", "corosync"),
         ("peers_total.py --rivals", "jgroups-seq", "apt-get install default-jdk-headless"),
-        ("peers_discovery.py --rivals", "cyc-c", "apt-get install cyclonedds-tools"),
     ],
 )
 def test_a_missing_peer_is_reported(command: str, peer: str, program: str, tmp_path: Path) -> None:
@@ -49,38 +47,12 @@ def test_a_missing_peer_is_reported(command: str, peer: str, program: str, tmp_p
     assert result["ratios"] == {}
 
 
-def test_a_target_needs_its_ratio_and_no_loss(testbed: ModuleType) -> None:
-    module = importlib.import_module("peers.pubsub_targets")
-
-    def met(figure: str, ours: dict[str, Any]) -> bool:
-        runs = {("case", "a"): [{"lost_percent": 0} | ours], ("case", "b"): [{figure: 10}]}
-        return module.evaluate(module.Target("case", figure, "a", "b", 3), runs)["met"]
-
-    assert [met("rate", {"rate": value}) for value in (29, 30)] == [False, True]
-    assert [met("delay", {"delay": value}) for value in (30, 31)] == [True, False]
-    assert not met("rate", {"rate": 99, "lost_percent": 1})
-    assert not met("rate", {"error": "exited"})
-
-
-@pytest.mark.extended
-def test_write_and_write_many_are_separate_rows() -> None:
-    result = run(
-        "peers_pubsub.py --names ours-fifo ours-fifo-singly"
-        " --sizes 64 --subscribers 1 --loads flood --seconds 0.1"
-    )
-    for name in ("ours-fifo", "ours-fifo-singly"):
-        row = result["ours"][name]["flood-64-1"]
-        assert row["rate"] > 0
-        assert row["lost_percent"] == row["out_of_order"] == 0
-
-
 @pytest.mark.extended
 @pytest.mark.usefixtures("network")
-def test_discovery_completes_on_the_test_network() -> None:
-    result = run("peers_discovery.py --participants 2 --loads each --conditions 10mbit --rivals")
-    row = result["ours"]["2 each 10mbit"]
-    assert row["incomplete"] == 0
-    assert row["frames"] > 0
+def test_everyday_cases_that_need_no_other_library_complete() -> None:
+    rows = run("everyday.py encrypted-1k log-replay --quick --delay-ms=1")
+    assert [row["peer"] for row in rows.values()] == ["plain", "kafka"]
+    assert all(row["ours"] > 0 and row["theirs"] > 0 for row in rows.values())
 
 
 @pytest.mark.extended
