@@ -50,11 +50,13 @@ class Office:
         kept: Kept,
         reaches: Callable[[BrokerId], bool],
         confirms: Callable[[BrokerId], bool] = lambda _: False,
+        min_insync: Callable[[], int] = lambda: 1,
     ) -> None:
         """`confirms` returns whether a recovered leader knows that an ISR member, possibly itself,
         is running and has the committed records."""
         self.me = me
         self._confirms = confirms
+        self._min_insync = min_insync
         self._switch_at: Instant | None = None
         """When to check whether the ISR can switch to the target of a move."""
         self._drained_for = 0
@@ -272,7 +274,8 @@ class Office:
     def _switch(self, *, resigns: bool) -> Switch | None:
         """Return the switch to the move's target, if it is safe now.
 
-        The target may include a failed old replica, but only if that costs no redundancy.
+        The target may include a failed old replica, but only if that costs no redundancy and stops
+        no write that the ISR accepts now.
         """
         view = self.view
         if view is None or view.move is None or self.epoch is None or self.changing:
@@ -282,7 +285,7 @@ class Office:
         kept, missing = confirmed & target, target - confirmed
         if missing and (
             not kept
-            or len(kept) < len(confirmed & origin)
+            or len(kept) < max(len(confirmed & origin), min(len(confirmed), self._min_insync()))
             or any(each not in origin or self._reaches(BrokerId(each)) for each in missing)
         ):
             return None

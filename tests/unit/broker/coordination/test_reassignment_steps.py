@@ -76,12 +76,17 @@ def test_only_a_change_of_configuration_merges_with_a_concurrent_move():
     assert merge_changes(TOPIC, configured, replace(TOPIC, configs={"c": "d"})) is None
 
 
-def leader(origin, target, isr, dead=(), unconfirmed=()):
+def leader(origin, target, isr, dead=(), unconfirmed=(), minimum=1):
     """Return broker 0 as the leader of epoch 5, during move 9."""
     kept = Kept(MemoryStorage())
     kept.settle()
     office = Office(
-        0, NS_PER_S, kept, lambda b: b not in dead, lambda b: b not in dead + unconfirmed
+        0,
+        NS_PER_S,
+        kept,
+        lambda b: b not in dead,
+        lambda b: b not in dead + unconfirmed,
+        lambda: minimum,
     )
     view = PartitionView(4, None, isr, 7, tuple(sorted({*origin, *target, *isr})))
     assert office.viewed(view, NOW) == [Elect(4)]
@@ -98,11 +103,18 @@ def leader(origin, target, isr, dead=(), unconfirmed=()):
         {"origin": (0, 1), "target": (1,), "isr": (0, 1), "unconfirmed": (1,)},
         {"origin": (0, 1, 2), "target": (0, 2), "isr": (0, 1), "dead": (2,)},
         {"origin": (0, 1), "target": (1,), "isr": (0, 1), "dead": (1,)},
+        {"origin": (0, 1), "target": (0, 1), "isr": (0, 2), "dead": (1,), "minimum": 2},
+        {"origin": (0, 1, 2), "target": (1, 2, 3), "isr": (0, 2, 3), "dead": (1,), "minimum": 3},
     ],
 )
 def test_no_switch_costs_redundancy(case):
     office = leader(**case)
     assert (office.wake(NOW), office.leaving, office.hand_over()) == ([], None, [Resign(5)])
+
+
+def test_a_cancellation_drops_the_new_replica_once_the_old_one_is_back():
+    office = leader((0, 1), (0, 1), (0, 1, 2), minimum=2)
+    assert office.hand_over() == [Switch((0, 1), 7, 5, 9, True), Resign(5)]
 
 
 def test_a_leader_pauses_writes_and_resigns_when_the_isr_shrinks():

@@ -77,7 +77,12 @@ class ActiveActiveReplica:
         self.files = self.open_files(storage)
         self.links = Links()
         self.office = Office(
-            me, settings.round_timeout_ns, self.files.kept, self.links.is_connected, self._confirms
+            me,
+            settings.round_timeout_ns,
+            self.files.kept,
+            self.links.is_connected,
+            self._confirms,
+            lambda: self.settings.min_insync_replicas,
         )
         self.out = Outbox(me)
         self.member = self.make_member()

@@ -94,7 +94,12 @@ class ActiveActiveLanes:
         self.high_watermark = behind_batch(log, max(hint, log.start_offset))
         self.links: set[BrokerId] = set()
         self.office = Office(
-            me, settings.round_timeout_ns, self.store.kept, self.links.__contains__, self._confirms
+            me,
+            settings.round_timeout_ns,
+            self.store.kept,
+            self.links.__contains__,
+            self._confirms,
+            lambda: self.settings.min_insync_replicas,
         )
         self.lost_at: dict[int, Instant] = {}
         """When a connection that was there broke."""

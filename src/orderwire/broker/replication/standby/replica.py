@@ -78,7 +78,12 @@ class ActiveStandby:
         self._ended: set[BrokerId] = set()
         """Whose process is known to have ended."""
         self._office = Office(
-            me, settings.round_timeout_ns, self._kept, self._connected.__contains__, self._confirms
+            me,
+            settings.round_timeout_ns,
+            self._kept,
+            self._connected.__contains__,
+            self._confirms,
+            lambda: self.settings.min_insync_replicas,
         )
         self._own = Own(self.log, self._kept, settings.flush, now)
         self._waiting = Waiting()
