@@ -104,6 +104,27 @@ def test_brokers_find_each_other_and_topics(place: str) -> None:
     asyncio.run(work())
 
 
+def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(place: str) -> None:
+    async def work() -> None:
+        (old, member), address = joined(place, 2), ("127.0.0.1", 1)
+        old.broker = replace(old.broker, level=1)
+        async with old:
+            await old.topics.create(topic_of("t", 1, (2,)))
+        new, upgraded = (ZookeeperDriver(place, me, f"new {me}") for me in (ONE, TWO))
+        try:
+            await new.start(type(member)(), address, address)
+            assert (new.is_upgraded(), new.is_current()) == (True, False)
+            await upgraded.start(type(member)(), address, address)
+            await until(lambda: new.is_current() and new._zookeeper.levels._stored(2) == 2)
+            await upgraded.close()
+            await until(lambda: len(new.brokers()) == 1)
+            assert new.is_current()
+        finally:
+            await new.close()
+
+    asyncio.run(work())
+
+
 def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(place: str) -> None:
     def driver(me: BrokerId) -> ZookeeperDriver:
         return ZookeeperDriver(place, me, f"new {me}")

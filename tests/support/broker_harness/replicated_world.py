@@ -142,7 +142,7 @@ class Alone:
         self.asks: list[tuple[BrokerId, Question, int, int, Told]] = []
         self.learning: list[tuple[list[str], Callable[[Instant], None]]] = []
         self.sure = True
-        self.upgraded = True
+        self.upgraded = self.current = True
         self.is_read = True
         self.views = 0
         """How often it was asked for one."""
@@ -153,6 +153,9 @@ class Alone:
 
     def is_upgraded(self) -> bool:
         return self.upgraded
+
+    def is_current(self) -> bool:
+        return self.upgraded and self.current
 
     def may_have_ended(self, broker: BrokerId) -> bool:
         return broker in self.ended

@@ -156,9 +156,14 @@ class ZookeeperDriver:
         return self._zookeeper is not None and self._zookeeper.is_sure()
 
     def is_upgraded(self) -> bool:
-        """Whether no broker runs an older release."""
+        """Whether no broker runs release 0.1.0."""
         zookeeper = self._zookeeper
         return zookeeper is not None and zookeeper.sessions > 0 and not zookeeper.outdated.names()
+
+    def is_current(self) -> bool:
+        """Whether every broker that is live or holds a replica has this release's feature level."""
+        zookeeper = self._zookeeper
+        return zookeeper is not None and self.is_upgraded() and zookeeper.levels.are_current()
 
     def brokers(self) -> Sequence[BrokerAddress]:
         """Every broker that lives, ascending."""

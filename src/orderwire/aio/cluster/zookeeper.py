@@ -23,7 +23,7 @@ from typing import Protocol, Self
 import msgspec
 
 from orderwire.aio.cluster.metadata import LocalMetadata
-from orderwire.aio.cluster.outdated import OutdatedBrokers
+from orderwire.aio.cluster.outdated import BrokerLevels, OutdatedBrokers
 from orderwire.aio.cluster.zookeeper_marks import LazyMarks
 from orderwire.aio.cluster.zookeeper_partition import Coordinated, Depose, FollowedPartition, Seer
 from orderwire.aio.cluster.zookeeper_topics import FollowedTopics
@@ -174,6 +174,7 @@ class ClusterZookeeper:
         self._times = times or ClusterTimes()
         self._members = ZnodeFolder(self.scope, BROKERS, self._brokers_told)
         self.outdated = OutdatedBrokers(self.scope, lambda: self.brokers)
+        self.levels = BrokerLevels(self.scope, lambda: self.brokers)
         self.topics = FollowedTopics(
             self.scope,
             self._topic_told,
@@ -522,7 +523,14 @@ class ClusterZookeeper:
     # -- what is there ----------------------------------------------------------------------
 
     def _folders(self) -> tuple[ZnodeFolder, ...]:
-        return self._members, self.outdated, self.config, self.topics.folder, self.users
+        return (
+            self._members,
+            self.outdated,
+            self.levels,
+            self.config,
+            self.topics.folder,
+            self.users,
+        )
 
     def _every_partition(self) -> list[FollowedPartition]:
         return [each for partitions in self.partitions.values() for each in partitions]
@@ -565,9 +573,11 @@ class ClusterZookeeper:
         if brokers != self.brokers:
             self.brokers = dict(sorted(brokers.items()))
             self.outdated.kick()
+            self.levels.kick()
             self._member.brokers_changed()
 
     def _topic_told(self, topic: Topic) -> None:
+        self.levels.topic_changed(topic)
         partitions = self.partitions.setdefault(topic.topic_id, [])
         for partition in partitions:
             partition.topic_changed(topic)
@@ -589,6 +599,7 @@ class ClusterZookeeper:
             partition.kick()
 
     def _topic_gone(self, topic: Topic) -> None:
+        self.levels.topic_changed(topic, deleted=True)
         for partition in self.partitions.pop(topic.topic_id, []):
             partition.close()
         self._member.topic_gone(topic.topic_id)

@@ -274,8 +274,12 @@ class ClusterHost:
         return self.driver.is_sure()
 
     def is_upgraded(self) -> bool:
-        """Whether no broker runs an older release."""
+        """Whether no broker runs release 0.1.0."""
         return self.driver.is_upgraded()
+
+    def is_current(self) -> bool:
+        """Whether every broker has this release's feature level, if the driver tracks levels."""
+        return getattr(self.driver, "is_current", self.driver.is_upgraded)()
 
     def brokers(self) -> Sequence[BrokerAddress]:
         """Every broker that lives, ascending."""

@@ -121,7 +121,7 @@ class BrokerMetrics:
             yield gauge("live_brokers", "Live brokers.", len(live_brokers(replicas)))
             sure = replicas.cluster.is_sure()
             yield gauge("zookeeper_connected", "Whether the ZooKeeper session is valid.", sure)
-            yield gauge("cluster_upgraded", "Whether no broker is outdated.", broker.upgraded)
+            yield gauge("cluster_upgraded", "Whether no broker is outdated.", broker.is_current)
         if self._server.host is not None:
             events = by("event", self._server.host.events)
             yield counter("replication_events", "Elections, ISR changes and losses.", events)

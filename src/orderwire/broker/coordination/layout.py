@@ -3,7 +3,7 @@
 Everything is below `/orderwire`, in the chroot of the ensemble's address:
 `brokers/<id>` · `topics/<name>/<index>/{epoch,original,isr,syncStart,syncEnd,lost,lock/<id>}` ·
 `config/acls` · `config/users/<name>` · `cluster_id` · `producer_ids` · `deleted/<topic id>` ·
-`checkpoints/<directory id>` · `generation` · `recovering` · `outdated/<id>`.
+`checkpoints/<directory id>` · `generation` · `recovering` · `outdated/<id>` · `levels/<id>`.
 """
 
 import re
@@ -30,10 +30,13 @@ CHECKPOINTS = f"{ROOT}/checkpoints"
 GENERATION = f"{ROOT}/generation"
 RECOVERING = f"{ROOT}/recovering"
 OUTDATED = f"{ROOT}/outdated"
-FOLDERS = (BROKERS, TOPICS, USERS, DELETED, OUTDATED)
+LEVELS = f"{ROOT}/levels"
+FOLDERS = (BROKERS, TOPICS, USERS, DELETED, OUTDATED, LEVELS)
 """What has to be there before all else."""
-FEATURE_LEVEL = 1
+FEATURE_LEVEL = 2
 """Raised by a release that writes or sends something that older brokers cannot read."""
+OUTDATED_BELOW = 1
+"""`OUTDATED` lists the brokers below this level. Brokers of level 1 maintain it too."""
 BROKER_ID_MAX = (1 << 31) - 1
 REPLICAS_MAX = 128
 """Brokers of one partition."""

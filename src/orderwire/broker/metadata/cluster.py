@@ -85,7 +85,11 @@ class Cluster(Protocol):
         ...
 
     def is_upgraded(self) -> bool:
-        """Whether no broker, live or stopped, was last seen running an older release."""
+        """Whether no broker, live or stopped, was last seen running release 0.1.0."""
+        ...
+
+    def is_current(self) -> bool:
+        """Whether every broker that is live or holds a replica has this release's feature level."""
         ...
 
     def brokers(self) -> Sequence[BrokerAddress]:

@@ -81,7 +81,7 @@ class RefusedProducers:
         if known is None:
             return False
         # The log's own check is as good once it knows the producer; a new epoch begins anew.
-        if known == (epoch, sequence) or epoch != known[0] or producer_id in log.producers:
+        if sequence in (0, known[1]) or epoch != known[0] or producer_id in log.producers:
             self._forget(key)
             return False
         if now - self._tried.setdefault(key, now) > PATIENCE_NS:

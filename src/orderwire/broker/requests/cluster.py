@@ -39,6 +39,8 @@ from orderwire.broker.wire.codec import ZERO_UUID
 from orderwire.broker.wire.generated.api_versions import (
     ApiVersion,
     ApiVersionsResponse,
+    FinalizedFeatureKey,
+    SupportedFeatureKey,
     encode_api_versions_response,
 )
 from orderwire.broker.wire.generated.describe_cluster import (
@@ -77,12 +79,20 @@ _ALL = tuple(
 )
 _ADVERTISED = tuple(one for one in _ALL if one.api_key not in _SASL_KEYS)
 """Where nobody is asked who it is."""
+_TRANSACTION_VERSION = "transaction.version"
 
 
 def api_versions(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """List the APIs and versions that are served."""
+    """List the APIs and versions that are served, and the version of the transaction protocol."""
     keys = _ADVERTISED if request.client.login is None else _ALL
-    return reply(request, ApiVersionsResponse(api_keys=keys))
+    level = 2 if broker.is_current else 1
+    response = ApiVersionsResponse(
+        api_keys=keys,
+        supported_features=[SupportedFeatureKey(_TRANSACTION_VERSION, 1, 2)],
+        finalized_features_epoch=level,  # clients keep the features of the highest epoch
+        finalized_features=[FinalizedFeatureKey(_TRANSACTION_VERSION, level, level)],
+    )
+    return reply(request, response)
 
 
 def unsupported_version(api: Api, version: int, correlation_id: int) -> Reply:

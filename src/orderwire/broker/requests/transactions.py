@@ -1,6 +1,7 @@
 """A transactional producer's requests to its coordinator."""
 
 from collections.abc import Callable
+from functools import partial
 
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.internal_topics import Failed
@@ -12,7 +13,7 @@ from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import Operation, may_group, may_topic, may_transaction
 from orderwire.broker.requests.verification import Suspended
 from orderwire.broker.state import BrokerState
-from orderwire.broker.transactions.model import ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
+from orderwire.broker.transactions.model import EPOCH_MAX, ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnResponse
 from orderwire.broker.wire.generated.add_partitions_to_txn import (
@@ -29,6 +30,8 @@ _MARKER_WAIT_NS = NS_PER_S
 _INIT_FENCED_FROM = 4
 _FENCED_FROM = 2
 """First versions that know PRODUCER_FENCED: of InitProducerId, and of the other requests."""
+_END_EPOCH_FROM = 5
+"""First version of EndTxn in `transaction.version` 2, which returns the next epoch."""
 
 
 def transactions_refusal(
@@ -108,7 +111,7 @@ def init_transactions(
     held = (body.producer_id, body.producer_epoch) if body.producer_id >= 0 else None
     result = shard.coordinator.init_producer(key, body.transaction_timeout_ms, held, new_id, now)
     if result is None:
-        return _init_with_new_id(broker, request, now)
+        return _with_new_id(broker, request, partial(init_transactions, broker), _init_failed, now)
     shard.persist(now)
     if isinstance(result, ErrorCode):
         response = _init_failed(_in_version(result, request, _INIT_FENCED_FROM))
@@ -117,17 +120,24 @@ def init_transactions(
     return shard.kept(request, response, _init_failed, now)
 
 
-def _init_with_new_id(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+def _with_new_id(
+    broker: BrokerState,
+    request: Request,
+    serve: Callable[[Request, Instant, int], Reply | Outcome],
+    failed: Failed,
+    now: Instant,
+) -> Reply | Outcome:
+    """Serve a request again with an unused producer id."""
     if broker.replicas is None:
-        return init_transactions(broker, request, now, broker.producer_ids.take())
+        return serve(request, now, broker.producer_ids.take())
     suspended = Suspended(broker, request)
 
     def allocated(result: int | Refused, later: Instant) -> None:
         suspended.resume(
             lambda: (
-                _refuse(request, _init_failed, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+                _refuse(request, failed, ErrorCode.COORDINATOR_NOT_AVAILABLE)
                 if isinstance(result, Refused)
-                else init_transactions(broker, request, later, result)
+                else serve(request, later, result)
             )
         )
 
@@ -197,7 +207,9 @@ def add_offsets(broker: BrokerState, request: Request, now: Instant) -> Reply | 
     return _apply(shard, request, add, lambda error: AddOffsetsToTxnResponse(0, error), now)
 
 
-def end_transaction(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
+def end_transaction(
+    broker: BrokerState, request: Request, now: Instant, new_id: int | None = None
+) -> Reply | Outcome:
     """Commit or abort. The outcome is final once the decision is durable."""
     body = request.body
     key, producer = body.transactional_id, (body.producer_id, body.producer_epoch)
@@ -208,14 +220,30 @@ def end_transaction(broker: BrokerState, request: Request, now: Instant) -> Repl
     shard = _shard(broker, request, key)
     if isinstance(shard, ErrorCode):
         return _refuse(request, respond, shard)
-    error = shard.coordinator.end(key, producer, commit=body.committed, now=now)
+    rules, ends_epoch = shard.coordinator, request.version >= _END_EPOCH_FROM
+    if ends_epoch:
+        error = rules.end_epoch(key, producer, new_id, commit=body.committed, now=now)
+    else:
+        error = rules.end(key, producer, commit=body.committed, now=now)
+    if error is None:
+        return _with_new_id(broker, request, partial(end_transaction, broker), respond, now)
     if error:
         return shard.kept(request, respond(_in_version(error, request)), respond, now)
     shard.persist(now)
     suspended, calls = Suspended(broker, request), broker.transactions.calls
 
+    decision = rules.get(key)
+    assert decision is not None
+
     def succeed(_: int | Refused, later: Instant) -> None:
-        suspended.resume(lambda: reply(request, respond(ErrorCode.NONE)))
+        current = rules.get(key) or decision
+        if not ends_epoch:
+            response = respond(ErrorCode.NONE)
+        elif max(decision.producer[1], current.producer[1]) > EPOCH_MAX:
+            response = respond(ErrorCode.CONCURRENT_TRANSACTIONS)  # the retry gets a new id
+        else:
+            response = EndTxnResponse(0, ErrorCode.NONE, *decision.producer)
+        suspended.resume(lambda: reply(request, response))
 
     def decided(result: int | Refused, later: Instant) -> None:
         if isinstance(result, Refused):

@@ -11,13 +11,21 @@ from orderwire.broker.log.transactions import UNVERIFIED
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import Outcome, Reply, Request
+from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import Producer, TopicPartition
-from orderwire.broker.wire.batch import HEADER_BYTES, TRANSACTIONAL, read_header
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.batch import HEADER_BYTES, TRANSACTIONAL, BatchHeader, read_header
 from orderwire.broker.wire.generated.produce import TopicProduceData
 from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.single_produce import BY_ID_FROM
 from orderwire.kernel import Instant
+
+_ADDS_FROM: dict[int, int] = {ApiKey.PRODUCE: 12, ApiKey.TXN_OFFSET_COMMIT: 5}
+"""First versions of `transaction.version` 2, in which a write adds its own partition."""
+_NOT_FIRST = Refused(
+    ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, "a transaction's first batch must have sequence 0"
+)
 
 
 class Suspended:
@@ -58,8 +66,13 @@ def after_verification(
         suspended.resume(lambda: then(refused, later))
 
     producer = producer_id, producer_epoch
-    broker.transactions.verify(transactional_id, producer, partitions, verified, now)
+    adds = _adds(request)
+    broker.transactions.verify(transactional_id, producer, partitions, verified, now, adds=adds)
     return Outcome.PARKED
+
+
+def _adds(request: Request) -> bool:
+    return request.version >= _ADDS_FROM[request.api.key]
 
 
 def verifies_produce(
@@ -70,10 +83,12 @@ def verifies_produce(
 ) -> bool:
     """Park a Produce request that opens a transaction in a partition; False if it opens none."""
     opening = [
-        (partition, producer)
-        for partition, producer in transactional_batches(broker, request, now)
-        if not partition.log.producers.transactions.is_open(*producer)
+        (partition, _producer(header))
+        for partition, header in transactional_batches(broker, request, now)
+        if not partition.log.producers.transactions.is_open(*_producer(header))
         and (partition.replica is None or partition.replica.takes_produce)
+        and not partition.of.is_internal
+        and may_topic(broker, request, Operation.WRITE, partition.topic)
     ]
     if not opening:
         return False
@@ -89,9 +104,15 @@ def verifies_produce(
         if refused is not None and refused.error is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
             refused = retry
         indexes = []
-        for partition, _ in transactional_batches(broker, request, later):
-            indexes.append(index := partition.log.producers.transactions)
-            index.verdict = (refused or producer) if partition in checked else retry
+        for partition, header in transactional_batches(broker, request, later):
+            known = partition.log.producers
+            indexes.append(index := known.transactions)
+            if partition not in checked:
+                index.verdict = retry
+            elif _adds(request) and header.base_sequence > 0 and header.producer_id not in known:
+                index.verdict = refused or _NOT_FIRST  # the log would accept any sequence
+            else:
+                index.verdict = refused or producer
         try:
             return produce(request, later)
         finally:
@@ -103,6 +124,10 @@ def verifies_produce(
     return True
 
 
+def _producer(header: BatchHeader) -> Producer:
+    return header.producer_id, header.producer_epoch
+
+
 def is_transactional(records: Buffer) -> bool:
     """Whether the first batch belongs to a transaction."""
     return len(records) >= HEADER_BYTES and bool(read_header(records).attributes & TRANSACTIONAL)
@@ -110,7 +135,7 @@ def is_transactional(records: Buffer) -> bool:
 
 def transactional_batches(
     broker: BrokerState, request: Request, now: Instant
-) -> Iterator[tuple[Partition, Producer]]:
+) -> Iterator[tuple[Partition, BatchHeader]]:
     """Yield the transactional batches for local partitions that support transactions."""
     for topic in request.body.topic_data:
         name = topic.name
@@ -122,7 +147,7 @@ def transactional_batches(
                 continue
             header = read_header(data.records)
             if partition.mode in (None, Mode.ACTIVE_STANDBY):
-                yield partition, (header.producer_id, header.producer_epoch)
+                yield partition, header
             else:  # the log refuses it, but some clients do not show the reason
                 broker.warnings.add("transaction", f"topic {name}: {NO_TRANSACTIONS.message}", now)
 

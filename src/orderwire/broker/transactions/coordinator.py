@@ -148,9 +148,51 @@ class TransactionCoordinator:
             return ErrorCode.INVALID_TXN_STATE
         return ErrorCode.NONE
 
-    def complete(self, key: str, now: Instant) -> None:
-        """Record that every marker of a prepared transaction is durable."""
+    def end_epoch(
+        self, key: str, producer: Producer, new_id: int | None, *, commit: bool, now: Instant
+    ) -> ErrorCode | None:
+        """Decide a transaction of `transaction.version` 2, which uses up the producer's epoch.
+
+        Repeating the last decision succeeds. If the epochs are exhausted, a repeat after the
+        markers are written replaces the producer id. None means: call again with `new_id`.
+        """
+        prepared = State.PREPARE_COMMIT if commit else State.PREPARE_ABORT
+        known, now_ms = self.get(key), now // NS_PER_MS
+        if known is not None and known.previous == producer and known.state is not State.EMPTY:
+            if known.state not in (prepared, _COMPLETED[prepared]):
+                return ErrorCode.INVALID_TXN_STATE
+            if known.producer[1] > EPOCH_MAX and known.state not in PREPARED:
+                if new_id is None:
+                    return None
+                self._change(key, replace(known, producer=(new_id, 0), updated_ms=now_ms))
+            return ErrorCode.NONE
+        owned = self._owned(key, producer)
+        if isinstance(owned, ErrorCode):
+            return owned
+        if owned.state in PREPARED:
+            return ErrorCode.CONCURRENT_TRANSACTIONS
+        if owned.state is State.ONGOING:
+            state = prepared
+        elif commit:
+            return ErrorCode.INVALID_TXN_STATE
+        else:  # the producer cannot know whether its first write is still on its way
+            state = State.COMPLETE_ABORT
+        following = producer[0], producer[1] + 1
+        self._change(
+            key,
+            replace(owned, producer=following, state=state, updated_ms=now_ms, previous=producer),
+        )
+        return ErrorCode.NONE
+
+    def complete(self, key: str, now: Instant, *, is_behind: bool = False) -> None:
+        """Record that every marker of a prepared transaction is durable.
+
+        `is_behind`: a partition knows a later epoch, so records of this coordinator were lost. The
+        producer id is then retired.
+        """
         known = self.active[key]
+        if is_behind:
+            known = replace(known, producer=(known.producer[0], EPOCH_MAX + 1))
         if known.state is State.PREPARE_COMMIT:
             self._counters.committed += 1
         else:
@@ -170,7 +212,7 @@ class TransactionCoordinator:
         for key, known in list(self.active.items()):
             if known.state is State.ONGOING and self._due_ms(known) <= now_ms:
                 self._counters.timed_out += 1
-                self._fence(key, known, None, now)
+                self._fence(key, known, known.producer, now)
         waiting = [each for each in self.active.values() if each.state is State.ONGOING]
         for _ in range(min(len(self._idle), _EXPIRED_PER_CHECK_MAX)):
             key, known = next(iter(self._idle.items()))

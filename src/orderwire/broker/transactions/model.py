@@ -56,7 +56,8 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     started_ms: int = -1
     partitions: tuple[TopicPartition, ...] = ()
     previous: Producer | None = None
-    """The producer before it bumped its own epoch, to recognise a retry of that request."""
+    """The producer before its own request or a timeout raised the epoch. It may still learn the
+    new epoch, until a transaction begins in it."""
 
 
 class TransactionCounters(msgspec.Struct):

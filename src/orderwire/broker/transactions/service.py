@@ -48,6 +48,8 @@ class _Verification(msgspec.Struct, frozen=True, array_like=True):
     transactional_id: str
     producer: Producer
     partitions: Sequence[TopicPartition]
+    adds: bool = False
+    """Whether to add the partitions. Release 0.2.0 ignores this field and only verifies."""
 
 
 class Transactions(StateShards[TransactionShard]):
@@ -76,10 +78,13 @@ class Transactions(StateShards[TransactionShard]):
         partitions: Sequence[TopicPartition],
         then: Callable[[Refused | None, Instant], None],
         now: Instant,
+        *,
+        adds: bool = False,
     ) -> None:
         """Check with the coordinator that markers will follow a write to these local partitions.
 
-        The result holds only while `then` runs. A refusal that may be retried has the error
+        With `adds`, the coordinator adds them to the transaction, or begins one. The result holds
+        only while `then` runs. A refusal that may be retried has the error
         COORDINATOR_LOAD_IN_PROGRESS.
         """
         write, pending = PendingWrite(frozenset(partitions)), self.markers.pending
@@ -98,7 +103,7 @@ class Transactions(StateShards[TransactionShard]):
                 then(None, later)
 
         done = self.calls.expect(answered, now)
-        asked = _Verification(transactional_id, producer, partitions)
+        asked = _Verification(transactional_id, producer, partitions, adds)
         replicas, topic = self._host.replicas, self._host.topics.get(self.topic)
         index = self.index_of(transactional_id)
         if replicas is None and topic is None:
@@ -123,7 +128,12 @@ class Transactions(StateShards[TransactionShard]):
         if isinstance(shard, ErrorCode):
             done(_RETRY)
             return
-        error = shard.coordinator.verify(asked.transactional_id, asked.producer, asked.partitions)
+        write = asked.transactional_id, asked.producer, asked.partitions
+        if asked.adds:
+            error = shard.coordinator.add_partitions(*write, now)
+            shard.persist(now)
+        else:
+            error = shard.coordinator.verify(*write)
         result = Refused(error, "") if error else 0
         shard.when_durable(lambda _: done(result), lambda: done(_RETRY), now)
 
@@ -173,8 +183,8 @@ class Transactions(StateShards[TransactionShard]):
         shards = list(self)
         if broker.replicas is not None or (not shards and broker.topics.get(self.topic)):
             return
-        covered = {
-            (known.producer[0], target)
+        epochs = {
+            (known.producer[0], target): known.producer[1]
             for shard in shards
             for known in shard.coordinator.active.values()
             for target in known.partitions
@@ -182,7 +192,7 @@ class Transactions(StateShards[TransactionShard]):
         for partition in broker.all_partitions():
             target = partition.topic, partition.index
             for producer_id, known in list(self.producers(partition).items()):
-                if known.first_offset >= 0 and (producer_id, target) not in covered:
+                if known.first_offset >= 0 and epochs.get((producer_id, target), -1) < known.epoch:
                     marker = Marker(producer_id, known.epoch, False, LEADER_EPOCH)
                     self.markers.write(marker, partition, lambda _: None, now)
                     message = (

@@ -48,6 +48,8 @@ class TransactionShard(StateShard):
         self._markers = markers
         self._counters = counters
         self._unmarked: dict[str, set[TopicPartition]] = {}
+        self._behind: set[str] = set()
+        """Prepared ids whose marker a partition refused because it knows a later epoch."""
         self._completion: dict[str, Told] = {}
 
     def persist(self, now: Instant) -> None:
@@ -84,6 +86,8 @@ class TransactionShard(StateShard):
             self._send(key, marker, target, min(2 * backoff_ns, _RETRY_MAX_NS), then)
 
         def answered(result: int | Refused, then: Instant) -> None:
+            if isinstance(result, Refused) and result.error is ErrorCode.INVALID_PRODUCER_EPOCH:
+                self._behind.add(key)
             if not isinstance(result, Refused) or result.error in _SUPERSEDED:
                 self._marked(key, target, then)
                 return
@@ -106,7 +110,8 @@ class TransactionShard(StateShard):
         if self._unmarked[key] or self.failed:
             return
         del self._unmarked[key]
-        self.coordinator.complete(key, now)
+        self.coordinator.complete(key, now, is_behind=key in self._behind)
+        self._behind.discard(key)
         self.persist(now)
         if (done := self._completion.pop(key, None)) is not None:
             done(0)

@@ -16,7 +16,7 @@ from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.broker.coordination.balance import Key, Placement
-from orderwire.broker.coordination.layout import FEATURE_LEVEL, BrokerData
+from orderwire.broker.coordination.layout import OUTDATED_BELOW, BrokerData
 from orderwire.broker.metadata.topic_config import needs_upgrade
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.view import BrokerId
@@ -62,7 +62,7 @@ class Plan:
             raise click.ClickException(f"no live broker is registered at {client.ensemble}")
         plan.decommissioned = await plan.assignments.decommissioned()
         plan.outdated = await plan.assignments.outdated() - plan.live.keys()
-        plan.outdated |= {each for each, data in plan.live.items() if data.level < FEATURE_LEVEL}
+        plan.outdated |= {each for each, data in plan.live.items() if data.level < OUTDATED_BELOW}
         return plan
 
     @property

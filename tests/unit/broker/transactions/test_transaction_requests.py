@@ -26,11 +26,13 @@ from orderwire.broker.security.acls import (
 )
 from orderwire.broker.security.guard import Guard, SecuritySettings
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.transactions.model import EPOCH_MAX, Transaction
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.generated import add_partitions_to_txn as adding
 from orderwire.broker.wire.generated import describe_producers, produce, write_txn_markers
 from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
+from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
 from orderwire.broker.wire.generated.describe_transactions import DescribeTransactionsRequest
 from orderwire.broker.wire.generated.end_txn import EndTxnRequest
 from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
@@ -128,6 +130,21 @@ class Session:
             assert not found.records
             return "open"
         return "aborted" if found.aborted_transactions else "committed"
+
+
+class EpochSession(Session):
+    """A producer of `transaction.version` 2."""
+
+    def write(self, *arguments):
+        answer = self.ask(ApiKey.PRODUCE, 12, self.write_request(*arguments))
+        return answer.responses[0].partition_responses[0].error_code
+
+    def end(self, commit, producer=None):
+        body = EndTxnRequest("x", *(producer or self.producer), commit)
+        answer = self.ask(ApiKey.END_TXN, 5, body)
+        if not answer.error_code:
+            self.producer = answer.producer_id, answer.producer_epoch
+        return answer.error_code
 
 
 def opened(flush=Flush.GROUP):
@@ -357,3 +374,99 @@ def test_a_snapshot_keeps_an_open_transaction(monkeypatch):
     session.restart(0)
     assert session.end(commit=True) == ErrorCode.NONE
     assert [session.outcome(0), session.outcome(1)] == ["committed"] * 2
+
+
+@pytest.mark.parametrize("commit", [False, True])
+def test_each_transaction_of_version_2_has_its_own_epoch(commit):
+    session = EpochSession()
+    first, late_write = session.producer, session.write_request(1)
+    assert session.write(0) == session.end(commit) == ErrorCode.NONE
+    session.restart(0)
+    assert session.end(not commit, first) == ErrorCode.INVALID_TXN_STATE
+    assert session.end(commit, first) == ErrorCode.NONE
+    assert session.producer == (first[0], first[1] + 1)
+    assert session.outcome(0) == ("committed" if commit else "aborted")
+    assert session.write(0) == ErrorCode.NONE
+    assert session.end(commit, first) == ErrorCode.PRODUCER_FENCED
+    (topic,) = session.ask(ApiKey.PRODUCE, 12, late_write).responses
+    assert topic.partition_responses[0].error_code == ErrorCode.INVALID_PRODUCER_EPOCH
+    assert session.node.broker.partition("t", 0).log.last_stable_offset(3) == 2
+    assert session.node.broker.partition("t", 1).log.end_offset == 0
+
+
+def test_aborting_an_empty_transaction_fences_a_write_on_its_way():
+    session = EpochSession()
+    late_write = session.write_request(0)
+    assert session.end(commit=True) == ErrorCode.INVALID_TXN_STATE
+    assert session.end(commit=False) == ErrorCode.NONE
+    session.ask(ApiKey.PRODUCE, 12, late_write)
+    assert session.node.broker.partition("t", 0).log.end_offset == 0
+    assert session.node.broker.transactions.open_count == 0
+
+
+def test_a_second_batch_cannot_overtake_the_first():
+    session = EpochSession()
+    assert session.write(0, 1) == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert session.write(0, 0) == session.write(0, 1) == ErrorCode.NONE
+
+
+def test_a_producer_of_version_2_continues_after_a_timeout_unless_it_was_replaced():
+    session = EpochSession()
+    for replaced in (False, True):
+        assert session.write(0) == ErrorCode.NONE
+        session.node.advance(10 * NS_PER_S)
+        session.settle()
+        assert session.write(0, 1) == ErrorCode.INVALID_PRODUCER_EPOCH
+        assert session.end(commit=True) == ErrorCode.INVALID_TXN_STATE
+        if replaced:
+            session.init()
+        assert session.end(commit=False) == (ErrorCode.PRODUCER_FENCED if replaced else 0)
+
+
+def test_the_last_epoch_commits_and_continues_with_a_new_producer_id():
+    session = EpochSession()
+    session.producer = last = session.producer[0], EPOCH_MAX
+    session.node.broker.transactions.of("x").coordinator.replay(
+        "x", Transaction(1, last, 10_000, session.node.now // NS_PER_MS)
+    )
+    assert session.write(0) == ErrorCode.NONE
+    assert session.end(commit=True) == ErrorCode.CONCURRENT_TRANSACTIONS
+    assert session.end(commit=True) == ErrorCode.NONE
+    renewed = session.producer
+    assert session.end(True, last) == ErrorCode.NONE
+    assert session.producer == renewed
+    assert renewed[0] != last[0]
+    assert session.write(0) == session.end(commit=True) == ErrorCode.NONE
+    assert session.outcome(0) == "committed"
+
+
+def test_a_producer_id_is_retired_if_its_coordinator_lost_epochs():
+    session = EpochSession()
+    rules = session.node.broker.transactions.of("x").coordinator
+    first, backup = session.producer, rules.get("x")
+    for _ in range(5):
+        assert session.write(0) == session.end(commit=True) == ErrorCode.NONE
+    rules.replay("x", backup)
+    session.producer = first
+    assert session.write(0) == ErrorCode.INVALID_PRODUCER_EPOCH
+    assert session.end(commit=False) == ErrorCode.CONCURRENT_TRANSACTIONS
+    assert session.end(commit=False) == session.write(0) == session.end(commit=True) == 0
+
+
+def test_a_forbidden_write_does_not_add_its_partition():
+    session = EpochSession()
+    guard = session.node.broker.guard = Guard(SecuritySettings(authorize=True), b"", Random(0))
+    rule = PatternType.LITERAL, "User:*", "*", Operation.WRITE, Permission.ALLOW
+    guard.told_rules([Binding(ResourceType.TRANSACTIONAL_ID, "x", *rule)])
+    assert session.write(0) == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    assert session.node.broker.transactions.open_count == 0
+
+
+def test_version_2_is_advertised_once_every_broker_has_it():
+    world, seen = World("active-standby"), []
+    for world.cluster.current in (False, True):
+        _, reply = world.send(ApiKey.API_VERSIONS, 3, ApiVersionsRequest("test", "1"))
+        answer = decode(ApiKey.API_VERSIONS, 3, reply)
+        (feature,) = answer.finalized_features
+        seen.append((feature.name, feature.max_version_level, answer.finalized_features_epoch))
+    assert seen == [("transaction.version", 1, 1), ("transaction.version", 2, 2)]
