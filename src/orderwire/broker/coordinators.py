@@ -10,15 +10,17 @@ import msgspec
 from orderwire.broker.consumer_groups.coordinator import GroupCoordinator
 from orderwire.broker.consumer_groups.group_model import (
     Answer,
+    DurableRecord,
     GroupEffects,
     GroupSettings,
     JoinResult,
+    OffsetRecord,
     Persist,
     ProducerRecord,
     SyncResult,
 )
 from orderwire.broker.consumer_groups.journal import Journal
-from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
+from orderwire.broker.consumer_groups.log_records import decode_record, encode_records
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.error_codes import ErrorCode
@@ -90,9 +92,7 @@ class Shard(StateShard):
 
     def apply(self, effects: GroupEffects, now: Instant) -> None:
         """Write the records, and send the responses once they are committed."""
-        keyed = self._broker.upgraded
-        records = (each.record for each in effects if isinstance(each, Persist))
-        self.write([encode_record(record, keyed=keyed) for record in records], now)
+        self.write(self._encode(each.record for each in effects if isinstance(each, Persist)), now)
         parked = self._broker.parked
         for effect in effects:
             if isinstance(effect, Answer):
@@ -101,6 +101,10 @@ class Shard(StateShard):
                     done = self.kept(request, *self._respond(request, effect.result), now)
                     if not isinstance(done, Outcome):
                         parked.answer(effect.token, done)
+
+    def _encode(self, records: Iterable[DurableRecord]) -> list[Record]:
+        keyed, current = self._broker.upgraded, self._broker.is_current
+        return [one for it in records for one in encode_records(it, keyed=keyed, current=current)]
 
     def end_transaction(
         self, producer_id: int, epoch: int, commit: bool, now: Instant, coordinator_epoch: int = -1
@@ -128,8 +132,18 @@ class Shard(StateShard):
         self._groups.replay(decode_record(record), now)
 
     def start(self, now: Instant) -> None:
-        """Begin to expire offsets."""
+        """Begin to expire offsets, and add topic ids to those of earlier releases."""
         self._groups.start(now)
+        replicas = self._broker.replicas
+
+        def assign(then: Instant) -> None:
+            if not self.failed and (replicas is None or replicas.cluster.is_sure()):
+                self.apply(self._groups.assign_topic_ids(then), then)
+
+        if self._groups.lacks_topic_ids and replicas is None:
+            assign(now)
+        elif self._groups.lacks_topic_ids and replicas is not None:
+            replicas.cluster.learn([], assign)
 
     def ids(self) -> Iterable[str]:
         """Return the group ids."""
@@ -137,16 +151,21 @@ class Shard(StateShard):
 
     def records_of(self, key: str) -> Iterable[Record]:
         """Return the records that rebuild a group."""
-        keyed = self._broker.upgraded
-        return [encode_record(each, keyed=keyed) for each in self._groups.records_of(key)]
+        return self._encode(self._groups.records_of(key))
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        return self._groups.next_deadline()
+        return Instant(1) if self._may_sweep else self._groups.next_deadline()
+
+    @property
+    def _may_sweep(self) -> bool:
+        """A step waits for the last one's records, so that they do not pile up."""
+        return self._groups.is_sweeping and not self.is_keeping
 
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`."""
-        if effects := self._groups.wake(now):
+        effects = self._groups.sweep(now) if self._may_sweep else []
+        if effects := effects + self._groups.wake(now):
             self.apply(effects, now)
 
 
@@ -180,12 +199,24 @@ class Alone(Shard):
                 return
             self.partition.log.sync()
             self._journal.remove()
-        ends = {}
+        ends, intact = {}, set()
         for topic in self._broker.topics:
             for index in range(topic.partitions):
                 found = self._broker.partition(topic.name, index)
                 ends[topic.name, index] = UNLIMITED if found is None else found.log.end_offset
-        self.apply(self._groups.clamp_offsets(ends), now)
+                if found is not None and found.log.recovery.clean:
+                    intact.add((topic.name, index))
+        effects = self._groups.clamp_offsets(ends, intact)
+        self.apply(effects, now)
+        for each in effects:
+            record = each.record if isinstance(each, Persist) else None
+            if isinstance(record, OffsetRecord) and not record.committed.beyond_end:
+                message = (
+                    f"{record.topic}-{record.partition} lost records that group"
+                    f" {record.group_id[:200]!r} had read, so its offset was lowered to"
+                    f" {record.committed.offset}; the same applies to any other such offset"
+                )
+                self._broker.warnings.add("offset lowered", message, now)
         super().start(now)
 
 
@@ -213,4 +244,4 @@ class Shards(StateShards[Shard]):
         """Delete the offsets of a deleted topic."""
         super().topic_gone(topic, now)
         for shard in self:
-            shard.apply(shard.groups.forget_topics({topic.name}), now)
+            shard.apply(shard.groups.topic_deleted(topic, now), now)

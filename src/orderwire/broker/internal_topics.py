@@ -63,6 +63,10 @@ class ShardHost(PartitionOwner, Protocol):
 
     @property
     def upgraded(self) -> bool:
+        """Whether every broker reads the formats of release 0.2.0."""
+
+    @property
+    def is_current(self) -> bool:
         """Whether every broker reads this release's formats."""
 
     def appended(self, partition: Partition) -> None:

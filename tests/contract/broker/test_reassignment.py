@@ -117,6 +117,20 @@ def test_a_move_in_progress_is_replaced_and_cancelled(cluster, mode):
         until(lambda: cluster.holders(topic) == {0, 1}, "the new logs are still there")
 
 
+def test_a_cancellation_keeps_the_replica_that_writes_depend_on(cluster):
+    topic = create(cluster, "needed", [0, 1], **{"min.insync.replicas": "2"})
+    with cluster.frozen(3):
+        assert cluster.alter(topic, [2, 3]) == ErrorCode.NONE
+        until(lambda: 2 in cluster.partition(topic).isr_nodes, "broker 2 is not in sync")
+        cluster.processes.brokers[1].kill()
+        until(lambda: set(cluster.partition(topic).isr_nodes) == {0, 2}, "broker 1 is in sync")
+        assert cluster.alter(topic, None) == ErrorCode.NONE
+    with traffic(cluster, topic):
+        assert cluster.listed(topic)
+    cluster.processes.restart(1)
+    cluster.wait_for(topic, [0, 1])
+
+
 def test_invalid_targets_are_refused_and_change_nothing(cluster):
     topic = create(cluster, "invalid", [0, 1])
     for target in ([], [0, 0], [0, 9], [-1], list(range(200))):

@@ -2,10 +2,11 @@
 
 import json
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 from apache_kafka import running_kafka, tool
+from broker_harness.kafka_raw import RawClient
 from broker_harness.transactional import SECONDS, client, create, producer
 from confluent_kafka import (
     Consumer,
@@ -21,6 +22,8 @@ from confluent_kafka.admin import AdminClient, NewPartitions
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest
 
 pytestmark = pytest.mark.interop
 OPTIONS = ("--group-consumer-heartbeat-interval-ms=100", "--rebalance-delay-ms=0")
@@ -234,6 +237,24 @@ def test_members_keep_their_partitions_when_the_coordinator_is_killed(cluster):
         group.leave(first)
         group.transfer(b"alone")
         cluster.restart(index)
+
+
+@pytest.mark.extended
+def test_offsets_end_with_a_topic_that_is_deleted_while_the_coordinator_is_down(cluster):
+    address, name = cluster.address, "recreated"
+    admin, place = AdminClient(client(address)), TopicPartition(create(address, name, 1), 0, 100)
+    with closing(Consumer(client(address, group_id=name))) as consumer:
+        consumer.commit(offsets=[place], asynchronous=False)
+    node = admin.describe_consumer_groups([name])[name].result(SECONDS).coordinator
+    index = [each.address for each in cluster.brokers].index(f"{node.host}:{node.port}")
+    cluster.brokers[index].kill()
+    with RawClient(cluster.brokers[index - 1].address) as raw:
+        deletion = DeleteTopicsRequest(topic_names=[name], timeout_ms=SECONDS * 1_000)
+        assert raw.ask(ApiKey.DELETE_TOPICS, 5, deletion).responses[0].error_code == 0
+    cluster.restart(index)
+    create(address, name, 1)
+    with closing(Consumer(client(address, group_id=name))) as consumer:
+        assert consumer.committed([TopicPartition(name, 0)], SECONDS)[0].offset < 0
 
 
 @pytest.mark.extended

@@ -64,7 +64,8 @@ def test_active_active_topics_refuse_transactions(cluster, mode):
     begin(writer, topic, b"refused", 1)
     with pytest.raises(KafkaException) as refused:
         writer.commit_transaction(SECONDS)
-    assert refused.value.args[0].code() == KafkaError.INVALID_RECORD
+    assert refused.value.args[0].code() == KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT
+    assert "does not support" in refused.value.args[0].str()
     assert any("do not support transactions" in one.log.read_text() for one in cluster.brokers)
     writer.abort_transaction(SECONDS)
     begin(writer, create(cluster.address, f"not-{mode}"), b"next")

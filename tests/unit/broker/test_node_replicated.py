@@ -11,8 +11,11 @@ from broker_harness.nodes import decode
 from broker_harness.replicated_world import ALL, ID, Puppet, World, produce, produced
 
 from orderwire.broker import internal_topics
+from orderwire.broker.consumer_groups.group_model import CommittedOffset, OffsetRecord
+from orderwire.broker.consumer_groups.log_records import encode_record
 from orderwire.broker.coordinators import RELOAD_NS
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.internal_topics import build_batches
 from orderwire.broker.log import Appended, LogConfig, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
@@ -71,6 +74,7 @@ from orderwire.broker.wire.generated.offset_commit import (
 from orderwire.broker.wire.generated.offset_fetch import (
     OffsetFetchRequest,
     OffsetFetchRequestGroup,
+    OffsetFetchRequestTopics,
 )
 from orderwire.broker.wire.generated.offset_for_leader_epoch import (
     OffsetForLeaderEpochRequest,
@@ -964,6 +968,43 @@ def test_offsets_keep_the_released_format_until_every_broker_is_upgraded() -> No
     assert new.key.startswith(b"\0\1\0\3new")
     world.take_over()
     assert world.known("old", "new") == [7, 7]
+
+
+def test_offsets_stay_readable_for_the_last_release_until_every_broker_is_upgraded() -> None:
+    world = Groups()
+    world.cluster.current = False
+    world.commit(7)
+    world.keep()
+    kafkas, own = read_records(b"".join(world.kept))
+    assert kafkas.value[:2] == b"\0\3"
+    assert msgspec.msgpack.decode(own.value)["committed"]["topic_id"] == world.partition.topic_id
+
+
+@pytest.mark.parametrize("stored_id", [True, False])
+def test_a_new_coordinator_does_not_serve_offsets_of_a_recreated_topic(stored_id: bool) -> None:
+    world = Groups()
+    first = Topic("t", b"1" * 16, 1, {}, ((1,),))
+    world.broker.topic_changed(first, world.now)
+    committed = CommittedOffset(100, -1, "", world.now, None, first.topic_id * stored_id)
+    record = encode_record(OffsetRecord("g", "t", 0, committed), keyed=True)
+    world.take_over([build_batches([record], 0)])
+    if not stored_id:
+        world.learn()
+        world.keep()
+    assert world.known("g") == [100]
+    world.broker.groups_deposed(world.partition)
+    world.broker.topic_changed(msgspec.structs.replace(first, topic_id=b"2" * 16), world.now)
+    world.take_over()
+    assert world.known("g") == [-1]
+
+
+def test_a_consumer_gets_its_offset_after_the_topic_was_checked_with_zookeeper() -> None:
+    world = Groups()
+    asked = OffsetFetchRequestGroup("g", topics=[OffsetFetchRequestTopics(GROUPS_TOPIC, [0])])
+    token, _ = world.begin(ApiKey.OFFSET_FETCH, 8, OffsetFetchRequest(groups=[asked]))
+    assert token not in world.late
+    assert world.learn() == [GROUPS_TOPIC]
+    assert token in world.late
 
 
 NAMES = [f"group{number}" for number in range(5)]

@@ -5,10 +5,12 @@ A core: time is an argument, what must be on disk before a request is answered i
 """
 
 import heapq
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from random import Random
 
 import msgspec
+from msgspec.structs import replace
 
 from orderwire.broker.consumer_groups.consumer_group import JOIN_EPOCH, Match
 from orderwire.broker.consumer_groups.group import ClassicGroup
@@ -43,7 +45,7 @@ from orderwire.broker.consumer_groups.migration import MigratingGroup, classic_s
 from orderwire.broker.consumer_groups.pending_offsets import PendingOffsets
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import MemoryStorage
-from orderwire.broker.metadata.topics import TopicSettings, TopicStore
+from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
 from orderwire.kernel import Instant
 
 TopicPartition = tuple[str, int]
@@ -54,6 +56,10 @@ TOO_MANY_GROUPS = ErrorCode.POLICY_VIOLATION
 """Refuses a group beyond `groups_max`.  Clients report this code instead of retrying silently."""
 _EMPTY_GRACE_NS = EXPIRY_EVERY_NS // 2
 """Minimum time for which a group without members and offsets stays visible."""
+SWEEP_OFFSETS = 2_000
+"""Work on all groups is done in steps of about this many offsets."""
+_NO_TOPIC = bytes(16)
+_Visit = Callable[[Group, Instant], GroupEffects]
 
 
 class MemberDescription(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,6 +112,15 @@ class GroupCoordinator:
         self._armed: dict[str, Instant] = {}
         self._ordinal = 0
         self._next_expiry: Instant | None = None
+        self._sweeps: deque[tuple[_Visit, list[str]]] = deque()
+        """Work on all groups, with the groups that it has yet to visit."""
+        self._deleted_unswept: set[bytes] | None = None
+        """Ids of deleted topics whose sweep has not begun."""
+        self.lacks_topic_ids = False
+        """Whether the replay found offsets of a release that stored no topic ids."""
+        self._assumed_ids: dict[str, bytes] = {}
+        """The topics that those offsets are taken to belong to, by name."""
+        self._assumed_otherwise = b""
 
     # -- membership -------------------------------------------------------------------------
 
@@ -293,6 +308,7 @@ class GroupCoordinator:
         offsets, effects = self._pending.end(
             producer_id, epoch, coordinator_epoch, now, commit=commit
         )
+        offsets = [self._with_topic_id(record) for record in offsets]
         for record in offsets:
             self.replay(record, now)
         return error, [*map(Persist, offsets), *effects]
@@ -321,9 +337,60 @@ class GroupCoordinator:
         return ErrorCode.NONE, errors | dict.fromkeys(gone, ErrorCode.NONE), effects
 
     def offsets_of(self, group_id: str) -> Mapping[TopicPartition, CommittedOffset]:
-        """Return all committed offsets of a group."""
+        """Return a group's committed offsets, except those of topics that were deleted.
+
+        A coordinator can miss a deletion, and its view of the topics can lag. Offsets with an
+        unknown topic id are therefore hidden, and left to expire.
+        """
         group = self._groups.get(group_id)
-        return {} if group is None else group.offsets
+        offsets = () if group is None else group.offsets.items()
+        return {key: kept for key, kept in offsets if self._has_topic(key[0], kept)}
+
+    def _topic_id(self, name: str, kept: CommittedOffset) -> bytes:
+        return kept.topic_id or self._assumed_ids.get(name, self._assumed_otherwise)
+
+    def _has_topic(self, name: str, kept: CommittedOffset) -> bool:
+        topic_id = self._topic_id(name, kept)
+        return not topic_id or self._topics.by_id(topic_id) is not None
+
+    def _with_topic_id(self, record: OffsetRecord) -> OffsetRecord:
+        topic_id = self._topic_id(record.topic, record.committed)
+        return replace(record, committed=replace(record.committed, topic_id=topic_id))
+
+    def assign_topic_ids(self, now: Instant) -> GroupEffects:
+        """Tie the offsets of earlier releases to today's topics, all of which must be known."""
+        for topic in self._topics:
+            self._assumed_ids.setdefault(topic.name, topic.topic_id)
+        self._assumed_otherwise = _NO_TOPIC
+
+        def assign(group: Group, _: Instant) -> GroupEffects:
+            effects: GroupEffects = []
+            for key, kept in group.offsets.items():
+                if not kept.topic_id:
+                    record = self._with_topic_id(OffsetRecord(group.group_id, *key, kept))
+                    group.offsets[key] = record.committed
+                    effects.append(Persist(record))
+            return effects
+
+        return self._begin_sweep(assign, now)
+
+    def topic_deleted(self, topic: Topic, now: Instant) -> GroupEffects:
+        """Drop the offsets of a deleted topic. `sweep` does the rest if there are many."""
+        self._assumed_ids.setdefault(topic.name, topic.topic_id)
+        effects = self._pending.drop_topics({topic.name})
+        if self._deleted_unswept is not None:  # deletions in quick succession share a sweep
+            self._deleted_unswept.add(topic.topic_id)
+            return effects
+        deleted = self._deleted_unswept = {topic.topic_id}
+
+        def drop(group: Group, _: Instant) -> GroupEffects:
+            if self._deleted_unswept is deleted:
+                self._deleted_unswept = None
+            offsets = group.offsets.items()
+            gone = [key for key, kept in offsets if self._topic_id(key[0], kept) in deleted]
+            return self._drop_offsets(group, gone)
+
+        return effects + self._begin_sweep(drop, now)
 
     def forget_topics(self, topics: Collection[str]) -> GroupEffects:
         """Drop all offsets of deleted topics."""
@@ -334,11 +401,14 @@ class GroupCoordinator:
             effects += self._drop_offsets(group, gone)
         return effects
 
-    def clamp_offsets(self, log_ends: Mapping[TopicPartition, int]) -> GroupEffects:
-        """After a start: no committed offset may lie beyond the end of what was recovered.
+    def clamp_offsets(
+        self, log_ends: Mapping[TopicPartition, int], intact: Collection[TopicPartition] = ()
+    ) -> GroupEffects:
+        """After a start, lower the offsets of records that were lost.
 
-        Such an offset would silently skip whatever is appended next.  Offsets of partitions that
-        do not exist are dropped.
+        Such an offset would skip whatever is appended next. One that was committed beyond the end
+        stays; for earlier releases that is assumed if the log is `intact`. Offsets of partitions
+        that do not exist are dropped.
         """
         effects: GroupEffects = []
         for group_id in sorted(self._groups):
@@ -346,10 +416,15 @@ class GroupCoordinator:
             gone = [key for key in group.offsets if key not in log_ends]
             for key, committed in list(group.offsets.items()):
                 end = log_ends.get(key)
-                if end is not None and committed.offset > end:
-                    lower = msgspec.structs.replace(committed, offset=end)
-                    group.offsets[key] = lower
-                    effects.append(Persist(OffsetRecord(group_id, key[0], key[1], lower)))
+                if end is None or committed.offset <= end or committed.beyond_end:
+                    continue
+                if key in intact and not committed.topic_id:
+                    kept = group.offsets[key] = replace(committed, beyond_end=True)
+                elif self._has_topic(key[0], committed):
+                    kept = group.offsets[key] = replace(committed, offset=end)
+                else:
+                    continue
+                effects.append(Persist(OffsetRecord(group_id, *key, kept)))
             effects += self._drop_offsets(group, gone)
         return effects
 
@@ -440,27 +515,47 @@ class GroupCoordinator:
             group = self._groups[group_id]
             effects += group.wake(now) + self._changed(group, now)
         if self._next_expiry is not None and self._next_expiry <= now:
-            effects += self._expire_offsets(now)
+            self._next_expiry = Instant(now + EXPIRY_EVERY_NS)
+            self._pending.expire(now)
+            if not self._sweeps:
+                effects += self._begin_sweep(self._expire_offsets, now)
         return effects
+
+    @property
+    def is_sweeping(self) -> bool:
+        """Whether `sweep` has work to do."""
+        return bool(self._sweeps)
+
+    def sweep(self, now: Instant) -> GroupEffects:
+        """Do the next step of the work that concerns all groups."""
+        effects: GroupEffects = []
+        budget = SWEEP_OFFSETS
+        while self._sweeps and budget > 0:
+            visit, left = self._sweeps[0]
+            if not left:
+                self._sweeps.popleft()
+            elif (group := self._groups.get(left.pop())) is not None:
+                budget -= 1 + len(group.offsets)
+                effects += visit(group, now)
+        if not self._sweeps:
+            self._deleted_unswept = None
+        return effects
+
+    def _begin_sweep(self, visit: _Visit, now: Instant) -> GroupEffects:
+        self._sweeps.append((visit, list(reversed(self._groups))))
+        return self.sweep(now) if len(self._sweeps) == 1 else []
 
     def start(self, now: Instant) -> None:
         """Begin to look for offsets past their retention."""
         self._next_expiry = Instant(now + EXPIRY_EVERY_NS)
 
-    def _expire_offsets(self, now: Instant) -> GroupEffects:
-        effects: GroupEffects = []
-        for group_id in sorted(self._groups):
-            group = self._groups[group_id]
-            if self._is_used(group):
-                continue
-            if not group.offsets and group.since + _EMPTY_GRACE_NS <= now:
-                effects += self.delete(group_id)[1]
-                continue
-            gone = [key for key, kept in group.offsets.items() if self._expired(group, kept, now)]
-            effects += self._drop_offsets(group, gone)
-        self._pending.expire(now)
-        self._next_expiry = Instant(now + EXPIRY_EVERY_NS)
-        return effects
+    def _expire_offsets(self, group: Group, now: Instant) -> GroupEffects:
+        if self._is_used(group):
+            return []
+        if not group.offsets and group.since + _EMPTY_GRACE_NS <= now:
+            return self.delete(group.group_id)[1]
+        gone = [key for key, kept in group.offsets.items() if self._expired(group, kept, now)]
+        return self._drop_offsets(group, gone)
 
     def _expired(self, group: Group, kept: CommittedOffset, now: Instant) -> bool:
         if kept.expires_at is not None:
@@ -538,6 +633,7 @@ class GroupCoordinator:
                 self._replace(group)
             case PendingRecord():
                 self._pending.replay(record)
+                self.lacks_topic_ids |= any(not each.committed.topic_id for each in record.pending)
                 group = self._group(record.group_id, now)
             case ProducerRecord():
                 self._pending.producers[record.producer_id] = record
@@ -549,6 +645,7 @@ class GroupCoordinator:
             case OffsetRecord(group_id, topic, partition, committed):
                 group = self._group(group_id, now)
                 group.offsets[topic, partition] = committed
+                self.lacks_topic_ids |= not committed.topic_id
             case OffsetDeleted(group_id, topic, partition):
                 kept = self._groups.get(group_id)
                 if kept is not None:

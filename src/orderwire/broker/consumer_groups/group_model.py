@@ -139,6 +139,10 @@ class CommittedOffset(msgspec.Struct, frozen=True, gc=False):
     committed_at: Instant
     expires_at: Instant | None = None
     """Set by OffsetCommit v2-4 only; otherwise the broker's retention counts."""
+    topic_id: bytes = b""
+    """The offset ends with this topic. Empty in the records of releases before 0.3.0."""
+    beyond_end: bool = False
+    """A standalone broker got it when the log was shorter, so it is no sign of lost records."""
 
 
 class MemberRecord(msgspec.Struct, frozen=True, kw_only=True):

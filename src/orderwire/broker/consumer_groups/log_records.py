@@ -2,7 +2,8 @@
 
 Offsets and deletions use Kafka's format, which lag monitors read. Other records have a MessagePack
 value and a key version that Kafka does not use, so that its tools skip them. Release 0.1.0 wrote
-and reads only MessagePack values without a key.
+and reads only MessagePack values without a key. Release 0.2.0 reads Kafka's offset values up to
+version 3, and ignores unknown MessagePack fields.
 """
 
 from struct import Struct
@@ -16,7 +17,7 @@ from orderwire.broker.consumer_groups.group_model import (
     OffsetDeleted,
     OffsetRecord,
 )
-from orderwire.broker.wire.codec import read_string
+from orderwire.broker.wire.codec import read_string, read_uvarint, uvarint
 from orderwire.broker.wire.records import Record
 from orderwire.kernel import NS_PER_MS, Instant, RemoteProtocolError
 
@@ -30,19 +31,35 @@ _VALUE_V1 = Struct(">hq")
 """Version and offset; metadata, commit time and expiry time follow."""
 _VALUE_V3 = Struct(">hqi")
 """Version, offset and leader epoch; metadata and commit time follow."""
+_TAGS = Struct(">BH16s")
+"""Version 4 has a compact string and ends with tagged fields: their number, then the topic id."""
+_TOPIC_ID_TAG = 0x0010
+"""Tag 0, with 16 bytes."""
+_BEYOND_END_TAG = b"\x7f\x00"
+"""Tag 127, empty. Kafka's tools skip it."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(DurableRecord)
 
 
-def encode_record(record: DurableRecord, *, keyed: bool) -> Record:
-    """Encode a record; without `keyed`, in the format of release 0.1.0."""
+def encode_records(record: DurableRecord, *, keyed: bool, current: bool) -> list[Record]:
+    """Encode a record. If Kafka's format omits part of an offset, a complete copy follows it."""
+    encoded = [encode_record(record, keyed=keyed, current=current)]
+    if isinstance(record, OffsetRecord) and encoded[0].key not in (None, _OWN_KEY):
+        committed = record.committed
+        if (committed.topic_id or committed.beyond_end) and _version(committed, current) < 4:
+            encoded.append(Record(_encoder.encode(record), _OWN_KEY))
+    return encoded
+
+
+def encode_record(record: DurableRecord, *, keyed: bool, current: bool = True) -> Record:
+    """Encode a record; without `keyed` for release 0.1.0, and without `current` for 0.2.0."""
     if not keyed:
         return Record(_encoder.encode(record))
     try:
         match record:
             case OffsetRecord():
-                return Record(_offset_value(record.committed), _offset_key(record))
+                return Record(_offset_value(record.committed, current), _offset_key(record))
             case OffsetDeleted():
                 return Record(None, _offset_key(record))
             case GroupDeleted():
@@ -68,6 +85,8 @@ def decode_record(record: Record) -> DurableRecord:
     if record.value is None:
         return OffsetDeleted(group_id, topic, partition)
     value = memoryview(record.value)
+    if value[1] == 4:
+        return OffsetRecord(group_id, topic, partition, _read_value_v4(value))
     header = _VALUE_V1 if value[1] == 1 else _VALUE_V3
     _, offset, *epoch = header.unpack_from(value)
     metadata, at = read_string(value, header.size)
@@ -80,13 +99,38 @@ def decode_record(record: Record) -> DurableRecord:
     return OffsetRecord(group_id, topic, partition, committed)
 
 
+def _read_value_v4(value: memoryview) -> CommittedOffset:
+    _, offset, epoch = _VALUE_V3.unpack_from(value)
+    length, at = read_uvarint(value, _VALUE_V3.size)
+    end = at + length - 1
+    (ms,) = _INT64.unpack_from(value, end)
+    tags, _, topic_id = _TAGS.unpack_from(value, end + _INT64.size)
+    metadata = str(value[at:end], "utf-8")
+    return CommittedOffset(
+        offset, epoch, metadata, Instant(ms * NS_PER_MS), None, topic_id, tags > 1
+    )
+
+
 def _offset_key(record: OffsetRecord | OffsetDeleted) -> bytes:
     names = _string(record.group_id) + _string(record.topic)
     return _OFFSET_KEY + names + _INT32.pack(record.partition)
 
 
-def _offset_value(committed: CommittedOffset) -> bytes:
-    rest = _string(committed.metadata) + _INT64.pack(committed.committed_at // NS_PER_MS)
+def _version(committed: CommittedOffset, current: bool) -> int:
+    if committed.expires_at is not None:
+        return 1
+    return 4 if current and committed.topic_id else 3
+
+
+def _offset_value(committed: CommittedOffset, current: bool) -> bytes:
+    time = _INT64.pack(committed.committed_at // NS_PER_MS)
+    if _version(committed, current) == 4:
+        head = _VALUE_V3.pack(4, committed.offset, committed.leader_epoch)
+        text = committed.metadata.encode()
+        tags = _TAGS.pack(1 + committed.beyond_end, _TOPIC_ID_TAG, committed.topic_id)
+        tags += _BEYOND_END_TAG * committed.beyond_end
+        return head + uvarint(len(text) + 1) + text + time + tags
+    rest = _string(committed.metadata) + time
     if committed.expires_at is None:
         return _VALUE_V3.pack(3, committed.offset, committed.leader_epoch) + rest
     expires_ms = committed.expires_at // NS_PER_MS

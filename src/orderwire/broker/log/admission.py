@@ -24,7 +24,7 @@ from orderwire.broker.wire.marker import read_marker
 
 _unpack_header = BATCH_HEADER.unpack_from
 NO_TRANSACTIONS = Refused(
-    ErrorCode.INVALID_RECORD,
+    ErrorCode.UNSUPPORTED_FOR_MESSAGE_FORMAT,  # librdkafka shows only the code's standard text
     "active-active topics do not support transactions; use orderwire.mode=active-standby",
 )
 

@@ -249,16 +249,20 @@ def _commit(
     readable, errors = _readable(broker, request)
     if not readable:
         return reply(request, respond(errors, error))
-    offsets = {
-        key: CommittedOffset(
+    offsets = {}
+    for key, one in readable.items():
+        topic = broker.topics.get(key[0])
+        assert topic is not None
+        local = None if broker.replicas else broker.partition(*key)
+        offsets[key] = CommittedOffset(
             one.committed_offset,
             one.committed_leader_epoch,
             one.committed_metadata or "",
             now,
             expires,
+            topic.topic_id,
+            beyond_end=local is not None and one.committed_offset > local.log.end_offset,
         )
-        for key, one in readable.items()
-    }
     stored, effects = at.groups.commit(body.group_id, body.member_id, offsets, now, producer)
     at.apply(effects, now)
     return at.kept(request, respond(errors | stored, error), lambda why: respond({}, why), now)

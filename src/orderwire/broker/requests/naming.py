@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeAlias
 
+from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.broker.metadata.topics import name_error
 from orderwire.broker.replica_manager.metadata_wait import Named
@@ -136,6 +137,17 @@ def _coordinators(broker: BrokerState, request: Request) -> Iterable[Named]:
     return [Named(topic.topic_id, indexes, here=False)]
 
 
+def _committed(broker: BrokerState, request: Request) -> Iterable[Named]:
+    """An offset is valid only if its topic has not been deleted and created again meanwhile."""
+    body = request.body
+    return [
+        Named(topic.name, anew=True)
+        for group in (body.groups if request.version >= 8 else (body,))
+        if not isinstance(broker.coordinator(group.group_id), ErrorCode)
+        for topic in group.topics or ()
+    ]
+
+
 _NAMINGS: Mapping[int, _Naming] = {
     ApiKey.PRODUCE: _produced,
     ApiKey.METADATA: _metadata,
@@ -150,4 +162,5 @@ _NAMINGS: Mapping[int, _Naming] = {
     ApiKey.CREATE_PARTITIONS: _grown,
     ApiKey.DELETE_TOPICS: _deleted,
     ApiKey.FIND_COORDINATOR: _coordinators,
+    ApiKey.OFFSET_FETCH: _committed,
 }

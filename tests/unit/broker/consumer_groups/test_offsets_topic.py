@@ -95,17 +95,66 @@ def test_stored_records_decode_and_both_formats_round_trip():
         assert encode_record(record, keyed=False) == Record(msgspec.msgpack.encode(record))
 
 
+def test_stored_offsets_with_topic_ids_decode():
+    stored = read_records(FIXTURE.with_name("consumer-offsets-2.log").read_bytes())
+    assert [decode_record(each).committed for each in stored] == [
+        model.CommittedOffset(5, 2, "é", START, None, b"i" * 16, beyond_end)
+        for beyond_end in (False, True)
+    ]
+
+
 def test_clients_read_kafkas_records_and_cannot_write_any():
     node, _ = start()
     commit(node, 7)
     node.ask(ApiKey.DELETE_GROUPS, 2, DeleteGroupsRequest(["g"]))
     node.commit()
     key = b"\0\1\0\1g\0\1t\0\0\0\0"
-    value = b"\0\3" + (7).to_bytes(8) + b"\xff" * 4 + b"\0\1m" + (START // NS_PER_MS).to_bytes(8)
+    value = b"\0\4" + (7).to_bytes(8) + b"\xff" * 4 + b"\2m" + (START // NS_PER_MS).to_bytes(8)
+    value += b"\1\0\x10" + node.broker.topics.get("t").topic_id
     stored = [(r.key, r.value) for r in read_records(bytes(node.fetch(GROUPS_TOPIC).records))]
     assert stored == [(key, value), (key, None), (b"\0\2\0\1g", None)]
     refused = node.produce(GROUPS_TOPIC, build_batch([Record(value, key)]))
     assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
+
+
+def test_an_offset_ends_with_its_topic_even_if_the_coordinator_missed_the_deletion():
+    node, disk = start()
+    commit(node, 100)
+    node.commit()
+    disk.disk.room_bytes = 0
+    assert commit(node, 101) == ErrorCode.NOT_COORDINATOR
+    node.broker.topic_gone(node.broker.topics.get("t").topic_id, node.now)
+    disk.disk.room_bytes = None
+    node.create("t")
+    node.produce("t", build_batch([Record(b"")] * 150))
+    node.advance(internal_topics.RELOAD_NS)
+    assert fetch(node) == fetch(restart(node)) == -1
+
+
+def test_an_offset_that_was_committed_beyond_the_end_survives_restarts():
+    node, _ = start()
+    commit(node, 5_000)
+    node.commit()
+    assert fetch(restart(restart(node, Random(0)))) == 5_000
+
+
+def test_an_offset_of_lost_records_is_lowered_with_a_warning():
+    node, _ = start()
+    commit(node, 900)
+    node.commit()
+    del node.logs[node.broker.topics.get("t").topic_id, 0]
+    node = restart(node)
+    assert fetch(node) == 0
+    assert "t-0 lost records" in node.broker.warnings.pending["offset lowered"]
+
+
+def test_an_earlier_releases_offset_beyond_the_end_survives_a_clean_stop():
+    node, _ = start()
+    commit(node, 1)
+    old = model.OffsetRecord("g", "t", 0, model.CommittedOffset(5_000, -1, "", START))
+    node.broker.apply([model.Persist(old)])
+    node.broker.close(node.now)
+    assert fetch(restart(restart(node))) == 5_000
 
 
 def test_metadata_marks_the_topic_as_internal_and_resolves_ids_as_java_sends_them():
