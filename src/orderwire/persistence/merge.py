@@ -7,6 +7,7 @@ has every sample, so anything that does not fit in memory is discarded and fetch
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from heapq import heapify, heappop, heapreplace
+from itertools import islice, repeat, starmap
 from math import inf
 from typing import Any
 
@@ -377,22 +378,34 @@ class Merge:
 
     def _release_run(self, partition: Partition, first: Entry, before: float) -> None:
         """Release the successors of a released record that have its causes, up to a timestamp."""
-        queue, stream, sequence, size = partition.queue, first.stream, first.sequence, self._size
-        for _ in range(min(len(queue), self._count - len(self._out))):
-            entry = queue[0]
+        queue, stream, sequence, causes = (
+            partition.queue,
+            first.stream,
+            first.sequence,
+            first.causes,
+        )
+        size = self._size
+        for entry in islice(queue, max(0, self._count - len(self._out))):
             if (
-                entry.stream != stream
-                or entry.sequence != sequence + 1
-                or (entry.causes and entry.causes != first.causes)
+                entry.sequence != sequence + 1
+                or entry.stream != stream
+                or (entry.causes and entry.causes != causes)
                 or entry.stamp >= before
-                or self._size <= 0
+                or size <= 0
             ):
                 break
             sequence += 1
-            self._release(queue.popleft())
-        partition.size -= size - self._size
-        if sequence > self._logged[stream]:
-            self._logged[stream] = sequence
+            size -= entry.size
+        run = list(starmap(queue.popleft, repeat((), sequence - first.sequence)))
+        partition.size -= self._size - size
+        self._logged[stream] = max(sequence, self._logged[stream])
+        if stream in self._live or stream in self._waived:
+            for entry in run:
+                self._release(entry)
+        elif run:
+            self.delivered[stream], self._offsets[stream] = sequence, run[-1].offset
+            self._out += run
+            self._size = size
 
     def _examine(self, partition: Partition, entry: Entry) -> bool:
         """Release, hold or skip a record; return whether other records may have become ready."""

@@ -9,13 +9,13 @@ from typing import Any
 
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.persistent.worker import Worker
-from orderwire.participant.samples import NO_HEADERS, TOMBSTONE, Headers, Sample
 from orderwire.persistence.epochs import Verdict
 from orderwire.persistence.marks import decode_log, decode_marks, encode_marks, has_all_marks
-from orderwire.persistence.merge import ENTRY_BYTES, Checkpoint, Entry, Merge, Partition
+from orderwire.persistence.merge import Checkpoint, Merge, Partition
 from orderwire.persistence.names import ALIASES_TOPIC, topic_name
-from orderwire.persistence.records import HEADER, PARTITION, SCHEMA_HEADER, decode_header_cached
+from orderwire.persistence.records import PARTITION
 
 _LOG = logging.getLogger(__name__)
 
@@ -28,7 +28,6 @@ REFRESH_S = 1.0
 CREATION_SEARCHES = 10
 """A commit waits this many searches for the Kafka topic of a sample that was consumed live."""
 
-_RESERVED = (HEADER, SCHEMA_HEADER)
 _RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC")
 """Parts of the names of temporary commit errors."""
 
@@ -121,12 +120,14 @@ class Tail:
         if not self._merge.hungry:
             return False
         messages = self._consumer.consume(FETCH_RECORDS, 0)
-        runs: dict[_Key, list[Any]] = {}
-        for message in messages:
-            runs.setdefault((message.topic(), message.partition()), []).append(message)
+        runs = _by_partition(messages)
         for key, run in runs.items():
-            if key in self._partitions:
-                self._add(key, run, now)
+            if (partition := self._partitions.get(key)) is not None:
+                records, fetched = self._records(key, run)
+                plain = partition.plain, self._names[key[0]]
+                partition.extend(
+                    entries_of(records, self._merge, self._matches, *plain, now), fetched
+                )
             else:
                 self._add_aliases(run)
         if self.brokers.failing and any(each.error() is None for each in messages):
@@ -214,82 +215,6 @@ class Tail:
         if records:
             self._verified.add(key)
         return records, fetched
-
-    def _add(self, key: _Key, messages: list[Any], now: Instant) -> None:
-        partition = self._partitions[key]
-        log, name = key[0], self._names[key[0]]
-        records, fetched = self._records(key, messages)
-        is_home = key[1] == PARTITION
-        entries: list[Entry] = []
-        stream, skipped = 0, 0.0  # of the last entry
-        for message in records:
-            offset = message.offset()
-            pairs, header, encoded = _headers_of(message), None, b""
-            if pairs and pairs[0][0] == HEADER:
-                header = decode_header_cached(encoded := pairs.pop(0)[1] or b"")
-                if (
-                    header is not None
-                    and header.sequence <= skipped
-                    and header.stream == stream
-                    and header.kafka_topic == log
-                    and header.sequence > entries[-1].sequence
-                ):
-                    entries[-1].sequence = header.sequence
-                    continue
-            data, sample_key, headers = message.value(), message.key(), NO_HEADERS
-            size = ENTRY_BYTES + len(data or b"") + len(sample_key or b"") + 2 * len(encoded)
-            if pairs:
-                headers = Headers({k: v or b"" for k, v in pairs if k not in _RESERVED})
-                size += sum(map(len, headers.values()))
-            if header is None or header.kafka_topic != log or not is_home:
-                if not name:
-                    continue
-                stamp = message.timestamp()[1] * NS_PER_MS
-                source, number, place = f"kafka:{log}:{key[1]}", offset, 0
-                last_ns = stamp + NS_PER_MS - 1
-                entry = Entry(
-                    partition.plain, offset + 1, name, source, last_ns, (), size, offset, None
-                )
-            elif self._matches(header.topic):
-                stamp, source, number, place = (
-                    header.stamp,
-                    header.source,
-                    header.number,
-                    header.place,
-                )
-                entry = Entry(
-                    header.stream,
-                    header.sequence,
-                    header.topic,
-                    source,
-                    stamp,
-                    header.causes,
-                    size,
-                    offset,
-                    None,
-                )
-            else:
-                continue
-            entry.sample = Sample(
-                entry.topic,
-                data or b"",
-                source,
-                number,
-                stamp,
-                now,
-                now,
-                0,
-                place,
-                None,
-                sample_key,
-                headers,
-                True,
-                None if data is not None else TOMBSTONE,
-            )
-            entries.append(entry)
-            if entry.stream != stream:
-                stream, skipped = entry.stream, self._merge.skips_through(entry.stream)
-        partition.extend(entries, fetched)
 
     def _add_aliases(self, messages: Sequence[Any]) -> None:
         for message in messages:
@@ -516,18 +441,19 @@ class Tail:
         raise PersistenceError(f"cannot commit position {self.group!r}: {error.str()}")
 
 
+def _by_partition(messages: list[Any]) -> dict[_Key, list[Any]]:
+    if not messages:
+        return {}
+    kind = type(messages[0])
+    logs, numbers = list(map(kind.topic, messages)), list(map(kind.partition, messages))
+    if logs.count(logs[0]) == numbers.count(numbers[0]) == len(messages):
+        return {(logs[0], numbers[0]): messages}
+    runs: dict[_Key, list[Any]] = {}
+    for log, number, message in zip(logs, numbers, messages, strict=True):
+        runs.setdefault((log, number), []).append(message)
+    return runs
+
+
 def _epoch_of(message: Any) -> int:
     epoch: int | None = message.leader_epoch()
     return -1 if epoch is None else epoch
-
-
-def _headers_of(message: Any) -> Any:
-    try:
-        return message.headers()
-    except (UnicodeDecodeError, SystemError):
-        _LOG.warning(
-            "ignoring the headers at offset %d of %r: a name is not UTF-8",
-            message.offset(),
-            message.topic(),
-        )
-        return None

@@ -1,0 +1,88 @@
+"""Converts fetched Kafka records to the entries of a `Merge`."""
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.participant.samples import NO_HEADERS, TOMBSTONE, Headers, Sample
+from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge
+from orderwire.persistence.records import (
+    HEADER,
+    PARTITION,
+    SCHEMA_HEADER,
+    Cause,
+    decode_header,
+    decode_header_cached,
+)
+
+_LOG = logging.getLogger(__name__)
+
+_RESERVED = (HEADER, SCHEMA_HEADER)
+
+
+def entries_of(
+    messages: Sequence[Any],
+    merge: Merge,
+    matches: Callable[[str], bool],
+    plain_stream: int,
+    plain_topic: str,
+    now: Instant,
+) -> list[Entry]:
+    """Decode records of one partition. Plain records are skipped if `plain_topic` is empty."""
+    entries: list[Entry] = []
+    if not messages:
+        return entries
+    log, partition = messages[0].topic(), messages[0].partition()
+    home, plain_source = log if partition == PARTITION else None, f"kafka:{log}:{partition}"
+    stream, topic, source, wanted, skipped = 0, "", "", False, 0.0  # of the current run
+    causes: tuple[Cause, ...] = ()
+    for message in messages:
+        header, size = None, ENTRY_BYTES
+        try:
+            pairs = message.headers()
+        except (UnicodeDecodeError, SystemError):
+            pairs = None
+            _LOG.warning(
+                "ignoring the headers at offset %d of %r: a name is not UTF-8",
+                message.offset(),
+                log,
+            )
+        if pairs and pairs[0][0] == HEADER:
+            encoded = pairs.pop(0)[1] or b""
+            header = decode_header_cached(encoded) if causes else decode_header(encoded)
+            size += 2 * len(encoded)
+        offset = message.offset()
+        if header is None or header.kafka_topic != home:
+            if not plain_topic:
+                continue
+            stream, topic, source = plain_stream, plain_topic, plain_source
+            sequence, causes, number, place = offset + 1, (), offset, 0
+            stamp = message.timestamp()[1] * NS_PER_MS
+            latest = stamp + NS_PER_MS - 1
+        else:
+            sequence = header.sequence
+            if header.stream != stream or header.topic != topic:
+                stream, topic, source = header.stream, header.topic, header.source
+                wanted, skipped = matches(topic), merge.skips_through(stream)
+            elif wanted and sequence <= skipped and sequence > entries[-1].sequence:
+                entries[-1].sequence = sequence
+                continue
+            if not wanted:
+                continue
+            causes, number, place = header.causes, header.number, header.place
+            stamp = latest = header.stamp
+        data, key, headers, meta = message.value(), message.key(), NO_HEADERS, None
+        if data is None:
+            data, meta = b"", TOMBSTONE
+        if key is not None:
+            size += len(key)
+        if pairs:
+            headers = Headers({k: v or b"" for k, v in pairs if k not in _RESERVED})
+            size += sum(map(len, headers.values()))
+        sample = Sample(
+            topic, data, source, number, stamp, now, now, 0, place, None, key, headers, True, meta
+        )
+        size += len(data)
+        entries.append(Entry(stream, sequence, topic, source, latest, causes, size, offset, sample))
+    return entries
