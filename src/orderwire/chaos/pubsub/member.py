@@ -329,7 +329,9 @@ class _Member:
             return EXIT_REJOIN
         for task in self._tasks:
             task.cancel()
-        await self.call(self.participant.close)
+        # A replaced writer may have lost samples of its other topic. The open ones have flushed.
+        with contextlib.suppress(ow.PersistenceError):
+            await self.call(self.participant.close)
         return 0
 
     async def _open(self) -> None:
