@@ -14,9 +14,10 @@ from types import ModuleType
 
 MODULES = (
     "orderwire.ordering.bursts",
-    "orderwire.participant.batches",
+    "orderwire.participant.bursts.queue",
     "orderwire.participant.bursts.receiving",
     "orderwire.participant.bursts.sending",
+    "orderwire.participant.bursts.writing",
 )
 """A `.pxd` file beside a module declares its C types."""
 

@@ -5,12 +5,13 @@ import contextlib
 import copy
 import inspect
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from concurrent.futures import Future
-from typing import Any, Self, TypeVar
+from functools import partial
+from typing import Any, Self, cast
 
 from orderwire import participant as aio
-from orderwire.kernel import ClosedError, LocalProtocolError
+from orderwire.kernel import BufferFullError, ClosedError, LocalProtocolError
 from orderwire.participant import (
     Counters,
     Peer,
@@ -26,11 +27,10 @@ from orderwire.participant.exits import flush_on_terminate
 from orderwire.participant.loop_thread import LoopThread, new_private_loop
 from orderwire.participant.participant import LINGER_S
 from orderwire.participant.services.responder import Handler
+from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.writer import write_with_backpressure
 
 __all__ = ["Participant", "Reader", "Responder", "Writer"]
-
-T = TypeVar("T")
 
 
 class Participant:
@@ -82,7 +82,7 @@ class Participant:
 
     def writer(self, topic: Topic) -> "Writer":
         """Create a writer. Call `wait_matched` for readers that may still be starting."""
-        return Writer(self._owner, _call(self._owner, lambda: self._inner.writer(topic)))
+        return Writer(self._owner, self._owner.call(lambda: self._inner.writer(topic)))
 
     def reader(self, pattern: Topic | str, **options: Any) -> "Reader":
         """Create a reader.
@@ -95,7 +95,7 @@ class Participant:
         callback = options.get("callback")
         if callback is not None and not inspect.iscoroutinefunction(callback):
             options.setdefault("in_thread", True)
-        inner = _call(self._owner, lambda: self._inner.reader(pattern, **options))
+        inner = self._owner.call(lambda: self._inner.reader(pattern, **options))
         return Reader(self._owner, inner)
 
     def responder(self, service: Service | str, handler: Handler, **options: Any) -> "Responder":
@@ -106,7 +106,7 @@ class Participant:
         """
         if not inspect.iscoroutinefunction(handler):
             options = {"in_thread": True, "concurrency": 1, **options}
-        inner = _call(self._owner, lambda: self._inner.responder(service, handler, **options))
+        inner = self._owner.call(lambda: self._inner.responder(service, handler, **options))
         return Responder(self._owner, inner)
 
     def request(self, service: Service | str, data: Any = b"", **options: Any) -> Sample:
@@ -125,9 +125,9 @@ class Participant:
         """Wait until a service has at least `count` responders, or raise `TimeoutError`."""
         self._owner.run(lambda: self._inner.wait_responders(service, count, timeout_s))
 
-    def flush(self, timeout_s: float | None = None) -> None:
-        """Wait until each message written so far has reached every destination or been dropped."""
-        self._owner.run(lambda: self._inner.flush(timeout_s))
+    def flush(self, timeout_s: float | None = None, *, strict: bool = False) -> dict[str, int]:
+        """Wait as `orderwire.Participant.flush` does; return the samples lost, by member."""
+        return self._owner.run(lambda: self._inner.flush(timeout_s, strict=strict))
 
     def drain(self, timeout_s: float | None = None) -> None:
         """Flush, then wait until the queues of all open local readers are empty."""
@@ -135,32 +135,32 @@ class Participant:
 
     def peers(self) -> list[Peer]:
         """Return the discovered participants."""
-        return _call(self._owner, self._inner.peers)
+        return self._owner.call(self._inner.peers)
 
     @property
     def members(self) -> tuple[str, ...]:
         """Names of the current members, ordered by id."""
-        return _call(self._owner, lambda: self._inner.members)
+        return self._owner.call(lambda: self._inner.members)
 
     @property
     def connected(self) -> tuple[str, ...]:
         """Names of the other members that are currently connected."""
-        return _call(self._owner, lambda: self._inner.connected)
+        return self._owner.call(lambda: self._inner.connected)
 
     @property
     def clocks(self) -> dict[str, PeerClock]:
         """Measured clock offset and error bounds of each connected member, by name."""
-        return _call(self._owner, lambda: self._inner.clocks)
+        return self._owner.call(lambda: self._inner.clocks)
 
     def now_ns(self) -> int:
         """Return the group time, in which `Sample.stamp` and lifetimes are measured."""
-        return _call(self._owner, self._inner.now_ns)
+        return self._owner.call(self._inner.now_ns)
 
     @property
     def counters(self) -> Counters:
         """Counters summed over all ordering domains. They remain available after `close`."""
         try:
-            return _call(self._owner, lambda: self._inner.counters)
+            return self._owner.call(lambda: self._inner.counters)
         except ClosedError:
             return self._inner.counters
 
@@ -193,6 +193,7 @@ class Writer:
     def __init__(self, owner: LoopThread, inner: aio.Writer) -> None:
         self._owner = owner
         self._inner = inner
+        self._loop = cast(SharedLoop, owner.loop)
         self.topic = inner.topic
 
     def write(
@@ -212,6 +213,10 @@ class Writer:
         Raises:
             TimeoutError: The buffer stayed full. Nothing was sent.
         """
+        try:
+            return self._inner._write(data, key, headers, lifetime_ms, self._loop)
+        except BufferFullError:
+            pass
         return self._inner.write_threadsafe(
             data, key=key, headers=headers, lifetime_ms=lifetime_ms, timeout_s=timeout_s
         )
@@ -227,18 +232,14 @@ class Writer:
         timeout_s: float | None = None,
     ) -> list[Written]:
         """Send a batch as `orderwire.Writer.write_many` does, waiting like `write`."""
-        inner, batch = self._inner, list(data)
-        if isinstance(keys, Iterator):  # a retry needs them again
-            keys = list(keys)
-        return self._owner.run(
-            lambda: write_with_backpressure(
-                inner,
-                lambda: inner.write_many(
-                    batch, key=key, headers=headers, keys=keys, lifetime_ms=lifetime_ms
-                ),
-                timeout_s,
-            )
-        )
+        inner = self._inner
+        self._owner.require_guest()
+        send = partial(inner._send_batch, inner._batch(data, key, headers, keys), lifetime_ms)
+        try:
+            return self._loop.visit(send)
+        except BufferFullError:
+            pass
+        return self._owner.run(lambda: write_with_backpressure(inner, send, timeout_s))
 
     @property
     def matched(self) -> int:
@@ -254,14 +255,18 @@ class Writer:
         """Wait until this many readers are matched, or raise `TimeoutError`."""
         self._owner.run(lambda: self._inner.wait_matched(readers, timeout_s))
 
-    def flush(self, timeout_s: float | None = None) -> None:
+    def drain(self) -> None:
+        """Wait for space in every destination's send buffer; see `orderwire.Writer.drain`."""
+        self._owner.run(self._inner.drain)
+
+    def flush(self, timeout_s: float | None = None, *, strict: bool = False) -> dict[str, int]:
         """Wait as `orderwire.Writer.flush` does: for the readers, or a persistent topic's log."""
-        self._owner.run(lambda: self._inner.flush(timeout_s))
+        return self._owner.run(lambda: self._inner.flush(timeout_s, strict=strict))
 
     def close(self) -> None:
         """Close the writer. Messages already written are still sent."""
         with contextlib.suppress(ClosedError):
-            _call(self._owner, self._inner.close)
+            self._owner.call(self._inner.close)
 
 
 class Reader:
@@ -274,7 +279,6 @@ class Reader:
     def __init__(self, owner: LoopThread, inner: aio.Reader) -> None:
         self._owner = owner
         self._inner = inner
-        self._reading = asyncio.Lock()
 
     def take(self, timeout_s: float | None = None) -> Sample:
         """Remove the next sample from the queue and return it.
@@ -286,25 +290,24 @@ class Reader:
             TimeoutError: No sample arrived in time.
             ClosedError: The participant is closed, or the reader is closed and its queue is empty.
         """
-        return self._owner.run(lambda: self._take(timeout_s))
+        return self._inner.take(timeout_s)
 
-    async def _take(self, timeout_s: float | None) -> Sample:
-        inner = self._inner
-        if (sample := inner.read_nowait()) is not None:
-            return sample
-        try:
-            async with asyncio.timeout(None if inner.closed else timeout_s), self._reading:
-                return await inner.read()
-        except TimeoutError:
-            problem = f"no sample on {inner.pattern.text!r} within {timeout_s} s"
-            raise TimeoutError("; ".join([problem, *inner.obstacles])) from None
+    read = take
+
+    def read_nowait(self) -> Sample | None:
+        """Return the next sample, or `None` if the queue is empty."""
+        return self._inner.take_nowait()
+
+    def drain(self) -> None:
+        """Wait until every queued sample has been consumed, has expired or has been dropped."""
+        self._owner.run(self._inner.drain)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Sample:
         try:
-            return self.take()
+            return self._inner.take(None)
         except ClosedError:
             raise StopIteration from None
 
@@ -321,12 +324,12 @@ class Reader:
     @property
     def matched(self) -> int:
         """Number of matched (member, topic) pairs, including this participant's own topics."""
-        return _call(self._owner, lambda: self._inner.matched)
+        return self._owner.call(lambda: self._inner.matched)
 
     @property
     def incompatible(self) -> list[str]:
         """Descriptions of topics that match the pattern but differ in order or durability."""
-        return _call(self._owner, lambda: self._inner.incompatible)
+        return self._owner.call(lambda: self._inner.incompatible)
 
     def wait_matched(self, count: int = 1, timeout_s: float | None = None) -> None:
         """Wait until this many published topics are matched, or raise `TimeoutError`."""
@@ -343,7 +346,7 @@ class Reader:
     def close(self) -> None:
         """Unsubscribe. Queued samples can still be taken, or are passed to the callback."""
         with contextlib.suppress(ClosedError):
-            _call(self._owner, self._inner.close)
+            self._owner.call(self._inner.close)
 
 
 class Responder:
@@ -366,13 +369,4 @@ class Responder:
     def close(self) -> None:
         """Stop accepting requests. Those already accepted are still answered."""
         with contextlib.suppress(ClosedError):
-            _call(self._owner, self._inner.close)
-
-
-def _call(owner: LoopThread, function: Callable[[], T]) -> T:
-    """Call a non-blocking function on the loop."""
-
-    async def call() -> T:
-        return function()
-
-    return function() if owner.is_current() else owner.run(call)
+            self._owner.call(self._inner.close)

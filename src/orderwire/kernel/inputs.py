@@ -24,7 +24,9 @@ from orderwire.kernel.parsing import parsed
 FORMAT = "orderwire.inputs"
 VERSION = 1
 BURSTS_VERSION = 2
-"""Written by participants: a payload may be a burst of messages."""
+"""A payload may be a burst in the format of release 0.2.0."""
+PARTICIPANT_VERSION = 3
+"""Written by participants: every payload is a burst."""
 
 
 class InputsHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -87,10 +89,10 @@ def read_inputs(lines: Iterable[bytes]) -> tuple[InputsHeader, Iterator[Input]]:
     header = parsed(
         _header.decode, first, "line 1 is not a valid header of recorded inputs", ValueError
     )
-    if header.format != FORMAT or header.version not in (VERSION, BURSTS_VERSION):
+    if header.format != FORMAT or header.version not in range(VERSION, PARTICIPANT_VERSION + 1):
         raise ValueError(
             f"recorded inputs of {header.format!r} version {header.version}; "
-            f"this program reads {FORMAT!r} versions {VERSION} and {BURSTS_VERSION}"
+            f"this program reads {FORMAT!r} versions {VERSION} to {PARTICIPANT_VERSION}"
         )
     return header, _parse(numbered)
 

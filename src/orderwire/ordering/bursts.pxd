@@ -1,30 +1,46 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-cdef Py_ssize_t _HEADER_BYTES, _ENTRY_BYTES
+cdef int64_t _TOPIC, _KEY, _HEADERS, _META, _SHARED, _RESERVED_BYTES, _SAMPLES_MAX
 
 @cython.final
 cdef class BurstBuilder:
-    cdef readonly int64_t count, first_number, stamp
-    cdef int64_t _tick_ns, _first_stamp, _room, _count_max
+    cdef readonly int64_t count, samples, data_bytes, first_number, stamp
+    cdef int64_t _tick_ns, _first_stamp, _room
+    cdef bytes _topic
     cdef bytearray _table
     cdef list _parts
 
-    @cython.locals(size=int64_t, stamp=int64_t, at=Py_ssize_t)
-    cpdef bint add(self, bytes prefix, bytes data, int64_t now) except -1
+    cpdef start(self, int64_t number, int64_t stamp, int64_t bytes_max)
+    cpdef bint fits(self, int64_t samples, int64_t size) except -1
+
+    @cython.locals(flags=int64_t, step=int64_t)
+    cpdef add(self, bytes topic, bytes data, bytes key, bytes headers, bytes meta, int64_t now, bint shared)
+
+    cdef _add_field(self, bytes field)
+
+    @cython.locals(header=bytearray, parts=list)
+    cpdef list finish(self)
 
 @cython.final
 cdef class BurstCursor:
-    cdef readonly int64_t stamp
-    cdef readonly Py_ssize_t count, start, end
-    cdef bytes _payload
-    cdef int64_t _age, _first_stamp
-    cdef Py_ssize_t _entry, _table_end
+    cdef readonly int64_t stamp, samples, index, place
+    cdef readonly bytes topic, key, headers, meta
+    cdef object _payload
+    cdef bytes _front
+    cdef int64_t _last_stamp
+    cdef Py_ssize_t _size, _entry, _table_end, _start, _end
 
-    @cython.locals(entry=int64_t, size=int64_t, offset=int64_t)
+    @cython.locals(flags=int64_t, step=int64_t)
     cpdef bint advance(self) except -1
 
-cdef _put_48(bytearray table, Py_ssize_t at, int64_t value)
+    cpdef bytes data(self)
+    cdef bytes _field(self)
 
-@cython.locals(high=int64_t)
-cdef int64_t _get_48(bytes data, Py_ssize_t at) except -1
+    @cython.locals(size=int64_t)
+    cdef _skip(self)
+
+    @cython.locals(value=int64_t, shift=int64_t, byte=int64_t)
+    cdef int64_t _varint(self) except -1
+
+cdef _put_varint(bytearray table, int64_t value)

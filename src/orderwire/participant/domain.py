@@ -19,7 +19,7 @@ from orderwire.kernel import (
     LocalProtocolError,
     ProcessId,
     RemoteProtocolError,
-    read_varint,
+    members_of,
 )
 from orderwire.ordering import bursts
 from orderwire.ordering.catalog import algorithm
@@ -38,33 +38,23 @@ from orderwire.ordering.pdu import (
     Sent,
 )
 from orderwire.ordering.recovery import Recovering, create_core
-from orderwire.participant.batches import cut, pack, read_lengths, unpack
-from orderwire.participant.bursts.receiving import SampleRun
-from orderwire.participant.bursts.sending import Coalescer, Shortcut, count_written
+from orderwire.participant.bursts.receiving import Delivery, route_of, samples_of
+from orderwire.participant.bursts.sending import Coalescer, count_written
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.envelopes import (
-    MARK,
-    Envelope,
-    encode_envelopes,
-    pack_envelopes,
-    samples_of,
-    unpack_envelopes,
-)
+from orderwire.participant.envelopes import Envelope
 from orderwire.participant.flow.backpressure import Backpressure
+from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.flow.gaps import SkipTotals
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.lifetimes import handed_over_within_ns
-from orderwire.participant.loop_thread import LoopThread
-from orderwire.participant.matching import Matching, Outlet, Receiver, Routes
+from orderwire.participant.matching import Matching, Outlet, Receiver, Route, Routes
 from orderwire.participant.persistent.meta import observe
 from orderwire.participant.qos import Order
 from orderwire.participant.reader import Reader
-from orderwire.participant.samples import Counters, Sample, Written
+from orderwire.participant.samples import Counters, Written
 from orderwire.participant.senders import Former, Senders
-from orderwire.participant.subscriptions import NAMED, read_name
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.writer import DATA_BYTES_MAX
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import RunSettings
 
@@ -81,19 +71,13 @@ RECOVERY_NS = NS_PER_S // 2
 """Interval at which causal order without a lifetime checks for lost dependencies."""
 
 CONTROL_BYTES = 512
-"""Of a datagram with several data, what is kept for control information; an eighth if it is small.
-
-A message whose control information takes more goes over the stream.
-"""
+"""The part of a PDU that a burst leaves for control information; an eighth of a small one."""
 
 SAMPLE_NS, CROWDED_SAMPLE_NS = 250, 10_000
-"""Time that each sample of a run takes from the socket's turn, and the same for a lagging reader.
+"""Time that each delivered sample takes from the socket's turn, and the same for a lagging reader.
 
-Runs arrive much faster than they are consumed. Left in the socket, they slow their writer down.
+Samples arrive much faster than they are consumed. Left in the socket, they slow their writer down.
 """
-
-OWN_DATAGRAM_BYTES = 16 << 10
-"""A larger burst or batch gains nothing from sharing a datagram or a system call."""
 
 
 def channel_number(key: str) -> int:
@@ -120,11 +104,9 @@ class Domain(TopicDomain):
         self._shorten_drain = endpoint.shorten_drain
         self._sent: Sent | None = None
         self._writing = b""
-        self._sealing = False
+        """The payload that is being submitted."""
         self._failure: LocalProtocolError | None = None
         """Why a burst could not be sent, until the application has been told."""
-        self._failed_copies = 0
-        self._me_bit = 1 << me
         self._lifetime_ns = order.delivery_ns
         self._writing_lifetime_ns: int | None = None
         self._routes: Routes = matching.routes.setdefault(self.key, {})
@@ -146,13 +128,13 @@ class Domain(TopicDomain):
         # A bounded tag may hold a PDU until its deadline, which is that of a burst's last message.
         self._coalesces = entry.bursts and settings.tag_bytes_max is None
         self._gathers = entry.bursts and inputs is None
-        self._bursts = Coalescer(
-            lambda now: cast(Bursting, core).upcoming(now),
+        self.coalescer = self._bursts = Coalescer(
+            self,
+            self.channel,
+            cast(Bursting, core).upcoming if self._coalesces else None,
             clocks.clock,
             self._lifetime_ns,
-            self._submit_burst,
-            self.channel.flush,
-            endpoint.postpone_input,
+            me,
         )
         self._host: Host[OrderingCommand, Any, OrderingIndication] = Host(
             core,
@@ -163,7 +145,7 @@ class Domain(TopicDomain):
             lost=self._lost,
             restarted=self._restarted,
             catch_up=clocks.catch_up,
-            before_input=self._bursts.seal,
+            before_input=self._bursts.before_input,
             record=None
             if inputs is None
             else inputs.open(order.label, order.algorithm, me, settings),
@@ -234,104 +216,20 @@ class Domain(TopicDomain):
         links = [self.channel.counters(peer) for peer in self.channel.peers]
         counters.lost = sum(link.lost_samples for link in links) + self._skip_totals.samples
         counters.unsent = sum(link.dropped for link in links) + self._backpressure.skipped
-        counters.unconfirmed = sum(link.unconfirmed for link in links) + self._failed_copies
+        counters.unconfirmed = sum(link.unconfirmed for link in links) + self._backpressure.failed
         counters.retransmitted = sum(link.retransmitted for link in links)
         pdus = sum(self._host.malformed.values())
         counters = msgspec.structs.replace(counters, malformed=counters.malformed + pdus)
         self._bursts.count_open(counters)
         return counters
 
-    def shortcut(self, outlet: Outlet, owner: LoopThread) -> Shortcut | None:
-        """Return a faster `write` for consecutive messages, if there is one."""
-        return Shortcut(self._bursts, outlet, owner, self._me)
-
-    def write(self, outlet: Outlet, data: bytes, lifetime_ns: int | None = None) -> Written | None:
-        """Multicast to the readers of this outlet.  Raises LocalProtocolError.
-
-        `lifetime_ns`: for so long the order may deliver it, where that is not as usual.
-        """
-        return self._write(outlet, outlet.prefix, data, len(data), lifetime_ns)
-
-    def _write(
-        self, outlet: Outlet, prefix: bytes, body: bytes, data_bytes: int, lifetime_ns: int | None
-    ) -> Written | None:
-        """Send one message: in the open burst, at once, or as the first of a new burst."""
-        destinations, coalescer = self._admit(outlet, len(body), 1), self._bursts
-        if not destinations:
-            return None
-        if len(body) > LARGE_BYTES and self._gathers and not destinations & self._me_bit:
-            coalescer.seal()
-            return self._submit(Gathered(prefix, body), destinations, data_bytes, lifetime_ns)
-        if coalescer.is_lone():
-            lone = self._submit(prefix + body, destinations, data_bytes, lifetime_ns, True)
-            coalescer.sent()
-            return lone
-        written = coalescer.extend(destinations, prefix, body, data_bytes)
-        if written is None:
-            coalescer.seal()
-            if self._coalesces:
-                room = self._batch_bytes()
-                written = coalescer.begin(destinations, prefix, body, data_bytes, room)
-            if written is None:
-                return self._submit(prefix + body, destinations, data_bytes, lifetime_ns)
-        if destinations & self._me_bit:  # local readers do not wait for the end of the burst
-            now, number, stamp = coalescer.written_at, written.number, written.stamp
-            own = Delivered(self._me, number, stamp, now, prefix + body, destinations, 0)
-            self._hand_on(own, now)
-        return written
-
-    def write_many(
-        self,
-        outlet: Outlet,
-        data: Sequence[bytes],
-        lengths: Sequence[int],
-        lifetime_ns: int | None = None,
-    ) -> list[Written]:
-        """Multicast data of these lengths in as few messages as hold them, as `write` does."""
-        destinations = self._admit(outlet, max(lengths) if self.channel.full else 0, len(data))
-        if not destinations:
-            return []
-        self._bursts.seal()
-        written = []
-        for run in cut(lengths, self._batch_bytes()):
-            payload = pack(outlet.batch_prefix, data[run], lengths[run])
-            data_bytes = sum(lengths[run])
-            large = len(payload) > OWN_DATAGRAM_BYTES
-            written.append(
-                self._submit(
-                    payload, destinations, data_bytes, lifetime_ns, large, len(lengths[run])
-                )
-            )
-        return written
-
-    def write_envelope(self, outlet: Outlet, envelope: Envelope) -> Written | None:
-        """Send one envelope with the order's lifetime."""
-        body = MARK + encode_envelopes((envelope,))
-        return self._write(outlet, outlet.batch_prefix, body, len(envelope.data), None)
-
     def write_envelopes(
         self, outlet: Outlet, envelopes: Sequence[Envelope], lifetime_ns: int | None = None
     ) -> list[tuple[Written, int]]:
-        """Send envelopes as `write_many` does; return each message with its sample count."""
-        if len(envelopes) == 1:
-            ((body, _, size),) = pack_envelopes(envelopes, 0)
-            written = self._write(outlet, outlet.batch_prefix, body, size, lifetime_ns)
-            return [] if written is None else [(written, 1)]
-        destinations = self._admit(outlet, max(each.size for each in envelopes), len(envelopes))
-        if not destinations:
-            return []
-        self._bursts.seal()
-        prefix = outlet.batch_prefix
-        return [
-            (self._submit(prefix + body, destinations, size, lifetime_ns, samples=count), count)
-            for body, count, size in pack_envelopes(envelopes, self._batch_bytes())
-        ]
+        """Send samples in as few messages as hold them; return each with its sample count."""
+        return self._bursts.write_many(outlet, envelopes, lifetime_ns)
 
-    def _batch_bytes(self) -> int:
-        fit = self.channel.fit or DATA_BYTES_MAX  # without peers no datagram limits it
-        return fit - min(CONTROL_BYTES, fit // 8)
-
-    def _admit(self, outlet: Outlet, size: int, samples: int) -> Destinations:
+    def admit(self, outlet: Outlet, size: int, samples: int) -> Destinations:
         """Count samples of up to `size` bytes and return their destinations, or raise."""
         if self._failure is not None:
             self._raise_failure()
@@ -343,42 +241,70 @@ class Domain(TopicDomain):
         outlet.samples += samples
         return destinations
 
-    def _submit(
-        self,
-        payload: bytes,
-        destinations: Destinations,
-        data_bytes: int,
-        lifetime_ns: int | None,
-        at_once: bool = False,
-        samples: int = 1,
-    ) -> Written:
-        self._writing, self._writing_lifetime_ns = payload, lifetime_ns
-        command = Multicast(payload, destinations, lifetime_ns)
-        self._host.submit(
-            command, begun=True, lifetime_ns=lifetime_ns, samples=samples, at_once=at_once
-        )
-        sent, self._sent, self._writing = self._sent, None, b""
-        assert sent is not None, "the core did not say what it sent"
-        copies = destinations.bit_count()
-        count_written(self._counters, 1, copies, data_bytes)
-        return Written(sent.number, sent.stamp, copies)
+    def burst_bytes(self, destinations: Destinations, lifetime_ns: int | None) -> int:
+        """Return how large a burst to these members should be."""
+        fit = self.channel.burst_bytes(destinations, lifetime_ns) or LARGE_BYTES
+        return fit - min(CONTROL_BYTES, fit // 8)
 
-    def _submit_burst(self, command: Burst | Multicast, now: Instant, data_bytes: int) -> None:
-        count = command.count if isinstance(command, Burst) else 1
-        count_written(self._counters, count, command.destinations.bit_count(), data_bytes)
-        self._writing, self._sealing = command.payload, True
-        large = len(command.payload) > OWN_DATAGRAM_BYTES
+    def submit(
+        self,
+        parts: list[bytes],
+        destinations: Destinations,
+        counts: tuple[int, int, int],
+        times: tuple[Instant, Instant],
+        lifetime_ns: int | None,
+        at_once: bool,
+    ) -> Sent:
+        """Order and send a burst; see `Carrier`."""
+        messages, samples, data_bytes = counts
+        if samples == 1 and data_bytes > LARGE_BYTES and self._gathers and self._coalesces:
+            payload: bytes = Gathered(b"".join(parts[:-1]), parts[-1])
+        else:
+            payload = b"".join(parts)
+        command: OrderingCommand
+        if messages == 1:
+            command = Multicast(payload, destinations, lifetime_ns)
+        else:
+            command = Burst(payload, destinations, messages, times[1])
+        self._writing, self._writing_lifetime_ns = payload, lifetime_ns
         try:
-            self._host.submit(command, begun=True, now=now, samples=count, at_once=large)
-        except Exception as error:  # the writes have returned, so a later call must raise
-            self._failed_copies += count * (command.destinations & ~self._me_bit).bit_count()
-            self._failure = LocalProtocolError(
-                f"{count} messages written earlier in {self.order.label} could not be sent: {error}"
+            self._host.submit(
+                command,
+                begun=True,
+                lifetime_ns=lifetime_ns,
+                now=times[0],
+                samples=samples,
+                at_once=at_once,
             )
-            self._failure.__cause__ = error
-            _LOG.error("%s", self._failure)
         finally:
-            self._sealing = False
+            sent, self._sent, self._writing = self._sent, None, b""
+        assert sent is not None, "the core did not say what it sent"
+        count_written(self._counters, messages, destinations.bit_count(), data_bytes)
+        return sent
+
+    def failed(self, destinations: Destinations, samples: int, error: Exception) -> None:
+        """Make the next call raise, because the writes of this burst have already returned."""
+        self._backpressure.fail(members_of(destinations & ~(1 << self._me)), samples)
+        self._failure = LocalProtocolError(
+            f"{samples} messages written earlier in {self.order.label} could not be sent: {error}"
+        )
+        self._failure.__cause__ = error
+        _LOG.error("%s", self._failure)
+
+    def deliver_own(self, outlet: Outlet, envelopes: Sequence[Envelope], written: Written) -> None:
+        """Pass a message to this participant's readers, ahead of its burst."""
+        self._counters.delivered += 1
+        me, stamp = self._me, written.stamp
+        route = route_of(outlet.prefix, me, self._routes.get(me, {}).get, self._route_by_name)
+        if route is None:
+            self._counters.unclaimed += 1
+            return
+        now = max(stamp, self.clock.now())
+        samples = samples_of(envelopes, route[0], self.members[me], written.number, stamp, now, now)
+        if self.causal and envelopes[0].meta is not None:
+            observe(self.past, samples)
+        for reader in route[1]:
+            reader.put(samples)
 
     def _raise_failure(self) -> None:
         if self._failure is not None:
@@ -400,9 +326,17 @@ class Domain(TopicDomain):
         self._backpressure.report()
         await self.channel.drain(empty=True)
 
-    def raise_dropped(self) -> None:
-        """Raise MessagesDroppedError if slow members were skipped since the last call."""
-        self._backpressure.raise_dropped()
+    @property
+    def unacknowledged(self) -> str:
+        """Describe what `sent` waits for."""
+        lanes = self.channel._lanes.items()
+        waiting = [peer for peer, lane in lanes if lane.outbound.backlog or lane.outbound.unsettled]
+        names = ", ".join(self.members[peer] for peer in waiting)
+        return f"{super().unacknowledged} by {names}" if names else super().unacknowledged
+
+    def take_losses(self) -> Losses:
+        """Return the samples that have missed a destination since the last call."""
+        return self._backpressure.take_losses()
 
     def trace_gone(self, member: ProcessId) -> None:
         """Record that this member was killed: it cannot say so itself."""
@@ -434,147 +368,97 @@ class Domain(TopicDomain):
     # What the core says.
 
     def _tell(self, indication: OrderingIndication) -> None:
-        if isinstance(indication, Delivered):
-            payload = indication.payload
-        elif isinstance(indication, Sent):
-            payload = self._writing
-        else:
-            payload = getattr(self._host.receiving, "payload", b"")
-        now = self._host.now
-        if payload[:2] != bursts.MARK or (self._sealing and self._tracer is None):
-            self._tell_one(indication, len(payload), now)
-            return
         try:
-            if isinstance(indication, Delivered) and self._hand_on_whole(indication, now):
-                return
-            parts = bursts.split(indication, payload, self._lifetime_ns)
-        except RemoteProtocolError:
-            self._counters.malformed += 1
-            return
-        for part, size in parts:
-            self._tell_one(part, size, min(now, part.stamp) if isinstance(part, Sent) else now)
-
-    def _tell_one(self, indication: OrderingIndication, payload_bytes: int, now: Instant) -> None:
-        # A traced timeline never goes back, whatever the loop's readings of the clock did.
-        if now < self._traced_at:
-            now = self._traced_at
-        else:
-            self._traced_at = now
-        if isinstance(indication, Delivered):
-            if self._tracer is not None:
-                self._tracer.deliver(
-                    now,
-                    indication.source,
-                    indication.number,
-                    indication.stamp,
-                    indication.arrived,
-                    indication.control_bytes,
-                    payload_bytes,
-                )
-            if not self._sealing:  # else `_write` has served the local readers
-                self._hand_on(indication, now)
-        elif isinstance(indication, Sent):
-            self._sent = indication
-            self._counters.control_bytes += indication.control_bytes
-            if self._tracer is not None:
-                self._tracer.send(
-                    now,
-                    indication.number,
-                    indication.stamp,
-                    indication.destinations,
-                    indication.control_bytes,
-                    payload_bytes,
-                    self._writing_lifetime_ns,
-                )
-        else:
-            self._discarded(indication, now)
-
-    def _hand_on_whole(self, burst: Delivered, now: Instant) -> bool:
-        """Deliver a burst in one step if it is untraced, timely, and plain data of one topic."""
-        if self._tracer is not None or self._senders.former(burst.source, burst.arrived):
-            return False
-        run = SampleRun(burst, self.members[burst.source], now)
-        route = self._routes.get(burst.source, {}).get(run.header >> 1)
-        late = self._lifetime_ns is not None and run.stamp + self._lifetime_ns < burst.arrived
-        if route is None or run.header & 1 or late:
-            return False
-        self._counters.delivered += run.left
-        run.topic, readers = route
-        self._put_run(run, readers)
-        return True
-
-    def _put_run(self, run: SampleRun, readers: Sequence[Receiver]) -> None:
-        count = run.left
-        if len(readers) == 1 and isinstance(readers[0], Reader):
-            readers[0].put_run(run)
-        else:
-            samples = run.rest()
-            for reader in readers:
-                reader.put(samples)
-        cost_ns = SAMPLE_NS
-        for reader in readers:
-            if isinstance(reader, Reader) and reader.crowded:
-                cost_ns = CROWDED_SAMPLE_NS
-        self._shorten_drain(count * cost_ns)
-
-    def _hand_on(self, delivered: Delivered, now: Instant) -> None:
-        self._counters.delivered += 1
-        source, payload = delivered.source, delivered.payload
-        former = self._senders.former(source, delivered.arrived)
-        name = self.members[source] if former is None else former.name
-        if type(payload) is not bytes and payload[0] & 1:  # see `payload_of`
-            payload = bytes(payload)
-        try:
-            # One byte as a rule, read here: every message passes.
-            head, at = (payload[0], 1) if payload and payload[0] < 0x80 else read_varint(payload, 0)
-            routes = self._routes.get(source)
-            route = None if routes is None else routes.get(head >> 1)
-            if at == 2 and payload[:2] == NAMED:
-                topic, durability, at = read_name(payload)
-                head, at = read_varint(payload, at)
-                route = self.matching.route_by_name(source, self.key, topic, durability)
-            if former is not None:
-                named = payload[:2] == NAMED and name == self.members[source]
-                route = former.route(head >> 1) or (route if named else None)
-            if route is None:
-                self._counters.unclaimed += 1
-                return
-            data = batch = None
-            if not head & 1:
-                data = payload[at:] if type(payload) is bytes else bytes(payload[at:])
-            elif payload.startswith(MARK, at):
-                envelopes = unpack_envelopes(payload, at)
+            if isinstance(indication, Delivered):
+                self._delivered(indication)
+            elif isinstance(indication, Sent):
+                self._sent = indication
+                self._counters.control_bytes += indication.control_bytes
+                if self._tracer is not None:
+                    self._account(indication, self._writing)
             else:
-                lengths, at = batch = read_lengths(payload, at)
-                if len(lengths) == 1:
-                    data = payload[at:]
+                # Only cores with one message per PDU discard one that has been waiting.
+                payload = getattr(self._host.receiving, "payload", b"")
+                received = len(payload) == indication.payload_bytes > 0
+                self._account(indication, payload if received else None)
         except RemoteProtocolError:
             self._counters.malformed += 1
-            return
-        topic, readers = route
-        number, stamp = delivered.number, delivered.stamp
-        arrived, own = delivered.arrived, delivered.lifetime_ns
-        if own is not None:
-            own = handed_over_within_ns(own)
-        if data is not None:
-            samples = [Sample(topic, data, name, number, stamp, arrived, now, 0, 0, own)]
-        elif batch is None:
-            samples = samples_of(envelopes, topic, name, number, stamp, arrived, now, own)
-            if self.causal:
-                observe(self.past, samples)
-        else:
-            run = SampleRun(delivered, name, now, batch)
-            run.topic, run.lifetime_ns = topic, own
-            self._put_run(run, readers)
-            return
-        for reader in readers:
-            reader.put(samples)
 
-    def _discarded(self, discarded: Discarded, now: int) -> None:
+    def _delivered(self, burst: Delivered) -> None:
+        source, lifetime_ns = burst.source, self._lifetime_ns
+        if source == self._me and self._coalesces:  # `deliver_own` has served the readers
+            if self._tracer is not None:
+                self._account(burst, burst.payload)
+            return
+        name, by_number, by_name = (
+            self.members[source],
+            self._routes.get(source, {}).get,
+            self._route_by_name,
+        )
+        if (former := self._senders.former(source, burst.arrived)) is not None:
+            name, by_number = former.name, former.route
+            by_name = partial(self._former_route_by_name, former)
+        delivery = Delivery(
+            burst,
+            name,
+            max(self._host.now, self._traced_at),
+            None if burst.lifetime_ns is None else handed_over_within_ns(burst.lifetime_ns),
+            0 if lifetime_ns is None else min(burst.stamp, burst.arrived - lifetime_ns),
+            by_number,
+            by_name,
+        )
+        if delivery.late or self._tracer is not None:
+            self._account(burst, burst.payload)
+        self._counters.delivered += delivery.delivered
+        self._counters.unclaimed += delivery.unclaimed
+        if delivery.labelled and self.causal:
+            observe(self.past, delivery.labelled)
+        cost_ns = 0
+        for reader, samples in delivery.samples.items():
+            if samples:
+                reader.put(samples)
+                crowded = len(samples) > 1 and getattr(reader, "crowded", False)
+                cost_ns += len(samples) * (CROWDED_SAMPLE_NS if crowded else SAMPLE_NS)
+        self._shorten_drain(cost_ns)
+
+    def _route_by_name(self, source: int, name: str, durability: int, _: int) -> Route | None:
+        return self.matching.route_by_name(source, self.key, name, durability)
+
+    def _former_route_by_name(
+        self, former: Former, source: int, name: str, durability: int, number: int
+    ) -> Route | None:
+        route = former.route(number)
+        if route is None and former.name == self.members[source]:
+            return self._route_by_name(source, name, durability, number)
+        return route
+
+    def _account(self, whole: OrderingIndication, payload: bytes | None) -> None:
+        """Trace each message of a burst, and count those that are not delivered."""
+        if payload is None or isinstance(payload, Gathered):
+            size = len(payload.body) if payload else cast(Discarded, whole).payload_bytes
+            parts = [(whole, size, 1)]
+        else:
+            messages = bursts.messages_of(payload, whole.stamp)
+            parts = bursts.split(whole, messages, self._lifetime_ns)
+        tracer = self._tracer
+        for part, size, samples in parts:
+            now = min(self._host.now, part.stamp) if isinstance(part, Sent) else self._host.now
+            # A traced timeline never goes back, whatever the loop's readings of the clock did.
+            self._traced_at = now = max(now, self._traced_at)
+            number, stamp, control = part.number, part.stamp, part.control_bytes
+            if isinstance(part, Discarded):
+                self._discarded(part, samples, now)
+            elif tracer is not None and isinstance(part, Delivered):
+                tracer.deliver(now, part.source, number, stamp, part.arrived, control, size)
+            elif tracer is not None and isinstance(part, Sent):
+                own_ns = self._writing_lifetime_ns
+                tracer.send(now, number, stamp, part.destinations, control, size, own_ns)
+
+    def _discarded(self, discarded: Discarded, samples: int, now: int) -> None:
         counters = self._counters
         if discarded.reason is not DiscardReason.DUPLICATE:
             former = self._senders.former(discarded.source, discarded.arrived)
-            self._missed(discarded.source, self._samples_in(discarded), former)
+            self._missed(discarded.source, samples, former)
         match discarded.reason:
             case DiscardReason.LATE | DiscardReason.EXPIRED:
                 counters.late += 1
@@ -596,21 +480,6 @@ class Domain(TopicDomain):
                 discarded.control_bytes,
                 discarded.payload_bytes,
             )
-
-    def _samples_in(self, discarded: Discarded) -> int:
-        """Count the samples of a batch that is discarded on arrival; 1 for anything else."""
-        payload = getattr(self._host.receiving, "payload", b"")
-        if len(payload) != discarded.payload_bytes:
-            return 1
-        try:
-            at = read_name(bytes(payload))[2] if payload[:2] == NAMED else 0
-            head, at = read_varint(payload, at)
-            if not head & 1:
-                return 1
-            payload = bytes(payload)
-            return len((unpack_envelopes if payload.startswith(MARK, at) else unpack)(payload, at))
-        except RemoteProtocolError:
-            return 1
 
     def _missed(self, source: ProcessId, samples: int, former: Former | None = None) -> None:
         _, name, routes = former or (0, self.members[source], self._routes.get(source, {}))

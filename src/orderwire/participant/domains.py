@@ -70,6 +70,10 @@ class Domains:
     def __iter__(self) -> Iterator[TopicDomain]:
         return iter([*self._domains.values(), *self._lost])
 
+    def current(self) -> list[TopicDomain]:
+        """Return the domains that have not been replaced."""
+        return list(self._domains.values())
+
     def of(self, order: Order) -> TopicDomain:
         """Return the domain of this order, opened if need be.  Raises LocalProtocolError."""
         domain = self._domains.get(order.key)
@@ -160,12 +164,12 @@ class Domains:
 
     async def sent(self) -> None:
         """Wait until nothing written is under way.  Raises LocalProtocolError of a lost group."""
-        for domain in list(self._domains.values()):
+        for domain in self.current():
             await domain.sent()
 
     async def settle(self) -> None:
         """`sent`, of those that can."""
-        for domain in list(self._domains.values()):
+        for domain in self.current():
             if not domain.lost:
                 try:
                     await domain.sent()

@@ -10,7 +10,7 @@ import msgspec
 
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import Input, InputsHeader, ProcessId, write_input
-from orderwire.kernel.inputs import BURSTS_VERSION
+from orderwire.kernel.inputs import PARTICIPANT_VERSION
 from orderwire.kernel.paths import local_path
 from orderwire.ordering.settings import OrderingSettings
 
@@ -44,7 +44,7 @@ class InputRecorder:
         file = self._create(quote(f"{self._member}-{label}", safe=" "))
         self._files.append(file)
         header = InputsHeader(
-            version=BURSTS_VERSION,
+            version=PARTICIPANT_VERSION,
             family=FAMILY,
             protocol=algorithm,
             me=me,

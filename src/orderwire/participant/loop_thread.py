@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import ClosedError, LocalProtocolError
+from orderwire.participant.shared_loop import SharedLoop
 
 T = TypeVar("T")
 
@@ -54,13 +55,17 @@ class LoopThread:
                 )
             self.ident = get_ident()  # the application has moved the loop to this thread
 
-    def run(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Await `function()` on the loop and block until it ends. Ctrl-C cancels it."""
+    def require_guest(self) -> None:
+        """Raise LocalProtocolError if the caller may not block: on the loop, or after a fork."""
         if self.is_current():
             raise LocalProtocolError(
                 "a blocking call on the participant's event loop would deadlock; call it from "
                 "another thread, or use the asyncio API's writer.write()"
             )
+
+    def run(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Await `function()` on the loop and block until it ends. Ctrl-C cancels it."""
+        self.require_guest()
         outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
         task: asyncio.Task[None] | None = None
 
@@ -98,6 +103,14 @@ class LoopThread:
             if not outcome.done():
                 self.post(lambda: task and task.cancel())
 
+    def call(self, function: Callable[[], T]) -> T:
+        """Call a non-blocking function on the loop, from any thread."""
+
+        async def call() -> T:
+            return function()
+
+        return function() if self.is_current() else self.run(call)
+
     def refuse_calls(self) -> None:
         """Fail further `run` calls on this loop, which is about to close."""
         _STOPPING.add(self.loop)
@@ -108,9 +121,9 @@ class LoopThread:
             self.loop.call_soon_threadsafe(function)
 
 
-def new_private_loop() -> asyncio.AbstractEventLoop:
+def new_private_loop() -> SharedLoop:
     """Return an event loop for a background thread. A forked child releases its descriptors."""
-    loop = asyncio.new_event_loop()
+    loop = SharedLoop()
     for name in ("_selector", "_ssock", "_csock"):  # asyncio has no public access to them
         if hasattr(owned := getattr(loop, name, None), "fileno"):
             close_on_fork(owned)

@@ -40,6 +40,7 @@ from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
 from orderwire.participant.durability import Durability, Persistent, Start, TransientLocal
 from orderwire.participant.exits import Unclosed, flush_at_exit
+from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
@@ -623,27 +624,39 @@ class Participant(Finding, Requesting):
             self._transfers.add_reader(reader)
         return reader
 
-    async def flush(self, timeout_s: float | None = None) -> None:
+    async def flush(
+        self, timeout_s: float | None = None, *, strict: bool = False
+    ) -> dict[str, int]:
         """Wait until each message written so far has reached every destination or been dropped.
 
         Then wait, with the same timeout, until the log has acknowledged all persistent samples.
 
         Args:
             timeout_s: Timeout in seconds, or `None` to wait indefinitely.
+            strict: As for `Writer.flush`.
+
+        Returns:
+            As for `Writer.flush`, over all ordering domains.
 
         Raises:
-            TimeoutError: The timeout expired.
+            TimeoutError: The timeout expired. The message names what is pending.
             MessagesDroppedError: As for `Writer.flush`.
             ClosedError: The participant is not open.
             MembershipLostError: The participant was excluded from its discovery domain or a group.
         """
         domains = self._opened_domains()
-        async with asyncio.timeout(timeout_s):
-            await domains.sent()
-            await self._transfers.sent()
+        waiting = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                for waiting in domains.current():
+                    await waiting.sent()
+                waiting = None
+                await self._transfers.sent()
+        except TimeoutError:
+            pending = waiting.unacknowledged if waiting else "histories are still being sent"
+            raise TimeoutError(f"after {timeout_s} s, {pending}") from None
         await self._persistent.flush(timeout_s)
-        for domain in domains:
-            domain.raise_dropped()
+        return report_losses([domain.take_losses() for domain in domains], strict)
 
     async def drain(self, timeout_s: float | None = None) -> None:
         """Flush, then wait until the queues of all local readers are empty.
@@ -658,10 +671,17 @@ class Participant(Finding, Requesting):
             TimeoutError: The timeout expired, for example because a reader is not being read.
             LocalProtocolError: As for `flush`.
         """
-        async with asyncio.timeout(timeout_s):
-            await self.flush()
-            for reader in list(self._readers):
-                await (reader.stopped() if reader.closed else reader.drain())
+        began = self._owner.loop.time() if self._endpoint is not None else 0.0
+        await self.flush(timeout_s)
+        for reader in list(self._readers):
+            try:
+                async with asyncio.timeout_at(None if timeout_s is None else began + timeout_s):
+                    await (reader.stopped() if reader.closed else reader.drain())
+            except TimeoutError:
+                raise TimeoutError(
+                    f"after {timeout_s} s, the reader of {reader.pattern.text!r} still has "
+                    f"{reader.pending} samples queued; read them, or close the reader"
+                ) from None
         if self._drops is not None:
             self._drops.look()
 

@@ -4,33 +4,28 @@ import asyncio
 import contextlib
 import inspect
 import logging
-import math
+import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from functools import partial
-from threading import Lock, get_ident
+from threading import Lock, Thread, get_ident
 from typing import Any, Protocol, Self
 
 from msgspec.structs import replace
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.kernel import (
-    NS_PER_S,
-    NS_PER_US,
-    ClosedError,
-    LocalProtocolError,
-    MembershipLostError,
-)
-from orderwire.participant.bursts.receiving import QueueHead, SampleRun, data_bytes
+from orderwire.kernel import NS_PER_S, ClosedError, LocalProtocolError, MembershipLostError
+from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
+from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
+from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import VOLATILE
-from orderwire.participant.flow.gaps import ReaderGaps
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import Order
-from orderwire.participant.samples import MemberChange, ReaderCounters, Sample
+from orderwire.participant.samples import MemberChange, Sample
+from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.topics import Decode, Pattern
 
 _LOG = logging.getLogger(__name__)
@@ -47,10 +42,8 @@ Counting samples would not do: a flood brings more of them in one turn than any 
 """
 FULL_TURN_S = 0.05
 """The same while the queue is more than half full: what comes meanwhile waits in the kernel."""
-
-RUN_SAMPLES_MAX = 16
-"""Samples between two looks at the clock, while callbacks return quickly."""
-RUN_NS = 50 * NS_PER_US
+PROGRESS_S = 0.001
+"""A blocking participant waits for a thread with such a queue if it takes a sample this often."""
 
 EXPIRY_PAUSE_S = 0.05
 """How often those who wait for an empty queue look whether something in it has expired."""
@@ -89,7 +82,7 @@ class ReaderDomain(Protocol):
         """Remove a closed reader."""
 
 
-class Reader:
+class Reader(ReaderBase):
     """Receives the topics that match a pattern. Create it with `Participant.reader`.
 
     Consume samples with `async for sample in reader`, `read` or a callback. They arrive in the
@@ -108,7 +101,6 @@ class Reader:
     durability = VOLATILE
     """Internal: rank of the requested durability."""
 
-    _persistent = False
     _lost_error: type[Exception] = MembershipLostError
 
     def __init__(
@@ -125,46 +117,35 @@ class Reader:
         overflow: Overflow,
         queue_bytes_max: int = QUEUE_BYTES_MAX,
     ) -> None:
+        super().__init__(
+            domain.clock, domain.order.lifetime_ns, decode, queue_samples_max, queue_bytes_max
+        )
         self.pattern = pattern
-        self.counters = ReaderCounters()
         self.closed = False
         self._lost = ""
         self._domain = domain
-        self._clock = domain.clock
-        self._lifetime_ns = domain.order.lifetime_ns
-        self._decode = decode
         self._callback = callback
         self._on_error = on_error
         self._own = own
-        self._limit = queue_samples_max
         self._overflow = overflow
-        self._bytes_max = queue_bytes_max
-        self._head = QueueHead(self.counters, self._clock, self._lifetime_ns)
-        self._bytes_in = 0
-        """Updated by the loop. Less the consumer's `_head.bytes_out`, it is what is queued."""
-        self._taking = Lock()
-        """Keeps a callback thread from taking the sample that `expire` is examining."""
         self._needs_sweep = self._lifetime_ns is not None
         self._abandoned = False
         self._owner = LoopThread()
         self._wants_changes = False
-        self._gaps_told = 0
-        self._gaps = ReaderGaps()
         self._drop_told_at = self._expiry_told_at = 1
         self._turn_ends = 0.0
         self._waiter: asyncio.Future[None] | None = None
-        self._idle: list[asyncio.Future[None]] = []
+        self._sleepers: deque[Lock] = deque()
+        """Each blocks a thread that waits for a sample."""
+        self._idle: asyncio.Future[None] | None = None
         self._matched: list[tuple[int, asyncio.Future[None]]] = []
-        self._loop = asyncio.get_running_loop()
+        self._loop = loop = asyncio.get_running_loop()
+        self._shared = loop if isinstance(loop, SharedLoop) else None
         self._pumping = False
         self._task: asyncio.Task[None] | None = None
-        self._thread = ThreadPoolExecutor(1, "orderwire-reader") if in_thread else None
+        self._in_thread = in_thread
+        self._thread: Thread | None = None
         self._awaits = callback is not None and _is_coroutine_function(callback)
-
-    @property
-    def _queue(self) -> deque[Any]:
-        """Samples, and between them changes of the members, where they are wanted."""
-        return self._head.items()
 
     def __del__(self) -> None:
         self.counters.abandoned += sum(isinstance(each, Sample) for each in self._queue)
@@ -174,7 +155,7 @@ class Reader:
     @property
     def pending(self) -> int:
         """Number of queued samples."""
-        return self._head.size()
+        return len(self._queue)
 
     @property
     def matched(self) -> int:
@@ -233,13 +214,14 @@ class Reader:
         """
         if get_ident() != self._owner.ident:
             self._owner.check()
-        if self._loop.time() > self._turn_ends:
+        if self._queue and self._loop.time() > self._turn_ends:
             await asyncio.sleep(0)
             self._turn_ends = self._loop.time() + self._turn_s()
         while True:
-            sample: Sample | None = self._head.take() or self._next()
+            sample: Sample | None = self._next()
             if sample is not None:
                 return sample
+            self._tell_idle()
             if self._lost:
                 raise self._lost_error(self._lost)
             if self.closed:
@@ -265,7 +247,7 @@ class Reader:
                 f"the reader of {self.pattern.text!r} has no membership events: events() requires "
                 "SelectiveTotal()"
             )
-        self._wants_changes, self._head.plain = True, False
+        self._wants_changes = True
         return self._events()
 
     async def _events(self) -> AsyncIterator[Sample | MemberChange]:
@@ -286,16 +268,18 @@ class Reader:
             LocalProtocolError: The reader has a callback, or another task is waiting on it.
         """
         self._refuse_mixed_use()
+        sample: Sample | None
+        if self._loop.time() <= self._turn_ends and (sample := self._next()) is not None:
+            return sample
         try:
+            if timeout_s is None:
+                return await self.__anext__()
             async with asyncio.timeout(timeout_s):
                 return await self.__anext__()
         except TimeoutError:
-            problem = f"no sample on {self.pattern.text!r} within {timeout_s} s"
-            raise TimeoutError("; ".join([problem, *self.obstacles])) from None
+            raise self._timed_out(timeout_s) from None
         except StopAsyncIteration:
-            raise ClosedError(
-                f"the reader of {self.pattern.text!r} is closed and its queue is empty"
-            ) from None
+            raise self._exhausted() from None
 
     def read_nowait(self) -> Sample | None:
         """Return the next sample, or `None` if the queue is empty.
@@ -304,8 +288,40 @@ class Reader:
             LocalProtocolError: The reader has a callback.
         """
         self._refuse_mixed_use()
-        sample: Sample | None = self._head.take() or self._next()
+        sample: Sample | None = self._next()
+        if not self._queue:
+            self._tell_idle()
         return sample
+
+    def take_nowait(self) -> Sample | None:
+        """Internal: `read_nowait` for any thread."""
+        if self._callback is not None or self._owner.ident is None:
+            self._owner.call(self._refuse_mixed_use)
+        sample: Sample | None = self._next_in_thread()
+        return sample
+
+    def take(self, timeout_s: float | None) -> Sample:
+        """Internal: `read` for any thread but the event loop's. It blocks that thread."""
+        sample: Sample | None = self.take_nowait()
+        if sample is not None:
+            return sample
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        while True:
+            closed = self.closed  # read first: samples may be queued until it is set
+            if (sample := self._next_in_thread()) is not None:
+                return sample
+            if closed:
+                raise self._lost_error(self._lost) if self._lost else self._exhausted()
+            if not self._sleep(deadline):
+                timed_out = partial(self._timed_out, timeout_s)
+                raise self._shared.visit(timed_out) if self._shared else self._owner.call(timed_out)
+
+    def _timed_out(self, timeout_s: float | None) -> TimeoutError:
+        problem = f"no sample on {self.pattern.text!r} within {timeout_s} s"
+        return TimeoutError("; ".join([problem, *self.obstacles]))
+
+    def _exhausted(self) -> ClosedError:
+        return ClosedError(f"the reader of {self.pattern.text!r} is closed and its queue is empty")
 
     async def wait_replayed(self, timeout_s: float | None = None) -> None:
         """Wait until a persistent reader has queued all records that preceded it in the log.
@@ -343,13 +359,16 @@ class Reader:
     async def drain(self) -> None:
         """Wait until every queued sample has been consumed, has expired or has been dropped."""
         self._owner.check()
-        self.expire()
-        while self._queue or self._pumping:
-            idle = self._loop.create_future()
-            self._idle.append(idle)
-            while not idle.done():
+        while True:
+            if self._idle is None:  # before the test, so that a thread cannot finish unnoticed
+                self._idle = self._loop.create_future()
+            idle = self._idle
+            self.expire()
+            self._tell_idle()
+            if not idle.done():
                 await asyncio.wait([idle], timeout=EXPIRY_PAUSE_S)
-                self.expire()
+            if idle.done() and not (self._queue or self._pumping):
+                return
 
     def close(self) -> None:
         """Unsubscribe. Queued samples can still be read, or are passed to the callback."""
@@ -361,8 +380,6 @@ class Reader:
             self._wake()
             for _, waiter in self._matched:
                 waiter.cancel()
-            if self._thread is not None and not self._pumping:
-                self._thread.shutdown(wait=False)
 
     def lose(self, why: str) -> None:
         """Internal: close the reader and fail waiting calls with `MembershipLostError(why)`."""
@@ -423,57 +440,29 @@ class Reader:
                     waiter.set_result(None)
             self._matched = [entry for entry in self._matched if not entry[1].done()]
 
-    def put(self, samples: Sequence[Sample]) -> None:
-        """Internal: queue samples that the ordering protocol has delivered."""
-        queue = self._head.items()
-        self.counters.delivered += len(samples)
-        bytes_in = self._bytes_in + data_bytes(samples)
-        if (
-            len(queue) + len(samples) <= self._limit
-            and bytes_in - self._head.bytes_out <= self._bytes_max
-        ) or self._overflow is Overflow.HOLD:
-            self._bytes_in = bytes_in
-            queue.extend(samples)
-        else:
-            for sample in samples:
-                self._put_tightly(sample)
-        self._notify()
-
-    def put_run(self, run: SampleRun) -> None:
-        """Internal: like `put`, without creating the samples yet if that is possible."""
-        head = self._head
-        if (
-            type(self).put is Reader.put
-            and self._thread is None
-            and head.size() + run.left <= self._limit
-            and self._bytes_in + run.data_bytes - head.bytes_out <= self._bytes_max
-        ):
-            self.counters.delivered += run.left
-            self._bytes_in += run.data_bytes
-            head.add(run)
-            self._notify()
-        else:
-            self.put(run.rest())
-
     @property
     def crowded(self) -> bool:
         """Internal: whether the queue is more than half full."""
-        return 2 * self._head.size() > self._limit
+        return 2 * len(self._queue) > self._limit
 
     def _notify(self) -> None:
         if self._needs_sweep:
             self._schedule_sweep()
-        if self._callback is not None:
+        if self._callback is not None and not self._in_thread:
             if not self._pumping:
                 self._pumping = True
                 self._domain.call_soon(self._pump)
-        elif self._waiter is not None:
-            self._wake()
+            return
+        if self._in_thread and self._thread is None:
+            self._start_thread()
+        self._wake()
+        if self._shared is not None and self.crowded and not self._persistent:
+            self._shared.pause_with(self._wait_for_consumer)
 
     def missed(self, source: str, samples: int, stamp: int, delivered: int) -> None:
         """Internal: report a gap with the source's first sample that has at least these times."""
         self._gaps.add(source, samples, stamp, delivered)
-        self._head.plain = False
+        self._has_gaps = True
 
     def tell_change(self, change: MemberChange) -> None:
         """Internal: queue a membership change if `events` is in use."""
@@ -481,26 +470,31 @@ class Reader:
             self._queue.append(change)
             self._wake()
 
-    def _put_tightly(self, sample: Sample) -> None:
-        """Queue a sample, or drop one, when the queue is full or nearly so."""
-        while self._is_full(len(sample.data)):
+    def _put_tightly(self, samples: Sequence[Sample]) -> None:
+        for sample in samples:
+            if self._overflow is Overflow.HOLD or self._make_room(len(sample.data)):
+                self._bytes_in += len(sample.data)
+                self._queue.append(sample)
+
+    def _make_room(self, size: int) -> bool:
+        """Drop the oldest samples, or count the new one as dropped and return False."""
+        while self._is_full(size):
             by_count = len(self._queue) >= self._limit
             if self._overflow is Overflow.DROP_NEWEST:
                 self._drop(by_count)
-                return
+                return False
             try:
                 self._discard_oldest()
             except IndexError:
                 pass  # a thread has just taken the only one
             else:
                 self._drop(by_count)
-        self._bytes_in += len(sample.data)
-        self._queue.append(sample)
+        return True
 
     def _is_full(self, more_bytes: int) -> bool:
         return bool(self._queue) and (
             len(self._queue) >= self._limit
-            or self._bytes_in - self._head.bytes_out + more_bytes > self._bytes_max
+            or self._bytes_in - self._bytes_out + more_bytes > self._bytes_max
         )
 
     def _discard_oldest(self) -> None:
@@ -510,11 +504,10 @@ class Reader:
 
     def expire(self) -> None:
         """Internal: drop and count expired samples at the front of the queue."""
-        queue, lifetime_ns = self._queue, self._lifetime_ns
-        if lifetime_ns is not None and self._taking.acquire(blocking=False):
+        queue = self._queue
+        if self._lifetime_ns is not None and self._taking.acquire(blocking=False):
             try:
-                now = self._clock.now()
-                while queue and now > _expires(queue[0], lifetime_ns):
+                while queue and self._has_expired(queue[0]):
                     self._discard_oldest()
                     self._expire()
             finally:
@@ -537,7 +530,7 @@ class Reader:
     def _drop(self, by_count: bool) -> None:
         counters = self.counters
         counters.dropped += 1
-        self._head.plain = False
+        self._has_gaps = True
         if counters.dropped == self._drop_told_at:
             self._drop_told_at *= 4
             _LOG.warning(
@@ -551,7 +544,7 @@ class Reader:
     def _expire(self) -> None:
         counters = self.counters
         counters.expired += 1
-        self._head.plain = False
+        self._has_gaps = True
         if counters.expired == self._expiry_told_at:
             self._expiry_told_at *= 4
             _LOG.warning(
@@ -562,44 +555,11 @@ class Reader:
 
     # Handing over.
 
-    def _next(self) -> Any:
-        """Take the next sample that has not expired and can be decoded."""
-        queue, counters = self._queue, self.counters
-        lifetime_ns = self._lifetime_ns
-        while True:
-            try:
-                sample = queue.popleft()
-            except IndexError:
-                self._tell_idle()
-                return None
-            if self._wants_changes and isinstance(sample, MemberChange):
-                return sample
-            self._head.bytes_out += len(sample.data)
-            if lifetime_ns is not None and self._clock.now() > _expires(sample, lifetime_ns):
-                if not self._persistent:
-                    self._expire()
-                    continue
-                sample = replace(sample, replayed=True)
-            if self._decode is not None:
-                data = sample.data
-                try:
-                    sample = replace(sample, data=None if sample.tombstone else self._decode(data))
-                except (Exception, asyncio.CancelledError):
-                    counters.undecodable += 1
-                    _LOG.exception("cannot decode %d bytes of topic %r", len(data), sample.topic)
-                    continue
-            counters.handed_over += 1
-            gaps = counters.dropped + counters.expired + counters.undecodable
-            if self._gaps.pending:
-                self._gaps_told -= self._gaps.take(sample)
-            if gaps != self._gaps_told:
-                lost = sample.dropped_before if self._persistent else 0
-                sample = replace(sample, dropped_before=lost + gaps - self._gaps_told)
-                self._gaps_told = gaps
-            self._head.plain = (
-                self._decode is None and not self._wants_changes and not self._gaps.pending
-            )
-            return sample
+    def _outlived(self, sample: Sample) -> Sample | None:
+        if self._persistent:
+            return replace(sample, replayed=True)
+        self._expire()
+        return None
 
     async def _wait(self) -> None:
         if self._waiter is not None:
@@ -613,16 +573,45 @@ class Reader:
         finally:
             self._waiter = None
 
+    def _sleep(self, deadline: float | None) -> bool:
+        """Block this thread until the queue may have changed; return False at the deadline."""
+        self._owner.require_guest()
+        if self._shared is not None:
+            self._shared.send_held()
+        if self._idle is not None:
+            self._owner.post(self._tell_idle)
+        sleeper = Lock()
+        sleeper.acquire()
+        self._sleepers.append(sleeper)
+        if self._queue or self.closed:
+            return True
+        wait_s = -1.0 if deadline is None else min(max(0.0, deadline - time.monotonic()), 1e6)
+        if sleeper.acquire(timeout=wait_s):
+            return True
+        with contextlib.suppress(ValueError):
+            self._sleepers.remove(sleeper)
+        return deadline is not None and time.monotonic() < deadline
+
     def _wake(self) -> None:
+        while self._sleepers:
+            try:
+                self._sleepers.popleft().release()
+            except IndexError:  # its thread has just timed out
+                break
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
+    def _wait_for_consumer(self) -> None:
+        """Leave input in the socket, where it slows writers down, while a thread catches up."""
+        until, taken = time.monotonic() + FULL_TURN_S, -1
+        while self.crowded and taken != self.counters.handed_over and time.monotonic() < until:
+            taken = self.counters.handed_over
+            time.sleep(PROGRESS_S)
+
     def _tell_idle(self) -> None:
-        if self._idle and not self._pumping:
-            idle, self._idle = self._idle, []
-            for waiter in idle:
-                if not waiter.done():
-                    waiter.set_result(None)
+        if self._idle is not None and not self._queue and not self._pumping:
+            self._idle.set_result(None)
+            self._idle = None
 
     def _refuse_mixed_use(self) -> None:
         if get_ident() != self._owner.ident:
@@ -639,16 +628,6 @@ class Reader:
         """Hand over to the callback, where it belongs."""
         if self._awaits:
             self._start_task(self._pump_awaiting())
-        elif self._thread is not None:
-            try:
-                running = self._loop.run_in_executor(self._thread, self._pump_blocking)
-            except RuntimeError as error:  # the interpreter is exiting, or is out of threads
-                if not self._abandoned:
-                    _LOG.warning("reader of %r is dropping samples: %s", self.pattern.text, error)
-                self.abandon()
-                self._pumped()
-            else:
-                running.add_done_callback(lambda _: self._pumped())
         else:
             pending = None
             try:
@@ -667,7 +646,7 @@ class Reader:
         """Call the callback for one time slice, or until it leaves something to await."""
         callback: Any = self._callback
         until = self._clock.monotonic_ns() + int(self._turn_s() * NS_PER_S)
-        while stop := self._head.call(callback, self._next, until, RUN_SAMPLES_MAX, RUN_NS):
+        while stop := self._call_all(callback, until, False):
             sample, result, error = stop
             pending = self._finish(result, sample) if error is None else self._failed(error, sample)
             if pending is not None:
@@ -678,21 +657,40 @@ class Reader:
         """How long the loop may wait for its turn."""
         return FULL_TURN_S if self.crowded else TURN_S
 
-    def _pump_blocking(self) -> None:
+    def _start_thread(self) -> None:
+        self._thread = Thread(target=self._serve, name="orderwire-reader", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError as error:  # the interpreter is exiting, or is out of threads
+            if not self._abandoned:
+                _LOG.warning("reader of %r is dropping samples: %s", self.pattern.text, error)
+            self._thread = None
+            self.abandon()
+
+    def _serve(self) -> None:
+        """Call the callback in this thread until the reader is closed and its queue is empty."""
+        callback: Any = self._callback
         while True:
-            with self._taking:
-                sample = self._next()
-            if sample is None:
+            closed, self._pumping = self.closed, True
+            while stop := self._call_all(callback, 1 << 62, True):
+                sample, result, error = stop
+                pending = (
+                    self._finish(result, sample) if error is None else self._failed(error, sample)
+                )
+                if pending is not None:
+                    with contextlib.suppress(ClosedError):
+                        self._owner.run(partial(asyncio.ensure_future, pending))
+            self._pumping = False
+            if closed:
+                self._owner.post(self._tell_idle)
                 return
-            if (pending := self._call(sample)) is not None:
-                with contextlib.suppress(ClosedError):
-                    self._owner.run(partial(asyncio.ensure_future, pending))
+            self._sleep(None)
 
     async def _pump_awaiting(self, pending: _Pending | None = None) -> None:
         if pending is not None:
             await pending
         turn_ends = self._loop.time() + self._turn_s()
-        while (sample := self._head.take() or self._next()) is not None:
+        while (sample := self._next()) is not None:
             if (pending := self._call(sample)) is not None:
                 await pending
             if self._loop.time() > turn_ends:
@@ -745,7 +743,7 @@ class Reader:
             self._log_failure("on_error", failure, sample)
 
     def _ends_program(self, error: BaseException) -> bool:
-        return isinstance(error, SystemExit | KeyboardInterrupt) and self._thread is None
+        return isinstance(error, SystemExit | KeyboardInterrupt) and not self._in_thread
 
     def _log_failure(self, what: str, error: BaseException, sample: Sample) -> None:
         if self._ends_program(error):
@@ -761,21 +759,11 @@ class Reader:
         )
 
     def _pumped(self) -> None:
-        if self._head.size():  # something came while the callback was being left
+        if self._queue:  # something came while the callback was being left
             self._loop.call_soon(self._pump)
             return
         self._pumping = False
         self._tell_idle()
-        if self.closed and self._thread is not None:
-            self._thread.shutdown(wait=False)
-
-
-def _expires(sample: Sample, lifetime_ns: int) -> float:
-    """Return the last instant at which a sample may be handed over, in a domain with this Δ."""
-    if sample.replayed:
-        return math.inf
-    own_ns = sample.lifetime_ns
-    return sample.stamp + (lifetime_ns if own_ns is None else own_ns)
 
 
 def _is_coroutine_function(callback: Callback) -> bool:

@@ -16,7 +16,6 @@ import msgspec
 
 from orderwire.aio.net.identity import Identity
 from orderwire.kernel import NS_PER_S
-from orderwire.participant.bursts.receiving import SampleRun
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.control import PERSISTENT, VOLATILE
 from orderwire.participant.drops import COPIES_DROPPED, SAMPLES_DROPPED
@@ -86,20 +85,16 @@ class Report(msgspec.Struct, kw_only=True):
 class _Probe:
     """Records the time and latency of the first sample of each delivery to a reader."""
 
-    def __init__(self, reader: Reader, now: Callable[[], int]) -> None:
+    def __init__(self, reader: Reader) -> None:
         self.latencies: deque[tuple[int, int]] = deque(maxlen=LATENCIES_MAX)
-        record, put, put_run = self.latencies.append, reader.put, reader.put_run
+        record, put = self.latencies.append, reader.put
 
         def probed_put(samples: Sequence[Sample]) -> None:
             if samples and not (first := samples[0]).replayed:
                 record((first.delivered, first.delivered - first.stamp))
             put(samples)
 
-        def probed_put_run(run: SampleRun) -> None:
-            record((delivered := now(), delivered - run.stamp))
-            put_run(run)
-
-        reader.put, reader.put_run = probed_put, probed_put_run  # type: ignore[method-assign]
+        reader.put = probed_put  # type: ignore[method-assign]
 
 
 def _latency(values: Iterable[int]) -> Latency | None:
@@ -199,7 +194,7 @@ class Reporter:
     def _sample(self, reader: Reader) -> list[int]:
         now = self._clocks.clock.now
         if reader not in self._probes:
-            self._probes[reader] = _Probe(reader, now)
+            self._probes[reader] = _Probe(reader)
         since = now() - LATENCY_WINDOW_NS
         return [latency for at, latency in self._probes[reader].latencies if at >= since]
 
@@ -211,4 +206,4 @@ class Reporter:
 
     def _remove(self, readers: list[Reader]) -> None:
         for reader in readers:
-            del self._probes[reader], reader.put, reader.put_run
+            del self._probes[reader], reader.put

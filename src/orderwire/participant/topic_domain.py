@@ -1,16 +1,16 @@
 """What all ordering domains of a participant have in common, whatever carries their messages."""
 
 import asyncio
-import contextlib
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.kernel import ProcessId
-from orderwire.participant.bursts.sending import Shortcut
+from orderwire.participant.bursts.sending import Coalescer
 from orderwire.participant.envelopes import Envelope
-from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.flow.flushing import Losses, report_losses
 from orderwire.participant.matching import Matching, Outlet
 from orderwire.participant.qos import DeltaCausal, Order, Published
 from orderwire.participant.reader import Reader
@@ -29,6 +29,8 @@ class TopicDomain(ABC):
 
     tells_changes = False
     """Whether members enter and leave at a place in the order."""
+    coalescer: Coalescer | None = None
+    """Takes single writes. Without it, they go through `write_envelopes`."""
 
     def __init__(
         self,
@@ -44,8 +46,8 @@ class TopicDomain(ABC):
         self.members = members
         self.clock = clock
         self.matching = matching
-        self.readers: list[Reader] = []
-        self.writers: list[Writer] = []
+        self.readers: dict[Reader, None] = {}
+        self.writers: dict[Writer, None] = {}
         self.histories: dict[int, History] = {}
         """The open writers' histories, by id."""
         self.lost = ""
@@ -87,18 +89,11 @@ class TopicDomain(ABC):
         """Why a topic may have no readers."""
         return f"check that the readers request the same order, {self.key}"
 
-    def shortcut(self, outlet: Outlet, owner: LoopThread) -> Shortcut | None:
-        """Return a faster `write` for consecutive messages, if there is one."""
-        return None
-
-    @abstractmethod
     def write(self, outlet: Outlet, data: bytes, lifetime_ns: int | None = None) -> Written | None:
-        """Multicast to the readers of this outlet.  Raises LocalProtocolError.
+        """`write_envelopes` for one plain payload."""
+        sent = self.write_envelopes(outlet, (Envelope(data),), lifetime_ns)
+        return sent[0][0] if sent else None
 
-        `lifetime_ns`: for so long the order may deliver it, where that is not as usual.
-        """
-
-    @abstractmethod
     def write_many(
         self,
         outlet: Outlet,
@@ -106,18 +101,18 @@ class TopicDomain(ABC):
         lengths: Sequence[int],
         lifetime_ns: int | None = None,
     ) -> list[Written]:
-        """Multicast data of these lengths in as few messages as hold them, as `write` does."""
+        """`write_envelopes` for plain payloads."""
+        envelopes = [Envelope(bytes(each)) for each in data]
+        return [written for written, _ in self.write_envelopes(outlet, envelopes, lifetime_ns)]
 
     @abstractmethod
     def write_envelopes(
         self, outlet: Outlet, envelopes: Sequence[Envelope], lifetime_ns: int | None = None
     ) -> list[tuple[Written, int]]:
-        """Send envelopes as `write_many` does; return each message with its sample count."""
+        """Send samples in as few messages as hold them; return each with its sample count.
 
-    def write_envelope(self, outlet: Outlet, envelope: Envelope) -> Written | None:
-        """Send one envelope with the order's lifetime."""
-        sent = self.write_envelopes(outlet, (envelope,))
-        return sent[0][0] if sent else None
+        `lifetime_ns` replaces the order's. Raises LocalProtocolError.
+        """
 
     @abstractmethod
     async def drain(self, outlet: Outlet | None = None) -> None:
@@ -127,30 +122,32 @@ class TopicDomain(ABC):
     async def sent(self) -> None:
         """Wait until nothing written is under way."""
 
-    async def flush(self, timeout_s: float | None) -> None:
-        """`sent`.  Raises TimeoutError."""
+    async def flush(self, timeout_s: float | None, *, strict: bool = False) -> dict[str, int]:
+        """Await `sent`, then report the losses as `Writer.flush` does."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self.sent()
         except TimeoutError:
-            raise TimeoutError(
-                f"messages written in {self.order.label} are still unacknowledged after "
-                f"{timeout_s} s"
-            ) from None
-        self.raise_dropped()
+            raise TimeoutError(f"after {timeout_s} s, {self.unacknowledged}") from None
+        return report_losses([self.take_losses()], strict)
 
-    def raise_dropped(self) -> None:  # noqa: B027
-        """Raise MessagesDroppedError if slow members were skipped since the last call."""
+    @property
+    def unacknowledged(self) -> str:
+        """Describe what `sent` waits for."""
+        return f"messages written in {self.order.label} are still unacknowledged"
+
+    def take_losses(self) -> Losses:
+        """Return the samples that have missed a destination since the last call."""
+        return Losses(Counter(), Counter())
 
     def add_reader(self, reader: Reader) -> None:
         """Let this reader take part."""
-        self.readers.append(reader)
+        self.readers[reader] = None
         self.matching.add_reader(reader, reader.durability)
 
     def forget_reader(self, reader: Reader) -> None:
         """This reader was closed."""
-        with contextlib.suppress(ValueError):
-            self.readers.remove(reader)
+        self.readers.pop(reader, None)
 
     @abstractmethod
     def trace(

@@ -5,21 +5,17 @@ from collections.abc import Callable, Iterable, Sequence
 from threading import get_ident
 from typing import Any, Protocol, TypeVar
 
-from orderwire.kernel import (
-    BufferFullError,
-    ClosedError,
-    LocalProtocolError,
-    MembershipLostError,
-    MessageTooLargeError,
-    PayloadTypeError,
-)
-from orderwire.participant.bursts.sending import Shortcut, with_shortcut
+from orderwire.kernel import BufferFullError, ClosedError, LocalProtocolError, MembershipLostError
+from orderwire.participant.bursts.sending import Coalescer
+from orderwire.participant.bursts.writing import DATA_BYTES_MAX as DATA_BYTES_MAX
+from orderwire.participant.bursts.writing import WriterBase
 from orderwire.participant.control import DURABILITIES
-from orderwire.participant.envelopes import Envelope, HeaderValues, Key, wrap
+from orderwire.participant.envelopes import Envelope, HeaderValues, Key
+from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.lifetimes import delivered_within_ns
-from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching, Outlet
 from orderwire.participant.samples import Written
+from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.topics import Topic
 
 T = TypeVar("T")
@@ -27,45 +23,42 @@ T = TypeVar("T")
 RETRY_PAUSE_S = 0.001
 """Avoids spinning when the send buffer has space, but too little for a batch."""
 
-DATA_BYTES_MAX = 64 << 20
-"""Maximum payload size, 64 MiB."""
-
 
 class WriterDomain(Protocol):
     """The part of an ordering domain that a writer uses."""
 
     key: str
     matching: Matching
-    writers: list["Writer"]
+    writers: dict["Writer", None]
+    coalescer: Coalescer | None
 
     @property
     def hint(self) -> str:
         """The likely reason why a topic has no readers."""
 
-    def shortcut(self, outlet: Outlet, owner: LoopThread) -> Shortcut | None:
-        """Return a faster `write` for consecutive messages, if there is one."""
-
-    def write(self, outlet: Outlet, data: bytes, lifetime_ns: int | None) -> Written | None:
-        """Send one payload to the outlet's readers."""
-
-    def write_many(
-        self, outlet: Outlet, data: Sequence[bytes], lengths: Sequence[int], lifetime_ns: int | None
-    ) -> list[Written]:
-        """Send payloads in as few messages as possible."""
-
     def write_envelopes(
         self, outlet: Outlet, envelopes: Sequence[Envelope], lifetime_ns: int | None = None
     ) -> list[tuple[Written, int]]:
-        """Send envelopes as `write_many` does; return each message with its sample count."""
+        """Send samples in as few messages as hold them; return each with its sample count."""
 
     async def drain(self, outlet: Outlet | None = None) -> None:
         """Wait for space in the send buffers of the outlet's destinations."""
 
-    async def flush(self, timeout_s: float | None) -> None:
+    async def sent(self) -> None:
         """Wait until no message is in flight."""
 
+    @property
+    def unacknowledged(self) -> str:
+        """Describe what `sent` waits for."""
 
-class Writer:
+    def take_losses(self) -> Losses:
+        """Return the samples that have missed a destination since the last call."""
+
+    async def flush(self, timeout_s: float | None, *, strict: bool = False) -> dict[str, int]:
+        """Wait until no message is in flight; return the samples dropped, by member."""
+
+
+class Writer(WriterBase):
     """Publishes to one topic. Create it with `Participant.writer`.
 
     Attributes:
@@ -73,16 +66,11 @@ class Writer:
         closed (bool): Whether the writer has been closed.
     """
 
-    _always_wraps = False
-    """Set by subclasses whose `_send` must see every sample."""
-
     def __init__(self, domain: WriterDomain, topic: Topic, history: int = 0) -> None:
         self.topic = topic
         self.closed = False
         self._lost = ""
-        self._owner = LoopThread()
         self._domain = domain
-        self._encode = topic.encode
         durability = DURABILITIES.index(type(topic.durability).__name__)
         self._outlet = domain.matching.declare(topic.name, domain.key, durability, history)
         if self._outlet.writers > 1 and self._outlet.slow_member != topic.slow_member:
@@ -92,9 +80,8 @@ class Writer:
                 f"this participant's other writer of {topic.name!r}; use the same value"
             )
         self._outlet.slow_member = topic.slow_member
-        self._shortcut: Shortcut | None = None
-        self._prepared = False
-        domain.writers.append(self)
+        super().__init__(topic.name, topic.encode, self._outlet, domain.coalescer)
+        domain.writers[self] = None
 
     @property
     def matched(self) -> int:
@@ -106,7 +93,6 @@ class Writer:
         """Samples removed from a `TransientLocal` history because of its size limit."""
         return 0
 
-    @with_shortcut
     def write(
         self,
         data: Any,
@@ -145,29 +131,7 @@ class Writer:
             LocalProtocolError: `lifetime_ms` is out of range or not supported by the order, or the
                 caller is in another thread (see `write_threadsafe`) or a forked child.
         """
-        if self.closed or self._lost or get_ident() != self._owner.ident:
-            self._require_open()
-        if not self._prepared:
-            self._prepare()
-        if self._encode is not None:
-            data = self._encode(data)
-        if type(data) is not bytes:
-            if not isinstance(data, bytes | bytearray | memoryview):
-                raise PayloadTypeError(
-                    f"topic {self.topic.name!r} takes bytes, got {type(data).__name__}: encode it,"
-                    " or give the topic encode=… and decode=…"
-                )
-            data = memoryview(data).tobytes()
-        if len(data) > DATA_BYTES_MAX:
-            raise MessageTooLargeError(
-                f"payload of {len(data)} bytes is too large for one message, at most "
-                f"{DATA_BYTES_MAX} (DATA_BYTES_MAX); split it into smaller messages"
-            )
-        if key is not None or headers is not None or self._always_wraps:
-            sent = self._send(wrap((data,), key, headers), self._own_lifetime_ns(lifetime_ms))
-            return sent[0][0] if sent else None
-        lifetime_ns = None if lifetime_ms is None else self._own_lifetime_ns(lifetime_ms)
-        return self._domain.write(self._outlet, data, lifetime_ns)
+        return self._write(data, key, headers, lifetime_ms, None)
 
     def write_threadsafe(
         self,
@@ -215,9 +179,8 @@ class Writer:
     ) -> list[Written]:
         """Send a batch of payloads to all known readers, without blocking.
 
-        The payloads are packed into as few messages as the datagram size allows, which is much
-        cheaper than one `write` each. Payloads in one message share its number, timestamp and
-        lifetime. Readers receive them in order, as separate samples.
+        The payloads are packed into as few messages as hold them. Payloads in one message share
+        its number, timestamp and lifetime. Readers receive them in order, as separate samples.
 
         Args:
             data: The payloads, at most 64 MiB in total. An iterator is consumed even if the
@@ -234,37 +197,19 @@ class Writer:
             LocalProtocolError: The same subclasses as `write`, before anything is sent.
         """
         self._require_open()
-        if not self._prepared:
-            self._prepare()
-        if self._encode is not None:
-            data = [self._encode(each) for each in data]
-        elif not isinstance(data, list):
-            data = list(data)
-        kinds = set(map(type, data))
-        for kind in kinds - {bytes, bytearray, memoryview}:
-            raise PayloadTypeError(
-                f"topic {self.topic.name!r} takes bytes, got {kind.__name__} in the batch: encode "
-                "it, or give the topic encode=… and decode=…"
-            )
-        if memoryview in kinds:
-            data = [bytes(each) if type(each) is memoryview else each for each in data]
-        lengths = list(map(len, data))
-        if sum(lengths) > DATA_BYTES_MAX:
-            raise MessageTooLargeError(
-                f"batch of {sum(lengths)} bytes is too large, at most {DATA_BYTES_MAX} "
-                "(DATA_BYTES_MAX); split it into smaller batches"
-            )
+        return self._send_batch(self._batch(data, key, headers, keys), lifetime_ms)
+
+    def _send_batch(self, envelopes: list[Envelope], lifetime_ms: float | None) -> list[Written]:
+        self._prepare()
         lifetime_ns = self._own_lifetime_ns(lifetime_ms)
-        if key is not None or headers is not None or keys is not None or self._always_wraps:
-            envelopes = wrap(data, key, headers, keys)
-            return [written for written, _ in self._send(envelopes, lifetime_ns)] if data else []
-        return self._domain.write_many(self._outlet, data, lengths, lifetime_ns) if data else []
+        return [written for written, _ in self._send(envelopes, lifetime_ns)] if envelopes else []
 
     def _prepare(self) -> None:
-        self._prepared = True
-        self._domain.matching.prepare(self._outlet)
-        plain = self.topic.encode is None and not self._always_wraps
-        self._shortcut = self._domain.shortcut(self._outlet, self._owner) if plain else None
+        self._require_open()
+        if not self._ready:
+            self._ready = True
+            self._outlet.threaded |= isinstance(self._owner.loop, SharedLoop)
+            self._domain.matching.prepare(self._outlet)
 
     def _send(
         self, envelopes: Sequence[Envelope], lifetime_ns: int | None
@@ -338,7 +283,9 @@ class Writer:
         self._owner.check()
         await self._domain.drain(self._outlet)
 
-    async def flush(self, timeout_s: float | None = None) -> None:
+    async def flush(
+        self, timeout_s: float | None = None, *, strict: bool = False
+    ) -> dict[str, int]:
         """Wait until each message written so far has reached every destination or been dropped.
 
         This covers all of the participant's writers in the same ordering domain. On a `Persistent`
@@ -347,27 +294,33 @@ class Writer:
 
         Args:
             timeout_s: Timeout in seconds, or `None` to wait indefinitely.
+            strict: Raise `MessagesDroppedError` instead of returning a non-empty result.
+
+        Returns:
+            By member name, the samples since the last flush that were dropped for that member or
+            that it never acknowledged. They are also logged as a warning. Empty if there are none.
 
         Raises:
             TimeoutError: The timeout expired.
-            MessagesDroppedError: `slow_member="auto"` skipped a member since the last flush.
+            MessagesDroppedError: With `strict`, samples were dropped. Also without it, if
+                `slow_member="auto"` skipped a member since the last flush.
             MembershipLostError: The participant was excluded from its `SelectiveTotal` group.
         """
         self._owner.check()
-        await self._domain.flush(timeout_s)
+        return await self._domain.flush(timeout_s, strict=strict)
 
     def lose(self, why: str) -> None:
         """Internal: fail further writes with `MembershipLostError(why)`."""
-        self._lost, self._shortcut = why, None
+        self._lost, self._ready = why, False
         self._outlet.fail(why)
 
     def close(self) -> None:
         """Close the writer. Messages already written are still sent."""
         if not self.closed:
             self._owner.check()
-            self.closed, self._shortcut = True, None
+            self.closed, self._ready = True, False
             self._domain.matching.withdraw(self._outlet)
-            self._domain.writers.remove(self)
+            del self._domain.writers[self]
 
 
 async def write_with_backpressure(

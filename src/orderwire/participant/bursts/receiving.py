@@ -1,198 +1,145 @@
-"""Turns bursts and batches into samples, and queues samples for the application."""
+"""Turns a delivered burst into samples, and finds each sample's readers."""
 
-from collections import deque
 from collections.abc import Callable, Sequence
-from types import CoroutineType
 from typing import Any
 
-from orderwire.aio.net.clock import GroupClock
-from orderwire.kernel import Instant, read_varint
+from orderwire.kernel import UNREADABLE, Instant, RemoteProtocolError, read_varint
 from orderwire.ordering.bursts import BurstCursor
 from orderwire.ordering.pdu import Delivered
-from orderwire.participant.samples import ReaderCounters, Sample
+from orderwire.participant.envelopes import Envelope, decode_headers
+from orderwire.participant.samples import NO_HEADERS, Headers, Sample
+from orderwire.participant.subscriptions import NAMED, read_name
+
+_Route = tuple[str, Sequence[Any]]
+"""A topic's name and its readers."""
+ByNumber = Callable[[int], _Route | None]
+ByName = Callable[[int, str, int, int], _Route | None]
 
 
-class SampleRun:
-    """The plain samples of one PDU and topic. Each is created when it is taken, in a warm cache.
+class Delivery:
+    """The samples of one burst, by reader. Raises RemoteProtocolError.
 
-    `batch` is the result of `read_lengths`. Without it, the PDU is a burst, and `header` is the
-    varint that all its messages begin with, or -1 if they differ. Raises RemoteProtocolError.
+    Args:
+        burst: What the core delivered.
+        source: The name of its sender.
+        now: The time of delivery.
+        lifetime_ns: The message's own lifetime, if it has one.
+        not_before: Messages with an earlier timestamp are late, and are left out.
+        by_number: Returns the route of one of the sender's topics.
+        by_name: The same for a sender, and a topic's name, durability and number.
     """
 
     def __init__(
         self,
-        pdu: Delivered,
+        burst: Delivered,
         source: str,
         now: Instant,
-        batch: tuple[tuple[int, ...], int] | None = None,
-    ) -> None:
-        self.topic = ""
-        self.lifetime_ns: int | None = None
-        self._source, self._arrived, self._now = source, pdu.arrived, now
-        self._number, self._batch_stamp = pdu.number, pdu.stamp
-        self._payload = bytes(pdu.payload)
-        self._lengths, self._offset = batch or ((), 0)
-        self._make: Any = Sample
-        self._place = self.taken_bytes = 0
-        self.header = -1
-        self.stamp: int = pdu.stamp
-        """Of the sample taken last; at first, of the first sample."""
-        if batch is None:
-            self._cursor = BurstCursor(pdu.payload, pdu.stamp)
-            self.left = self._cursor.count
-            self._scan(BurstCursor(pdu.payload, pdu.stamp))
-        else:
-            self.left, self.data_bytes = len(self._lengths), len(self._payload) - self._offset
-
-    def _scan(self, cursor: BurstCursor) -> None:
-        payload, first = self._payload, cursor.start
-        header, end = read_varint(payload, first)
-        self._width = end - first
-        while cursor.advance():
-            self.stamp = min(self.stamp, cursor.stamp)
-            if cursor.start + self._width > cursor.end:
-                return
-            for index in range(self._width):
-                if payload[cursor.start + index] != payload[first + index]:
-                    return
-        self.header, self.data_bytes = header, len(payload) - first - self._width * self.left
-
-    def take(self) -> Sample:
-        """Return the next sample, and set `taken_bytes` to its size."""
-        self.left -= 1
-        make, topic, source = self._make, self.topic, self._source
-        number, arrived, now = self._number, self._arrived, self._now
-        sample: Sample
-        if not self._lengths:
-            cursor = self._cursor
-            cursor.advance()
-            self.stamp, self._number = cursor.stamp, number + 1
-            data = self._payload[cursor.start + self._width : cursor.end]
-            sample = make(topic, data, source, number, cursor.stamp, arrived, now)
-        else:
-            size, stamp, own = self._lengths[self._place], self._batch_stamp, self.lifetime_ns
-            data = self._payload[self._offset : self._offset + size]
-            self._offset += size
-            sample = make(topic, data, source, number, stamp, arrived, now, 0, self._place, own)
-            self._place += 1
-        self.taken_bytes = len(data)
-        return sample
-
-    def rest(self) -> list[Sample]:
-        """Take all remaining samples."""
-        return [self.take() for _ in range(self.left)]
-
-
-def data_bytes(samples: Sequence[Sample]) -> int:
-    """Return the total size of the payloads."""
-    total = 0
-    for sample in samples:
-        total += len(sample.data)
-    return total
-
-
-class QueueHead:
-    """Takes samples that need no further work from a reader's queue, on the loop's thread.
-
-    The queue continues in runs whose samples do not exist yet.
-    """
-
-    def __init__(
-        self,
-        counters: ReaderCounters,
-        clock: GroupClock,
         lifetime_ns: int | None,
+        not_before: int,
+        by_number: ByNumber,
+        by_name: ByName,
     ) -> None:
-        self.plain = False
-        """Whether there is nothing to decode, no gap to report and only samples in the queue."""
-        self.bytes_out = 0
-        """Payload bytes that the consumer has taken from the queue."""
-        self._queue: deque[Any] = deque()
-        self._pop = self._queue.popleft
-        self._runs: list[SampleRun] = []
-        self._in_runs = 0
-        self._counters = counters
-        self._clock = clock
-        self._monotonic_ns = clock.monotonic_ns
-        self._lifetime_ns = lifetime_ns or 0
+        self.samples: dict[Any, list[Sample]] = {}
+        self.labelled: list[Sample] = []
+        """The samples that have metadata."""
+        self.delivered = self.unclaimed = self.late = 0
+        """Numbers of messages."""
+        self._burst, self._by_number, self._by_name = burst, by_number, by_name
+        self._read(BurstCursor(burst.payload, burst.stamp), source, now, lifetime_ns, not_before)
 
-    def size(self) -> int:
-        """Return the number of queued items."""
-        return len(self._queue) + self._in_runs
-
-    def add(self, run: SampleRun) -> None:
-        """Append a run."""
-        self._runs.append(run)
-        self._in_runs += run.left
-
-    def items(self) -> deque[Any]:
-        """Return the whole queue, with all samples created."""
-        if self._in_runs:
-            for run in self._runs:
-                self._queue.extend(run.rest())
-            self._runs, self._in_runs = [], 0
-        return self._queue
-
-    def take(self) -> Sample | None:
-        """Return the next sample, or None if there is none or the reader must examine it."""
-        if not self.plain:
-            return None
-        if len(self._queue):
-            sample: Sample = self._pop()
-            size = len(sample.data)
-            doubtful = self._lifetime_ns > 0 and (
-                sample.replayed or sample.lifetime_ns is not None or self._has_expired(sample.stamp)
+    def _read(
+        self, cursor: BurstCursor, source: str, now: Instant, lifetime_ns: Any, not_before: int
+    ) -> None:
+        first, arrived = self._burst.number, self._burst.arrived
+        make: Any = Sample
+        targets: dict[bytes, tuple[str, list[list[Sample]]]] = {}
+        field, topic = None, ""
+        lists: list[list[Sample]] = []
+        while cursor.advance():
+            if cursor.topic is not field:
+                field = cursor.topic
+                if field not in targets:
+                    targets[field] = self._target(field)
+                topic, lists = targets[field]
+            if cursor.stamp < not_before:
+                self.late += cursor.place == 0
+                continue
+            if not cursor.place:
+                self.delivered += 1
+                self.unclaimed += len(lists) == 0
+            if not len(lists):
+                continue
+            sample = make(
+                topic,
+                cursor.data(),
+                source,
+                first + cursor.index,
+                cursor.stamp,
+                arrived,
+                now,
+                0,
+                cursor.place,
+                lifetime_ns,
+                cursor.key,
+                NO_HEADERS if cursor.headers is None else _headers(cursor.headers),
+                False,
+                cursor.meta,
             )
-        elif self._in_runs:
-            run = self._runs[0]
-            sample = run.take()
-            size = run.taken_bytes
-            self._in_runs -= 1
-            if not run.left:
-                del self._runs[0]
-            doubtful = self._lifetime_ns > 0 and (
-                run.lifetime_ns is not None or self._has_expired(run.stamp)
-            )
-        else:
-            return None
-        if doubtful:
-            self._queue.appendleft(sample)
-            return None
-        self.bytes_out += size
-        self._counters.handed_over += 1
-        return sample
+            for samples in lists:
+                samples.append(sample)
+            if cursor.meta is not None:
+                self.labelled.append(sample)
 
-    def _has_expired(self, stamp: int) -> bool:
-        elapsed, origin = self._monotonic_ns(), self._clock.origin_ns
-        return stamp < origin + elapsed - self._lifetime_ns
+    def _target(self, field: bytes) -> tuple[str, list[list[Sample]]]:
+        route = route_of(field, self._burst.source, self._by_number, self._by_name)
+        if route is None:
+            return "", []
+        return route[0], [self.samples.setdefault(reader, []) for reader in route[1]]
 
-    def call(
-        self,
-        callback: Callable[[Sample], Any],
-        examine: Callable[[], Sample | None],
-        until: int,
-        run_max: int,
-        run_ns: int,
-    ) -> tuple[Sample, Any, BaseException | None] | None:
-        """Pass samples to `callback` until none is left or the time is up.
 
-        Stops at a call that raises or returns a coroutine, and returns its sample, result and
-        error. The clock is read once per `run_max` calls while a run takes less than `run_ns`.
-        """
-        looked = self._monotonic_ns()
-        run = 1
-        while looked <= until:
-            for _ in range(run):
-                sample = self.take()
-                if sample is None and (not self.size() or (sample := examine()) is None):
-                    return None
-                try:
-                    result = callback(sample)
-                except BaseException as error:
-                    return sample, None, error
-                if result is not None and isinstance(result, CoroutineType):
-                    return sample, result, None
-            now = self._monotonic_ns()
-            run = min(2 * run, run_max) if now - looked < run_ns else 1
-            looked = now
-        return None
+def route_of(field: bytes, source: int, by_number: ByNumber, by_name: ByName) -> _Route | None:
+    """Return the route of a burst's topic field. Raises RemoteProtocolError."""
+    if len(field) == 1 and field[0] < 0x80:
+        return by_number(field[0] >> 1)
+    if not field.startswith(NAMED):
+        return by_number(read_varint(field, 0)[0] >> 1)
+    name, durability, at = read_name(field)
+    return by_name(source, name, durability, read_varint(field, at)[0] >> 1)
+
+
+def _headers(encoded: bytes) -> Headers:
+    try:
+        return Headers(decode_headers(encoded))
+    except UNREADABLE as error:
+        raise RemoteProtocolError(f"invalid sample headers: {error}") from None
+
+
+def samples_of(
+    envelopes: Sequence[Envelope],
+    topic: str,
+    source: str,
+    number: int,
+    stamp: Instant,
+    arrived: Instant,
+    delivered: Instant,
+) -> list[Sample]:
+    """Return the samples of one message."""
+    return [
+        Sample(
+            topic,
+            each.data,
+            source,
+            number,
+            stamp,
+            arrived,
+            delivered,
+            0,
+            place,
+            None,
+            each.key,
+            Headers(each.headers) if each.headers else NO_HEADERS,
+            False,
+            each.meta,
+        )
+        for place, each in enumerate(envelopes)
+    ]

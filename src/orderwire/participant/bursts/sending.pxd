@@ -3,32 +3,36 @@ from libc.stdint cimport int64_t
 
 from orderwire.ordering.bursts cimport BurstBuilder
 
-@cython.final
-cdef class Coalescer:
-    cdef readonly int64_t written_at
-    cdef object _upcoming, _clock, _monotonic_ns, _submit, _transmit, _loop, _destinations, _copies
-    cdef object _postpone_input
-    cdef BurstBuilder _builder
-    cdef int64_t _span_ns, _data_bytes, _closes_at, _lone_at, _previous_count, _seen_count
-    cdef int64_t _origin_ns
-    cdef bint _scheduled, _flooding
-
-    @cython.locals(now=int64_t)
-    cpdef extend(self, destinations, bytes prefix, bytes data, int64_t data_bytes)
-    cdef _add(self, bytes prefix, bytes data, int64_t data_bytes, int64_t now)
-    cpdef seal(self)
-
 cdef class OutletState:
     cdef public object destinations
     cdef public bytes prefix
     cdef public int64_t samples
 
 @cython.final
-cdef class Shortcut:
-    cdef Coalescer _coalescer
-    cdef OutletState _outlet
-    cdef object _owner, _me_bit
+cdef class Coalescer:
+    cdef object _carrier, _channel, _upcoming, _clock, _monotonic_ns, _me_bit, _loop, _shared
+    cdef object _destinations, _copies
+    cdef BurstBuilder _builder
+    cdef int64_t _span_ns, _origin_ns, _written_at, _closes_at, _lone_at, _flush_at
+    cdef bint _local, _scheduled, _answering, _lone, _active
 
-    cdef write(self, bytes data)
+    @cython.locals(now=int64_t)
+    cpdef append(self, OutletState outlet, bytes data, bytes key, bytes headers, bytes meta)
 
-cdef _try_shortcut(Shortcut shortcut, data)
+    cpdef write(self, OutletState outlet, bytes data, bytes key, bytes headers, bytes meta, lifetime_ns)
+
+    @cython.locals(fields=list, total=int64_t, largest=int64_t, size=int64_t, at=Py_ssize_t, first=Py_ssize_t)
+    cpdef list write_many(self, OutletState outlet, envelopes, lifetime_ns)
+
+    @cython.locals(elapsed=int64_t)
+    cdef int64_t _now(self) except? -1
+
+    @cython.locals(now=int64_t, same=bint)
+    cdef _make_room(self, destinations, int64_t samples, int64_t size, lifetime_ns)
+
+    cdef _end_message(self, lifetime_ns, bint full)
+    cdef _submit(self, lifetime_ns, bint at_once)
+    cdef _seal(self, bint at_once)
+
+@cython.locals(size=int64_t)
+cdef int64_t _size(bytes topic, bytes data, bytes key, bytes headers, bytes meta) except -1

@@ -1,29 +1,298 @@
 """Decides which writes share a burst, and when the burst is sent."""
 
 import asyncio
-from collections.abc import Callable
-from functools import wraps
-from threading import get_ident
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.kernel import NS_PER_MS, NS_PER_US, Destinations, Instant
-from orderwire.ordering.bursts import BURST_BYTES_MAX, BurstBuilder
-from orderwire.ordering.pdu import Burst, Multicast
+from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Destinations, Instant
+from orderwire.ordering.bursts import BurstBuilder
+from orderwire.ordering.pdu import Sent
+from orderwire.participant.envelopes import Envelope, decode_headers, encode_headers
 from orderwire.participant.lifetimes import TICK_NS
-from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.samples import Counters, Written
+from orderwire.participant.shared_loop import SharedLoop
 
-WriteT = TypeVar("WriteT", bound=Callable[..., Written | None])
-
-SPAN_NS_MAX = 3 * NS_PER_MS
+SPAN_NS_MAX = 1 * NS_PER_MS
 """Longest time from the first write of a burst to its last; at most 1/16 of a lifetime."""
 LONE_AFTER_NS = 500 * NS_PER_US
 """A write after such a pause is sent at once."""
-FLOOD_MESSAGES = 16
-"""A burst that directly follows this many writes stays open while each loop iteration adds."""
-SEGMENT_BYTES_MAX = 9_000
-"""Up to this size, messages too large to share a datagram bypass bursts and share a system call."""
+
+
+class OutletState:
+    """The attributes of an `Outlet` that every write uses."""
+
+    def __init__(self) -> None:
+        self.destinations = Destinations(0)
+        self.prefix = b""
+        """The topic's field in a burst."""
+        self.samples = 0
+        """Samples written, with or without readers."""
+
+
+class Carrier(Protocol):
+    """The ordering domain that sends a coalescer's bursts."""
+
+    def admit(self, outlet: Any, size: int, samples: int) -> Destinations:
+        """Return the destinations of samples of up to `size` bytes, or raise."""
+
+    def burst_bytes(self, destinations: Destinations, lifetime_ns: int | None) -> int:
+        """Return how large a burst should be."""
+
+    def submit(
+        self,
+        parts: list[bytes],
+        destinations: Destinations,
+        counts: tuple[int, int, int],
+        times: tuple[Instant, Instant],
+        lifetime_ns: int | None,
+        at_once: bool,
+    ) -> Sent:
+        """Order and send a burst.
+
+        `counts` are its messages, samples and data bytes; `times` its last write and timestamp.
+        """
+
+    def failed(self, destinations: Destinations, samples: int, error: Exception) -> None:
+        """Report that `submit` failed after the writes had returned."""
+
+    def deliver_own(self, outlet: Any, envelopes: Sequence[Envelope], written: Written) -> None:
+        """Pass a message to local readers, which do not wait for the end of its burst."""
+
+
+class Coalescer:
+    """Collects the consecutive writes of one ordering domain.
+
+    The first write after a pause or a delivery is sent at once. Otherwise a burst is sealed when it
+    is full or old, the destinations change, the core gets input, or the writer pauses.
+
+    Args:
+        carrier: Sends the bursts.
+        channel: Has the flag `full`, and `flush` to send the PDUs submitted so far.
+        upcoming: The core's method of this name; None if a burst may hold only one message.
+        clock: The group's clock. Call `seal` when it is stepped.
+        lifetime_ns: The order's lifetime.
+        me: This member's id.
+    """
+
+    def __init__(
+        self,
+        carrier: Carrier,
+        channel: Any,
+        upcoming: Callable[[Instant], tuple[int, Instant]] | None,
+        clock: GroupClock,
+        lifetime_ns: int | None,
+        me: int,
+    ) -> None:
+        self._carrier, self._channel, self._upcoming = carrier, channel, upcoming
+        self._clock, self._monotonic_ns = clock, clock.monotonic_ns
+        self._span_ns = SPAN_NS_MAX if lifetime_ns is None else min(SPAN_NS_MAX, lifetime_ns // 16)
+        self._me_bit = 1 << me
+        self._loop = loop = asyncio.get_running_loop()
+        self._shared = loop if isinstance(loop, SharedLoop) else None
+        self._builder = BurstBuilder(TICK_NS)
+        self._destinations = Destinations(0)
+        self._copies = 0
+        self._local = False
+        """Whether the open burst has readers in this participant."""
+        self._origin_ns = self._written_at = self._closes_at = 0
+        self._lone_at = self._flush_at = 0
+        """On the monotonic clock, unlike the times above."""
+        self._scheduled = self._answering = self._lone = self._active = False
+
+    def append(
+        self,
+        outlet: OutletState,
+        data: bytes,
+        key: bytes | None,
+        headers: bytes | None,
+        meta: bytes | None,
+    ) -> Written | None:
+        """Add a message to the open burst. Return None if that takes more than copying it."""
+        builder = self._builder
+        if (
+            not builder.samples
+            or self._local
+            or outlet.destinations != self._destinations
+            or not builder.fits(1, _size(outlet.prefix, data, key, headers, meta))
+            or self._channel.full
+        ):
+            return None
+        now = self._now()
+        if now > self._closes_at:
+            return None
+        builder.add(outlet.prefix, data, key, headers, meta, now, False)
+        outlet.samples += 1
+        self._written_at = now
+        stamp: Any = builder.stamp
+        return Written(builder.first_number + builder.count - 1, stamp, self._copies)
+
+    def write(
+        self,
+        outlet: OutletState,
+        data: bytes,
+        key: bytes | None,
+        headers: bytes | None,
+        meta: bytes | None,
+        lifetime_ns: int | None,
+    ) -> Written | None:
+        """Send one sample, whose headers are encoded. Return None if it has no destination."""
+        written = self.append(outlet, data, key, headers, meta)
+        if written is not None:
+            return written
+        destinations = self._carrier.admit(outlet, len(data), 1)
+        if not destinations:
+            return None
+        self._make_room(
+            destinations, 1, _size(outlet.prefix, data, key, headers, meta), lifetime_ns
+        )
+        self._builder.add(outlet.prefix, data, key, headers, meta, self._written_at, False)
+        written = self._end_message(lifetime_ns, False)
+        if self._local:
+            own = Envelope(data, key, None if headers is None else decode_headers(headers), meta)
+            self._carrier.deliver_own(outlet, (own,), written)
+        return written
+
+    def write_many(
+        self, outlet: OutletState, envelopes: Sequence[Envelope], lifetime_ns: int | None
+    ) -> list[tuple[Written, int]]:
+        """Send samples in as few messages as hold them; return each with its sample count."""
+        fields = []
+        total = largest = 0
+        for each in envelopes:
+            headers = encode_headers(each.headers) if each.headers else None
+            size = _size(b"", each.data, each.key, headers, each.meta)
+            fields.append((each.data, each.key, headers, each.meta, size))
+            total += size + 4
+            largest = max(largest, size)
+        destinations = self._carrier.admit(outlet, largest, len(fields))
+        builder, topic = self._builder, outlet.prefix
+        sent = []
+        at = 0
+        while destinations and at < len(fields):
+            self._make_room(destinations, len(fields) - at, len(topic) + total, lifetime_ns)
+            first = at
+            while at < len(fields):
+                data, key, headers, meta, size = fields[at]
+                if at > first and not builder.fits(1, size):
+                    break
+                builder.add(topic, data, key, headers, meta, self._written_at, at > first)
+                at += 1
+            written = self._end_message(lifetime_ns, at < len(fields))
+            sent.append((written, at - first))
+            if self._local:
+                self._carrier.deliver_own(outlet, envelopes[first:at], written)
+        return sent
+
+    def _now(self) -> int:
+        elapsed = self._monotonic_ns()
+        return self._origin_ns + elapsed
+
+    def _make_room(
+        self, destinations: Destinations, samples: int, size: int, lifetime_ns: int | None
+    ) -> None:
+        """Leave a burst open that can take a message, and set `_written_at`."""
+        builder = self._builder
+        if builder.samples:
+            now = self._now()
+            same = destinations == self._destinations
+            if same and now <= self._closes_at and builder.fits(samples, size):
+                self._written_at = now
+                return
+            self._active = True
+            self._seal(same)
+            if not same and now - self._origin_ns > self._flush_at:  # the loop may not turn soon
+                self._flush_at = now - self._origin_ns + self._span_ns
+                self._channel.flush()
+        self._origin_ns = self._clock.origin_ns
+        self._written_at = now = self._now()
+        self._closes_at = now + self._span_ns
+        self._lone = not self._scheduled and (
+            self._answering or now - self._origin_ns >= self._lone_at
+        )
+        self._answering = False
+        self._destinations, self._copies = destinations, destinations.bit_count()
+        number, stamp = (0, 0) if self._upcoming is None else self._upcoming(Instant(now))
+        self._local = self._upcoming is not None and destinations & self._me_bit != 0
+        builder.start(number, stamp, self._carrier.burst_bytes(destinations, lifetime_ns))
+
+    def _end_message(self, lifetime_ns: int | None, full: bool) -> Written:
+        builder = self._builder
+        full = full or not builder.fits(0, 0)
+        if builder.count == 1 and (self._lone or full or self._upcoming is None):
+            sent = self._submit(lifetime_ns, self._lone or full)
+            self._lone = False
+            self._lone_at = self._monotonic_ns() + LONE_AFTER_NS
+            return Written(sent.number, sent.stamp, self._copies)
+        if not self._scheduled:
+            self._scheduled = True
+            self._flush_at = self._closes_at - self._origin_ns
+            if self._shared is not None and self._shared.has_guest:
+                self._active = False
+                self._shared.held.add(self.flush)
+                self._loop.call_soon(self._watch_thread)
+            else:
+                self._loop.call_soon(self._watch_loop, -1)
+        stamp: Any = builder.stamp
+        return Written(builder.first_number + builder.count - 1, stamp, self._copies)
+
+    def _submit(self, lifetime_ns: int | None, at_once: bool) -> Sent:
+        builder = self._builder
+        counts = builder.count, builder.samples, builder.data_bytes
+        parts = builder.finish()
+        times: Any = self._written_at, builder.stamp
+        return self._carrier.submit(parts, self._destinations, counts, times, lifetime_ns, at_once)
+
+    def _seal(self, at_once: bool) -> None:
+        if samples := self._builder.samples:
+            try:
+                self._submit(None, at_once)
+            except Exception as error:
+                self._carrier.failed(self._destinations, samples, error)
+
+    def seal(self) -> None:
+        """Submit the open burst, if any."""
+        self._seal(False)
+
+    def before_input(self) -> None:
+        """Seal, and send the next write at once: it may be a response."""
+        self._answering = True
+        self._seal(False)
+
+    def flush(self) -> None:
+        """Send the open burst now."""
+        self._seal(True)
+
+    def _watch_loop(self, seen: int) -> None:
+        """Leave the burst open while each event-loop iteration adds to it."""
+        if self._builder.samples and seen != self._written_at and self._now() <= self._closes_at:
+            self._loop.call_soon(self._watch_loop, self._written_at)
+        else:
+            self._paused()
+
+    def _watch_thread(self) -> None:
+        """Leave the burst to another thread while that thread keeps sealing bursts itself."""
+        if self._active:
+            self._active = False
+            self._loop.call_later(self._span_ns / NS_PER_S, self._watch_thread)
+        else:
+            self._paused()
+
+    def _paused(self) -> None:
+        self._scheduled = False
+        if self._shared is not None:
+            self._shared.held.discard(self.flush)
+        self._seal(True)
+        self._lone_at = self._monotonic_ns() + LONE_AFTER_NS
+
+    def held_bytes(self) -> int:
+        """Return about what the open burst will add to a send buffer."""
+        return self._builder.data_bytes if self._builder.samples else 0
+
+    def count_open(self, counters: Counters) -> None:
+        """Add the messages that have not been submitted yet."""
+        if self._builder.samples:
+            count_written(counters, self._builder.count, self._copies, self._builder.data_bytes)
 
 
 def count_written(counters: Counters, messages: int, copies: int, data_bytes: int) -> None:
@@ -33,186 +302,14 @@ def count_written(counters: Counters, messages: int, copies: int, data_bytes: in
     counters.payload_bytes += data_bytes
 
 
-class Coalescer:
-    """Collects the consecutive writes of one ordering domain.
-
-    Args:
-        upcoming: The core's method of this name.
-        clock: The group's clock. Call `seal` when it is stepped.
-        lifetime_ns: The order's lifetime.
-        submit: Passes a command, the time of its last write and its payload bytes to the core.
-        transmit: Sends the PDUs submitted so far.
-        postpone_input: Starts or ends a short pause in receiving, as any input ends the burst.
-    """
-
-    def __init__(
-        self,
-        upcoming: Callable[[Instant], tuple[int, Instant]],
-        clock: GroupClock,
-        lifetime_ns: int | None,
-        submit: Callable[[Burst | Multicast, Instant, int], None],
-        transmit: Callable[[], None],
-        postpone_input: Callable[[bool], None],
-    ) -> None:
-        self._upcoming = upcoming
-        self._clock = clock
-        self._monotonic_ns = clock.monotonic_ns
-        self._origin_ns = 0
-        self._submit = submit
-        self._transmit = transmit
-        self._postpone_input = postpone_input
-        self._span_ns = SPAN_NS_MAX if lifetime_ns is None else min(SPAN_NS_MAX, lifetime_ns // 16)
-        self._loop = asyncio.get_running_loop()
-        self._builder = BurstBuilder(TICK_NS)
-        self._destinations = Destinations(0)
-        self._copies = 0
-        self._data_bytes = 0
-        self.written_at = Instant(0)
-        """The clock at the latest write."""
-        self._closes_at = self._lone_at = 0
-        self._previous_count = self._seen_count = 0
-        self._scheduled = self._flooding = False
-
-    def extend(
-        self, destinations: Destinations, prefix: bytes, data: bytes, data_bytes: int
-    ) -> Written | None:
-        """Add a message to the open burst. Return None if there is none that it can join."""
-        if not self._builder.count or destinations != self._destinations:
-            return None
-        now: Any = self._monotonic_ns()
-        now += self._origin_ns
-        if now <= self._closes_at:
-            return self._add(prefix, data, data_bytes, now)
-        if now - self.written_at > LONE_AFTER_NS:
-            self._flooding = False
-        return None
-
-    def is_lone(self) -> bool:
-        """Whether to send the current write at once, as no other is likely to follow it."""
-        if self._scheduled or self._previous_count > 1:
-            return False
-        return self._monotonic_ns() >= self._lone_at
-
-    def sent(self) -> None:
-        """Start the pause after which a write counts as lone."""
-        self._lone_at = self._monotonic_ns() + LONE_AFTER_NS
-
-    def begin(
-        self, destinations: Destinations, prefix: bytes, data: bytes, data_bytes: int, room: int
-    ) -> Written | None:
-        """Open a burst of at most `room` bytes, after `seal`. None: send the message alone."""
-        if self._scheduled and room // 2 < len(data) <= SEGMENT_BYTES_MAX:
-            self._postpone_input(False)
-            self._previous_count += 1
-            return None
-        self._origin_ns = self._clock.origin_ns
-        now: Any = self._origin_ns + self._monotonic_ns()
-        number, stamp = self._upcoming(now)
-        self._builder.start(number, stamp, room)
-        self._destinations, self._copies = destinations, destinations.bit_count()
-        self._closes_at = now + self._span_ns
-        self._data_bytes = self._seen_count = 0
-        if self._scheduled:
-            self._postpone_input(False)
-        else:
-            follows = now - self._origin_ns < self._lone_at
-            self._flooding = follows and self._previous_count >= FLOOD_MESSAGES
-            self._previous_count = 0
-            self._postpone_input(self._flooding)
-            self._scheduled = True
-            self._loop.call_soon(self._end_iteration)
-        return self._add(prefix, data, data_bytes, now)
-
-    def _add(self, prefix: bytes, data: bytes, data_bytes: int, now: Instant) -> Written | None:
-        builder = self._builder
-        if not builder.add(prefix, data, now):
-            return None
-        self.written_at = now
-        self._data_bytes += data_bytes
-        stamp: Any = builder.stamp
-        return Written(builder.first_number + builder.count - 1, stamp, self._copies)
-
-    def seal(self) -> None:
-        """Submit the open burst, if any."""
-        if self._builder.count:
-            self._previous_count += self._builder.count
-            command = self._builder.finish(self._destinations)
-            self._submit(command, self.written_at, self._data_bytes)
-
-    def held_bytes(self) -> int:
-        """Return an upper bound on what the open burst will add to a send buffer."""
-        return BURST_BYTES_MAX if self._builder.count else 0
-
-    def count_open(self, counters: Counters) -> None:
-        """Add the messages that have not been submitted yet."""
-        if self._builder.count:
-            count_written(counters, self._builder.count, self._copies, self._data_bytes)
-
-    def _end_iteration(self) -> None:
-        count = self._builder.count
-        if (
-            self._flooding
-            and count > max(1, self._seen_count)
-            and self._origin_ns + self._monotonic_ns() <= self._closes_at
-        ):
-            self._seen_count = count
-            self._loop.call_soon(self._end_iteration)
-            return
-        self._scheduled = False
-        self._postpone_input(False)
-        self.seal()
-        self._transmit()
-        self.sent()
-
-
-class OutletState:
-    """The attributes of an `Outlet` that every write uses."""
-
-    def __init__(self) -> None:
-        self.destinations = Destinations(0)
-        self.prefix = b""
-        self.samples = 0
-        """Samples written, with or without readers."""
-
-
-class Shortcut:
-    """Adds one writer's plain payloads to the open burst."""
-
-    def __init__(
-        self, coalescer: Coalescer, outlet: OutletState, owner: LoopThread, me: int
-    ) -> None:
-        self._coalescer = coalescer
-        self._outlet = outlet
-        self._owner = owner
-        self._me_bit = 1 << me
-
-    def write(self, data: bytes) -> Written | None:
-        """Return None if the write needs the full path, as it does for local readers."""
-        if not self._coalescer._builder.count:
-            return None
-        destinations = self._outlet.destinations
-        if destinations & self._me_bit or get_ident() != self._owner.ident:
-            return None
-        written = self._coalescer.extend(destinations, self._outlet.prefix, data, len(data))
-        if written is not None:
-            self._outlet.samples += 1
-        return written
-
-
-def with_shortcut(full: WriteT) -> WriteT:
-    """Make `Writer.write` try the writer's `_shortcut` first, in compiled code."""
-
-    @wraps(full)
-    def write(
-        self: Any, data: Any, *, key: Any = None, headers: Any = None, lifetime_ms: Any = None
-    ) -> Written | None:
-        if key is not None or headers is not None or lifetime_ms is not None:
-            return full(self, data, key=key, headers=headers, lifetime_ms=lifetime_ms)
-        written = _try_shortcut(self._shortcut, data)
-        return full(self, data) if written is None else written
-
-    return cast(WriteT, write)
-
-
-def _try_shortcut(shortcut: Shortcut | None, data: object) -> Written | None:
-    return shortcut.write(data) if shortcut is not None and type(data) is bytes else None
+def _size(
+    topic: bytes, data: bytes, key: bytes | None, headers: bytes | None, meta: bytes | None
+) -> int:
+    size = len(topic) + len(data)
+    if key is not None:
+        size += len(key)
+    if headers is not None:
+        size += len(headers)
+    if meta is not None:
+        size += len(meta)
+    return size

@@ -6,18 +6,13 @@ A skipped member is no destination of the message, so no order waits for it ther
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from orderwire.aio.pubsub.channel import Channel
-from orderwire.kernel import (
-    BufferFullError,
-    Destinations,
-    MessagesDroppedError,
-    ProcessId,
-    members_of,
-)
+from orderwire.kernel import BufferFullError, Destinations, ProcessId, members_of
 from orderwire.participant.control import PERSISTENT
+from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.flow.pace import Pace
 from orderwire.participant.lifetimes import TICK_NS
 from orderwire.participant.matching import Outlet
@@ -26,6 +21,8 @@ _LOG = logging.getLogger(__name__)
 
 REPORT_PAUSE_S = 0.05
 WARNING_PAUSE_S = 60.0
+ABSENCE_S = 60.0
+"""For this long after a member became unreachable, a flush reports what it has missed."""
 
 
 @dataclass
@@ -36,6 +33,10 @@ class _Skipped:
     totals: Counter[Outlet] = field(default_factory=Counter)
     absent_from: dict[Outlet, int] = field(default_factory=dict)
     """`Outlet.samples` when the member became unreachable."""
+    flushed: dict[Outlet, int] = field(default_factory=dict)
+    """`Outlet.samples` when a flush last reported that absence."""
+    left_at: float = 0.0
+    name: str = ""
     warn_at: float = 0.0
 
 
@@ -47,6 +48,8 @@ class Backpressure:
     ) -> None:
         self.skipped = 0
         """Samples, counted per destination."""
+        self.failed = 0
+        """The same for bursts that could not be submitted."""
         self._channel = channel
         self._others = ~(1 << me)
         self._names = names
@@ -56,6 +59,10 @@ class Backpressure:
         self._pace = Pace()
         self._unraised: Counter[str] = Counter()
         """By member: samples that the default policy skipped since the last flush."""
+        self._missed: Counter[str] = Counter()
+        """By member: all samples that were not sent since the last flush."""
+        self._link_losses: dict[ProcessId, int] = {}
+        """The links' counts at the last flush."""
         self._loop = asyncio.get_running_loop()
         channel.enforces_limit = False
 
@@ -91,17 +98,34 @@ class Backpressure:
             self._pace.reset()
         return blocks
 
-    def raise_dropped(self) -> None:
-        """Raise MessagesDroppedError, once, for drops that the application has not chosen."""
-        if self._unraised:
-            dropped, self._unraised = self._unraised, Counter()
-            counts = ", ".join(f"{count} for {name}" for name, count in dropped.items())
-            error = MessagesDroppedError(
-                f"messages were dropped for slow members: {counts}. Use "
-                'Topic(slow_member="block") to wait for them, or "drop" to accept the loss'
-            )
-            error.members = tuple(dropped)
-            raise error
+    def fail(self, members: Iterable[ProcessId], samples: int) -> None:
+        """Count samples that could not be submitted."""
+        for member in members:
+            self.failed += samples
+            self._missed[self._names[member]] += samples
+
+    def take_losses(self) -> Losses:
+        """Return what each member has missed since the last call."""
+        for state in self._members.values():
+            if self._loop.time() < state.left_at + ABSENCE_S:
+                for outlet in state.absent_from:
+                    self._count_absence(state, outlet)
+        for member in self._channel.peers:
+            link = self._channel.counters(member)
+            total = link.dropped + link.unconfirmed
+            if new := total - self._link_losses.get(member, 0):
+                self._link_losses[member] = total
+                state = self._members.get(member)
+                left = state is not None and state.absent_from
+                self._missed[state.name if state and left else self._names[member]] += new
+        losses = Losses(+self._missed, self._unraised)
+        self._missed, self._unraised = Counter(), Counter()
+        return losses
+
+    def _count_absence(self, state: _Skipped, outlet: Outlet) -> None:
+        since = max(state.absent_from[outlet], state.flushed.get(outlet, 0))
+        self._missed[state.name] += outlet.samples - since
+        state.flushed[outlet] = outlet.samples
 
     def waits(self, outlet: Outlet) -> bool:
         """Whether `Writer.drain` has to wait."""
@@ -111,7 +135,9 @@ class Backpressure:
 
     def left(self, member: ProcessId, outlet: Outlet) -> None:
         """Start counting what a reader's member misses while it is unreachable."""
-        self._of(member).absent_from.setdefault(outlet, outlet.samples)
+        state = self._of(member)
+        state.absent_from.setdefault(outlet, outlet.samples)
+        state.left_at, state.name = self._loop.time(), self._names[member]
 
     def reconnected(self, member: ProcessId, reads: Callable[[Outlet], bool]) -> None:
         """End the absences that no new match will end, because one side has closed."""
@@ -119,6 +145,7 @@ class Backpressure:
         for outlet in list(absent):
             if not reads(outlet):
                 del absent[outlet]
+                self._of(member).flushed.pop(outlet, None)
             elif not outlet.writers:
                 self.matched(member, outlet)
 
@@ -126,6 +153,8 @@ class Backpressure:
         """Report what a member missed, before it is sent anything newer."""
         state = self._of(member)
         if outlet in state.absent_from:
+            self._count_absence(state, outlet)
+            del state.flushed[outlet]
             missed = outlet.samples - state.absent_from.pop(outlet)
             self.skipped += missed
             state.totals[outlet] += missed
@@ -146,6 +175,7 @@ class Backpressure:
         state = self._of(member)
         self.skipped += samples
         state.totals[outlet] += samples
+        self._missed[self._names[member]] += samples
         if outlet.slow_member == "auto" and outlet.durability != PERSISTENT:  # else it refetches
             self._unraised[self._names[member]] += samples
         if not self._unreported:

@@ -23,7 +23,8 @@ from orderwire.kernel import (
     PermissionDeniedError,
     ProcessId,
 )
-from orderwire.participant.envelopes import Envelope, HeaderValues, Key, wrap
+from orderwire.participant.bursts.writing import wrap
+from orderwire.participant.envelopes import Envelope, HeaderValues, Key
 from orderwire.participant.matching import Outlet
 from orderwire.participant.qos import Unordered
 from orderwire.participant.samples import Sample

@@ -33,16 +33,16 @@ from orderwire.kernel import (
     members_of,
 )
 from orderwire.ordering.total.pdu import Member
-from orderwire.participant.batches import cut, pack
+from orderwire.participant.bursts.receiving import samples_of
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE, Subscribe
-from orderwire.participant.envelopes import Envelope, pack_envelopes, samples_of
+from orderwire.participant.envelopes import Envelope, pack_envelopes
 from orderwire.participant.matching import Matching, Outlet
 from orderwire.participant.permissions import allows
 from orderwire.participant.persistent.agreed import HANDOVER_TOPIC, AgreedOrder
 from orderwire.participant.persistent.meta import decode_meta
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.reader import TURN_S, Reader
-from orderwire.participant.samples import Counters, MemberChange, Sample, Written, add_rejected
+from orderwire.participant.samples import Counters, MemberChange, Written, add_rejected
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.fragments import Defragmenter, fragment_count, fragments
 from orderwire.participant.total.group import TotalGroup
@@ -358,41 +358,10 @@ class TotalDomain(TopicDomain):
             f"{', '.join(self._seats.names) or 'none'}"
         )
 
-    def write(self, outlet: Outlet, data: bytes, lifetime_ns: int | None = None) -> Written | None:
-        """Multicast to the readers of this outlet.  Raises LocalProtocolError."""
-        to = self._to(outlet, 1)
-        if to is None:
-            return None
-        group, mask = to
-        self._require_room(group, outlet, 1, len(data))
-        outlet.samples += 1
-        return self._write(group, mask, head(outlet.name, several=False), data, len(data))
-
-    def write_many(
-        self,
-        outlet: Outlet,
-        data: Sequence[bytes],
-        lengths: Sequence[int],
-        lifetime_ns: int | None = None,
-    ) -> list[Written]:
-        """Multicast data of these lengths in as few messages as hold them, as `write` does."""
-        to = self._to(outlet, len(data))
-        if to is None:
-            return []
-        group, mask = to
-        runs = list(cut(lengths, BATCH_BYTES))
-        self._require_room(group, outlet, len(runs), sum(lengths) + 2 * len(lengths))
-        outlet.samples += len(data)
-        prefix = head(outlet.name, several=True)
-        return [
-            self._write(group, mask, prefix, pack(b"", data[run], lengths[run]), sum(lengths[run]))
-            for run in runs
-        ]
-
     def write_envelopes(
         self, outlet: Outlet, envelopes: Sequence[Envelope], lifetime_ns: int | None = None
     ) -> list[tuple[Written, int]]:
-        """Send envelopes as `write_many` does; return each message with its sample count."""
+        """Send samples in as few messages as hold them; return each with its sample count."""
         to: tuple[TotalGroup | None, int] | None
         if origin_of(envelopes[0].meta) is None:
             to = self._to(outlet, len(envelopes))
@@ -568,10 +537,9 @@ class TotalDomain(TopicDomain):
             self._counters.unclaimed += not durable
             return
         now = Instant(max(self.clock.now(), said.stamp))  # skew must not make a delay negative
-        samples = [
-            Sample(said.topic, each, seat.name, message.number, said.stamp, now, now, 0, place)
-            for place, each in enumerate(said.data)
-        ] or samples_of(said.envelopes, said.topic, seat.name, message.number, said.stamp, now, now)
+        samples = samples_of(
+            said.envelopes, said.topic, seat.name, message.number, said.stamp, now, now
+        )
         meta = samples[0].meta
         offered = VOLATILE if meta is None else TRANSIENT_LOCAL if meta[:1] == TAG else PERSISTENT
         for reader in readers:

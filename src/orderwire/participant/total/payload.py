@@ -3,7 +3,7 @@
     length of the topic's name << 1 | several     varint; 0: a greeting follows
     topic's name
     instant of writing, nanoseconds               8 bytes, little endian
-    data, or several data as `batches` or `envelopes` packs them
+    data, or if `several`, a burst of one message
 
 The name and not a number, since numbers are agreed on the data streams: those break, and come back,
 at other moments than views do.  What has its place in the order is understood by itself.
@@ -27,9 +27,8 @@ from orderwire.kernel import (
     read_varint,
 )
 from orderwire.ordering.wire import encode_varint
-from orderwire.participant.batches import unpack
 from orderwire.participant.control import Subscribe
-from orderwire.participant.envelopes import MARK, Envelope, unpack_envelopes
+from orderwire.participant.envelopes import Envelope, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 47_000
@@ -58,7 +57,7 @@ class Entry(NamedTuple):
     stamp: Instant
     data: Sequence[bytes]
     envelopes: Sequence[Envelope] = ()
-    """Used instead of `data` for samples with keys, headers or metadata."""
+    """The samples whose payloads are `data`."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -120,7 +119,5 @@ def decode(payload: bytes) -> Greeting | Entry:
     except UnicodeDecodeError as error:
         raise RemoteProtocolError(f"topic name is not valid UTF-8: {error}") from None
     (stamp,) = _STAMP.unpack_from(payload, at + length)
-    if first & 1 and payload.startswith(MARK, begin):
-        return Entry(topic, Instant(stamp), (), unpack_envelopes(payload, begin))
-    data = unpack(payload, begin) if first & 1 else (payload[begin:],)
-    return Entry(topic, Instant(stamp), data)
+    envelopes = unpack_envelopes(payload, begin) if first & 1 else [Envelope(payload[begin:])]
+    return Entry(topic, Instant(stamp), [each.data for each in envelopes], envelopes)

@@ -5,6 +5,7 @@ import secrets
 from collections.abc import Sequence
 
 from orderwire.participant.envelopes import Envelope
+from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
@@ -17,11 +18,10 @@ from orderwire.participant.writer import Writer
 class TransientWriter(Writer):
     """The writer of a `TransientLocal` topic."""
 
-    _always_wraps = True
-
     def __init__(self, domain: TopicDomain, topic: Topic, depth: int, transfers: Transfers) -> None:
         self._history = History(secrets.randbits(63) + 1, topic.name, depth)
         super().__init__(domain, topic, self._history.id)
+        self._coalescer = None
         self._transfers = transfers
         self._keeper = Keeper(domain, self._outlet, self._history, transfers)
 
@@ -30,12 +30,21 @@ class TransientWriter(Writer):
         """Samples removed from the history because of its size limit."""
         return self._history.evicted
 
-    async def flush(self, timeout_s: float | None = None) -> None:
-        """Wait for the messages written so far, and for the histories that are being sent."""
-        deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        await super().flush(timeout_s)
-        async with asyncio.timeout_at(deadline):
-            await self._transfers.sent()
+    async def flush(
+        self, timeout_s: float | None = None, *, strict: bool = False
+    ) -> dict[str, int]:
+        """Wait for the histories that are being sent, and for the messages written so far."""
+        self._owner.check()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._domain.sent()
+                await self._transfers.sent()
+        except TimeoutError:
+            raise TimeoutError(
+                f"after {timeout_s} s, the history of {self.topic.name!r} or "
+                f"{self._domain.unacknowledged}"
+            ) from None
+        return report_losses([self._domain.take_losses()], strict)
 
     def close(self) -> None:
         """Close the writer and discard its history. Matched readers still receive theirs."""

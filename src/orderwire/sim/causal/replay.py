@@ -2,6 +2,7 @@
 
 import platform
 import shlex
+import struct
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cache
@@ -26,9 +27,9 @@ from orderwire.kernel import (
     read_inputs,
 )
 from orderwire.kernel.inputs import BURSTS_VERSION
-from orderwire.ordering.bursts import MARK, split
+from orderwire.ordering.bursts import messages_of, split
 from orderwire.ordering.catalog import algorithm as catalog_entry
-from orderwire.ordering.pdu import Delivered, OrderingCommand, OrderingIndication
+from orderwire.ordering.pdu import Delivered, Discarded, OrderingCommand, OrderingIndication
 from orderwire.ordering.recovery import create_core
 from orderwire.ordering.settings import OrderingSettings
 
@@ -96,6 +97,19 @@ class Replayed(msgspec.Struct, frozen=True, kw_only=True):
         return dict(Counter(type(indication).__name__ for _, indication in self.indications))
 
 
+def _messages_v2(payload: bytes, stamp: int) -> list[tuple[int, list[bytes]]]:
+    """Return the messages of a burst of release 0.2.0, or none for another payload."""
+    if payload[:2] != b"\x80\x00":
+        return []
+    try:
+        count, age = struct.unpack_from("<HI", payload, 2)
+        table = [struct.unpack_from("<IH", payload, 8 + 6 * index) for index in range(count)]
+        data = struct.unpack("".join(f"{size}s" for _, size in table), payload[8 + 6 * count :])
+    except struct.error as error:
+        raise RemoteProtocolError(f"invalid burst: {error}") from None
+    return [(stamp - age + offset, [each]) for (offset, _), each in zip(table, data, strict=True)]
+
+
 def replay_inputs(lines: Iterable[bytes]) -> Replayed:
     """Feed recorded inputs to a new core.  Raises ValueError when the file is none."""
     header, inputs = read_inputs(lines)
@@ -153,15 +167,16 @@ def replay_inputs(lines: Iterable[bytes]) -> Replayed:
                 continue
             whole = effect.indication
             payload = getattr(whole if isinstance(whole, Delivered) else given, "payload", b"")
-            if header.version < BURSTS_VERSION or not payload.startswith(MARK):
-                indications.append((now, whole))
-                continue
+            if isinstance(whole, Discarded) and len(payload) != whole.payload_bytes:
+                payload = b""  # it is not the PDU that was just received
+            read = _messages_v2 if header.version == BURSTS_VERSION else messages_of
             try:
-                parts = split(whole, payload, settings.lifetime_ns)
+                messages = read(payload, whole.stamp) if payload and header.version > 1 else []
             except RemoteProtocolError:
                 malformed += 1
-            else:
-                indications += [(now, part) for part, _ in parts]
+                continue
+            parts = [part for part, _, _ in split(whole, messages, settings.lifetime_ns)]
+            indications += [(now, part) for part in parts or [whole]]
     return Replayed(
         protocol=header.protocol,
         me=me,

@@ -1,0 +1,172 @@
+"""A reader's queue. Callbacks, iteration and blocking calls all take their samples from it."""
+
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from threading import Lock
+from types import CoroutineType
+from typing import Any
+
+from msgspec.structs import replace
+
+from orderwire.aio.net.clock import GroupClock
+from orderwire.kernel import NS_PER_US
+from orderwire.participant.flow.gaps import ReaderGaps
+from orderwire.participant.samples import ReaderCounters, Sample
+
+_LOG = logging.getLogger("orderwire.participant.reader")
+
+RUN_SAMPLES_MAX = 16
+"""Samples between two readings of the clock, while callbacks return quickly."""
+RUN_NS = 50 * NS_PER_US
+
+
+class ReaderBase:
+    """The per-message part of `Reader`. The event loop fills the queue; any thread may take."""
+
+    _persistent = False
+
+    def __init__(
+        self,
+        clock: GroupClock,
+        lifetime_ns: int | None,
+        decode: Callable[[bytes], Any] | None,
+        samples_max: int,
+        bytes_max: int,
+    ) -> None:
+        self.counters = ReaderCounters()
+        self._queue: deque[Any] = deque()
+        """Samples, and between them membership changes if they are wanted."""
+        self._pop = self._queue.popleft
+        self._clock, self._monotonic_ns = clock, clock.monotonic_ns
+        self._lifetime_ns, self._decode = lifetime_ns, decode
+        self._limit, self._bytes_max = samples_max, bytes_max
+        self._bytes_in = self._bytes_out = 0
+        """Updated by the loop and by the consumer. The difference is what is queued."""
+        self._gaps = ReaderGaps()
+        self._has_gaps = False
+        """Whether the next sample may have to report missing ones."""
+        self._gaps_told = 0
+        self._taking = Lock()
+        """Held by a thread other than the loop's while it takes a sample, and by `expire`."""
+
+    def _put_tightly(self, samples: Sequence[Sample]) -> None:
+        """Apply the overflow policy to samples that exceed a limit."""
+        raise NotImplementedError
+
+    def _notify(self) -> None:
+        """Wake the consumer."""
+        raise NotImplementedError
+
+    def _outlived(self, sample: Sample) -> Sample | None:
+        """Return what the application gets in place of a sample that expired in the queue."""
+        raise NotImplementedError
+
+    def put(self, samples: Sequence[Sample]) -> None:
+        """Internal: queue samples that the ordering protocol has delivered."""
+        self.counters.delivered += len(samples)
+        bytes_in = self._bytes_in
+        for sample in samples:
+            bytes_in += len(sample.data)
+        if (
+            len(self._queue) + len(samples) <= self._limit
+            and bytes_in - self._bytes_out <= self._bytes_max
+        ):
+            self._bytes_in = bytes_in
+            self._queue.extend(samples)
+        else:
+            self._put_tightly(samples)
+        self._notify()
+
+    def _has_expired(self, sample: Sample) -> bool:
+        return self._is_expired(sample)
+
+    def _next(self) -> Any:
+        """Take the next sample that has not expired and can be decoded, or return None."""
+        return self._take()
+
+    def _next_in_thread(self) -> Any:
+        with self._taking:
+            return self._take()
+
+    def _is_expired(self, sample: Sample) -> bool:
+        if self._lifetime_ns is None or sample.replayed:
+            return False
+        own_ns = sample.lifetime_ns
+        lifetime_ns = self._lifetime_ns if own_ns is None else own_ns
+        stamp, elapsed, origin = sample.stamp, self._monotonic_ns(), self._clock.origin_ns
+        return stamp < origin + elapsed - lifetime_ns
+
+    def _take(self) -> Any:
+        while len(self._queue):
+            try:
+                sample = self._pop()
+            except IndexError:  # the loop has dropped it to make room
+                continue
+            if type(sample) is not Sample:
+                return sample
+            size = len(sample.data)
+            self._bytes_out += size
+            if self._is_expired(sample) and (sample := self._outlived(sample)) is None:
+                continue
+            if self._decode is not None and (sample := self._decoded(sample)) is None:
+                continue
+            self.counters.handed_over += 1
+            return self._with_gaps(sample) if self._has_gaps else sample
+        return None
+
+    def _decoded(self, sample: Sample) -> Sample | None:
+        decode: Any = self._decode
+        try:
+            absent = sample.meta is not None and sample.tombstone
+            return replace(sample, data=None if absent else decode(sample.data))
+        except (KeyboardInterrupt, SystemExit):
+            self._count_undecodable()
+            raise
+        except BaseException:
+            self._count_undecodable()
+            _LOG.exception("cannot decode %d bytes of topic %r", len(sample.data), sample.topic)
+            return None
+
+    def _count_undecodable(self) -> None:
+        self.counters.undecodable += 1
+        self._has_gaps = True
+
+    def _with_gaps(self, sample: Sample) -> Sample:
+        self._has_gaps = False  # first, because the loop may be adding a gap
+        counters = self.counters
+        if self._gaps.pending:
+            self._gaps_told -= self._gaps.take(sample)
+            if self._gaps.pending:
+                self._has_gaps = True
+        missing = counters.dropped + counters.expired + counters.undecodable - self._gaps_told
+        if not missing:
+            return sample
+        self._gaps_told += missing
+        lost = sample.dropped_before if self._persistent else 0
+        return replace(sample, dropped_before=lost + missing)
+
+    def _call_all(
+        self, callback: Callable[[Sample], Any], until: int, in_thread: bool
+    ) -> tuple[Sample, Any, BaseException | None] | None:
+        """Pass samples to `callback` until none is left or the monotonic clock passes `until`.
+
+        Stops at a call that raises or returns a coroutine; returns its sample, result and error.
+        """
+        looked = self._monotonic_ns()
+        run = 1
+        while looked <= until:
+            for _ in range(run):
+                sample = self._next_in_thread() if in_thread else self._take()
+                if sample is None:
+                    return None
+                try:
+                    result = callback(sample)
+                except BaseException as error:
+                    return sample, None, error
+                if result is not None and isinstance(result, CoroutineType):
+                    return sample, result, None
+            now = self._monotonic_ns()
+            run = min(2 * run, RUN_SAMPLES_MAX) if now - looked < RUN_NS else 1
+            looked = now
+        return None

@@ -1,0 +1,22 @@
+cimport cython
+
+from orderwire.participant.bursts.sending cimport Coalescer, OutletState
+
+cdef Py_ssize_t _DATA_BYTES_MAX
+
+cdef class WriterBase:
+    cdef public object _owner
+    cdef public Coalescer _coalescer
+    cdef public bint _ready
+    cdef object _name, _encode
+    cdef OutletState _state
+
+    cdef _pass_on(self, bytes data, bytes key, bytes headers, lifetime_ns)
+    cdef bytes _payload(self, data)
+
+cpdef bytes checked_key(key)
+
+@cython.locals(checked=dict)
+cpdef bytes checked_headers(headers)
+
+cdef bytes _as_bytes(value, what, name)

@@ -1,0 +1,189 @@
+"""Validates the arguments of a write, and passes the sample on. Every write takes this path."""
+
+from asyncio import _get_running_loop
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from threading import get_ident
+from typing import Any
+
+from orderwire.kernel import LocalProtocolError, MessageTooLargeError, PayloadTypeError
+from orderwire.participant.bursts.sending import Coalescer, OutletState
+from orderwire.participant.envelopes import (
+    HEADERS_BYTES_MAX,
+    KEY_BYTES_MAX,
+    Envelope,
+    HeaderValues,
+    Key,
+    decode_headers,
+    encode_headers,
+)
+from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.samples import Written
+from orderwire.participant.shared_loop import SharedLoop
+
+DATA_BYTES_MAX = _DATA_BYTES_MAX = 64 << 20
+"""Maximum payload size, 64 MiB."""
+
+
+class WriterBase:
+    """The per-message part of `Writer`."""
+
+    def __init__(
+        self,
+        name: str,
+        encode: Callable[[Any], bytes] | None,
+        outlet: OutletState,
+        coalescer: Coalescer | None,
+    ) -> None:
+        self._owner = LoopThread()
+        self._name, self._encode, self._state = name, encode, outlet
+        self._coalescer = coalescer
+        """None if `_send` must see every sample."""
+        self._ready = False
+        """Whether the writer is open and has been prepared."""
+
+    def _prepare(self) -> None:
+        """Set `_ready`, or raise if this thread cannot write."""
+        raise NotImplementedError
+
+    def _own_lifetime_ns(self, lifetime_ms: float | None) -> int | None:
+        raise NotImplementedError
+
+    def _send(
+        self, envelopes: Sequence[Envelope], lifetime_ns: int | None
+    ) -> list[tuple[Written, int]]:
+        raise NotImplementedError
+
+    def _write(
+        self, data: Any, key: Any, headers: Any, lifetime_ms: Any, loop: SharedLoop | None
+    ) -> Written | None:
+        """Write on the event loop, or as a guest of `loop`."""
+        if loop is None and (not self._ready or get_ident() != self._owner.ident):
+            self._prepare()
+        payload = self._payload(data)
+        if key is not None:
+            key = checked_key(key)
+        if headers is not None:
+            headers = checked_headers(headers)
+        lifetime_ns = None if lifetime_ms is None else self._own_lifetime_ns(lifetime_ms)
+        if loop is None:
+            return self._pass_on(payload, key, headers, lifetime_ns)
+        if self._owner.ident is None or _get_running_loop() is loop:
+            self._owner.require_guest()
+        if self._coalescer is not None and loop.appends_atomically:
+            with loop.lock:
+                if self._ready and self._coalescer is not None:
+                    written = self._coalescer.append(self._state, payload, key, headers, None)
+                    if written is not None:
+                        return written
+        return loop.visit(self._prepare_and_pass_on, payload, key, headers, lifetime_ns)
+
+    def _prepare_and_pass_on(
+        self, data: bytes, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
+    ) -> Written | None:
+        if not self._ready:
+            self._prepare()
+        return self._pass_on(data, key, headers, lifetime_ns)
+
+    def _pass_on(
+        self, data: bytes, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
+    ) -> Written | None:
+        if self._coalescer is not None:
+            return self._coalescer.write(self._state, data, key, headers, None, lifetime_ns)
+        envelope = Envelope(data, key, None if headers is None else decode_headers(headers))
+        sent = self._send([envelope], lifetime_ns)
+        return sent[0][0] if sent else None
+
+    def _payload(self, data: Any) -> bytes:
+        if self._encode is not None:
+            data = self._encode(data)
+        if type(data) is not bytes:
+            if not isinstance(data, bytes | bytearray | memoryview):
+                raise PayloadTypeError(
+                    f"topic {self._name!r} takes bytes, got {type(data).__name__}: encode it,"
+                    " or give the topic encode=… and decode=…"
+                )
+            data = memoryview(data).tobytes()
+        if len(data) > _DATA_BYTES_MAX:
+            raise MessageTooLargeError(
+                f"payload of {len(data)} bytes is too large for one message, at most "
+                f"{DATA_BYTES_MAX} (DATA_BYTES_MAX); split it into smaller messages"
+            )
+        return data
+
+    def _batch(
+        self, data: Iterable[Any], key: Key, headers: HeaderValues, keys: Iterable[Key] | None
+    ) -> list[Envelope]:
+        payloads = [self._payload(each) for each in data]
+        if (total := sum(map(len, payloads))) > DATA_BYTES_MAX:
+            raise MessageTooLargeError(
+                f"batch of {total} bytes is too large, at most {DATA_BYTES_MAX} "
+                "(DATA_BYTES_MAX); split it into smaller batches"
+            )
+        return wrap(payloads, key, headers, keys)
+
+
+def wrap(
+    data: Sequence[bytes], key: Key, headers: HeaderValues, keys: Iterable[Key] | None = None
+) -> list[Envelope]:
+    """Validate the keys and headers of a write and copy them. Raises `LocalProtocolError`."""
+    encoded = None if headers is None else checked_headers(headers)
+    checked = None if encoded is None else decode_headers(encoded)
+    if keys is None:
+        shared = checked_key(key)
+        return [Envelope(each, shared, checked) for each in data]
+    if key is not None or isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
+        raise LocalProtocolError(
+            "pass either key= for the whole batch, or keys=[…] with one key per payload"
+        )
+    own = [checked_key(each) for each in keys]
+    if len(own) != len(data):
+        raise LocalProtocolError(f"{len(own)} keys for {len(data)} payloads; pass one per payload")
+    return [Envelope(each, its, checked) for each, its in zip(data, own, strict=True)]
+
+
+def checked_key(key: Any) -> bytes | None:
+    """Return a key as bytes. Raises `LocalProtocolError`."""
+    if key is None:
+        return None
+    checked = key if type(key) is bytes else _as_bytes(key, "a key", None)
+    if len(checked) > KEY_BYTES_MAX:
+        raise MessageTooLargeError(
+            f"key of {len(checked)} bytes is too large, at most {KEY_BYTES_MAX}"
+        )
+    return checked
+
+
+def checked_headers(headers: Any) -> bytes | None:
+    """Return encoded headers, or None if there are none. Raises `LocalProtocolError`."""
+    if type(headers) is not dict and not isinstance(headers, Mapping):
+        raise PayloadTypeError(
+            f"headers must be a mapping such as {{'unit': b'bar'}}, got {type(headers).__name__}"
+        )
+    checked = {}
+    for name, value in headers.items():
+        if not isinstance(name, str):
+            raise PayloadTypeError(f"header name {name!r} must be a str")
+        if type(name) is not str or not name.isascii():
+            name = _as_bytes(name, "a header name", None).decode()
+        checked[name] = value if type(value) is bytes else _as_bytes(value, "header", name)
+    if not checked:
+        return None
+    encoded = encode_headers(checked)
+    if len(encoded) > HEADERS_BYTES_MAX:
+        raise MessageTooLargeError(
+            f"headers of {len(encoded)} bytes are too large, at most {HEADERS_BYTES_MAX}; move the "
+            "data into the payload"
+        )
+    return encoded
+
+
+def _as_bytes(value: object, what: str, name: str | None) -> bytes:
+    try:
+        if isinstance(value, str):
+            return value.encode()
+        if isinstance(value, bytes | bytearray | memoryview):
+            return memoryview(value).tobytes()
+        problem = f"must be bytes or str, got {type(value).__name__}"
+    except UnicodeEncodeError as error:
+        problem = f"cannot be encoded as UTF-8: {error}"
+    raise PayloadTypeError(f"{what} {problem}" if name is None else f"{what} {name!r} {problem}")
