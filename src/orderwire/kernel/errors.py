@@ -1,5 +1,7 @@
 """Exception classes shared by all of Orderwire."""
 
+from collections.abc import Mapping
+
 
 class OrderwireError(Exception):
     """Base class of Orderwire's own exceptions."""
@@ -21,10 +23,12 @@ class PersistenceError(OrderwireError):
 
 
 class MessagesDroppedError(LocalProtocolError):
-    """A flush has finished, but slow members were skipped. The writer remains usable."""
+    """A flush has finished, but samples were dropped. The writer remains usable."""
 
     members: tuple[str, ...] = ()
     """Names of the members that missed messages."""
+    counts: Mapping[str, int] = {}
+    """How many samples each of them missed."""
 
 
 class BufferFullError(LocalProtocolError):

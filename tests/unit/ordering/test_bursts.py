@@ -1,15 +1,19 @@
 """The burst format, and the numbers and timestamps that cores give to bursts."""
 
-import contextlib
 import random
 
 import pytest
 
 from orderwire.kernel import Indicate, RemoteProtocolError
-from orderwire.ordering.bursts import BURST_MESSAGES_MAX, BurstBuilder, split
+from orderwire.ordering.bursts import (
+    BURST_SAMPLES_MAX,
+    BurstBuilder,
+    BurstCursor,
+    messages_of,
+    split,
+)
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.pdu import Delivered, DiscardReason, Multicast
-from orderwire.participant.bursts.receiving import SampleRun
+from orderwire.ordering.pdu import Burst, Delivered, DiscardReason, Multicast
 
 START = 1_800_000_000_000_000_000
 
@@ -18,37 +22,56 @@ def build(times, number=0, stamp=START):
     builder = BurstBuilder(1_000)
     builder.start(number, stamp, 60_000)
     for index, now in enumerate(times):
-        assert builder.add(b"\x02", b"x" * (index % 5), START + now)
-    return builder.finish(0b10)
-
-
-def delivered(burst, arrived=START, payload=None):
-    return Delivered(0, 7, burst.stamp, arrived, payload or burst.payload, 0b10, 11)
+        builder.add(b"\x02", b"x" * (index % 5), None, None, None, START + now, False)
+    return Burst(b"".join(builder.finish()), 0b10, len(times), builder.stamp)
 
 
 def test_each_message_keeps_its_number_timestamp_and_deadline():
     burst = build([0, 300, 5_400, 5_900])
-    parts = [part for part, _ in split(delivered(burst, START + 10_001), burst.payload, 10_000)]
+    whole = Delivered(0, 7, burst.stamp, START + 10_001, burst.payload, 0b10, 11)
+    parts = [each[0] for each in split(whole, messages_of(burst.payload, burst.stamp), 10_000)]
     assert [part.number for part in parts] == [7, 8, 9, 10]
     assert [part.stamp - START for part in parts] == [0, 1, 5_000, 5_001]
     assert parts[0].reason is DiscardReason.LATE
-    assert [part.payload for part in parts[1:]] == [b"\x02x", b"\x02xx", b"\x02xxx"]
+    assert [part.payload for part in parts[1:]] == [b"x", b"xx", b"xxx"]
     assert sum(part.control_bytes for part in parts) == 11
 
 
 def test_timestamps_do_not_outrun_the_clock_at_ten_million_messages_per_second():
-    times = range(0, 100 * BURST_MESSAGES_MAX, 100)
+    times = range(0, 100 * BURST_SAMPLES_MAX, 100)
     assert build(times).stamp - START - times[-1] <= 1_000
 
 
-@pytest.mark.parametrize("room", [20, 1_200, 1 << 20])
+@pytest.mark.parametrize("view", [bytes, memoryview])
+@pytest.mark.parametrize("seed", range(5))
+def test_any_mix_of_fields_is_read_as_it_was_written(seed, view):
+    rng, builder, written = random.Random(seed), BurstBuilder(1_000), []
+    builder.start(0, START, 1 << 20)
+    topics, index, place = [b"\0", b"\2", b"\x81\0name"], -1, 0
+    for at in range(200):
+        optional = [rng.choice([None, b"", rng.randbytes(200)]) for _ in range(3)]
+        fields = rng.choice(topics), rng.randbytes(rng.choice([0, 127, 128, 17_000])), *optional
+        shared = at > 0 and rng.random() < 0.3
+        builder.add(*fields, START + 400 * at, shared)
+        index, place = (index, place + 1) if shared else (index + 1, 0)
+        written.append((*fields, builder.stamp, index, place))
+    cursor, read = BurstCursor(view(b"".join(builder.finish())), builder.stamp), []
+    while cursor.advance():
+        fields = cursor.topic, cursor.data(), cursor.key, cursor.headers, cursor.meta
+        read.append((*fields, cursor.stamp, cursor.index, cursor.place))
+    assert read == written
+
+
+@pytest.mark.parametrize("room", [120, 1_200, 60_000])
 @pytest.mark.parametrize("size", [0, 3, 70])
-def test_a_full_burst_refuses_a_message(room, size):
+def test_a_burst_fills_its_room_and_no_more(room, size):
     builder = BurstBuilder(1_000)
     builder.start(0, START, room)
-    while builder.add(b"\x02", bytes(size), START):
-        pass
-    assert builder.count == min(BURST_MESSAGES_MAX, (min(room, 0xFFFF) - 8) // (size + 7))
+    while builder.fits(1, size + 1):
+        builder.add(b"\x02", bytes(size), None, None, None, START, False)
+    samples, length = builder.samples, len(b"".join(builder.finish()))
+    assert length <= room
+    assert samples == BURST_SAMPLES_MAX or length > room - size - 30
 
 
 @pytest.mark.parametrize("name", [name for name, entry in ALGORITHMS.items() if entry.bursts])
@@ -64,25 +87,11 @@ def test_a_core_continues_after_the_last_message(name):
     assert submit(Multicast(b"", 0b10)) == (4, 3_000)
 
 
-def test_both_parsers_reject_a_corrupt_burst_or_agree():
-    burst, rng, agreed = build(range(0, 9_000, 1_500)), random.Random(1), 0
-    for payload in (*(burst.payload[:n] for n in range(2, len(burst.payload))), burst.payload * 2):
+def test_a_truncated_or_extended_burst_is_rejected():
+    burst = build(range(0, 9_000, 1_500))
+    for payload in (*(burst.payload[:n] for n in range(len(burst.payload))), burst.payload * 2):
         with pytest.raises(RemoteProtocolError):
-            split(delivered(burst), payload, None)
-    for _ in range(2_000):
-        payload = bytearray(burst.payload)
-        payload[rng.randrange(2, len(payload))] = rng.choice([0, 1, 0x80, 0xFF])
-        whole, samples = delivered(burst, payload=bytes(payload)), None
-        with contextlib.suppress(RemoteProtocolError):
-            run = SampleRun(whole, "a", START)
-            samples = run.rest() if run.header >= 0 else None
-        if samples:
-            agreed += 1
-            assert [(each.number, each.stamp, each.data) for each in samples] == [
-                (part.number, part.stamp, part.payload[1:])
-                for part, _ in split(whole, whole.payload, None)
-            ]
-    assert 100 < agreed < 1_900
+            messages_of(payload, burst.stamp)
 
 
 def test_the_all_to_all_path_of_bounded_jang_sends_the_same_pdus(monkeypatch):

@@ -114,7 +114,7 @@ class PersistentReader(Reader):
         merge, issued = self._merge, self._issued
         if merge.behind:
             return
-        queue = self._head.items()
+        queue = self._queue
         for sample in samples:
             if (meta := decode_meta(sample.meta)) is None or not meta[0]:
                 continue
@@ -123,7 +123,7 @@ class PersistentReader(Reader):
             if issued is not None and (home := merge.homes.get(sample.topic)) is not None:
                 offset = merge.low_water(home)
             room = not queue or (
-                len(queue) < self._limit and self._bytes_in - self._head.bytes_out < self._bytes_max
+                len(queue) < self._limit and self._bytes_in - self._bytes_out < self._bytes_max
             )
             if released := room and merge.advance(stream, sequence, causes, offset):
                 self.counters.delivered += 1
@@ -156,7 +156,7 @@ class PersistentReader(Reader):
         merge, counters = self._merge, self.counters
         entries = merge.take(
             min(self._limit - len(self._queue), FETCH_RECORDS),
-            self._bytes_max - self._bytes_in + self._head.bytes_out,
+            self._bytes_max - self._bytes_in + self._bytes_out,
         )
         if merge.out_of_order and not counters.out_of_order:
             _LOG.warning(

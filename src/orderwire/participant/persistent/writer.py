@@ -4,24 +4,21 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable, Sequence
-from threading import get_ident
-from typing import Any
 
 from msgspec.structs import force_setattr
 
 from orderwire.kernel import BufferFullError, LocalProtocolError, MessageTooLargeError
-from orderwire.participant.envelopes import KEY_BYTES_MAX, Envelope, HeaderValues, Key
+from orderwire.participant.envelopes import Envelope
 from orderwire.participant.matching import Outlet
 from orderwire.participant.persistent.appender import Appender
 from orderwire.participant.persistent.meta import FIXED, TAG, encode_causes, encode_past
 from orderwire.participant.persistent.stream import Stream
-from orderwire.participant.qos import SelectiveTotal, Unordered
+from orderwire.participant.qos import Unordered
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.writer import Writer
-from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import HEADER, SCHEMA_HEADER, Cause, encode_header
 
 PREPARE_S = 2.0
@@ -43,7 +40,7 @@ class CausalWriter(Writer):
         self._past.on_first.append(self._wrap)
 
     def _wrap(self) -> None:
-        self._always_wraps, self._shortcut = True, None
+        self._coalescer = None
 
     def _send(
         self, envelopes: Sequence[Envelope], lifetime_ns: int | None
@@ -64,8 +61,6 @@ class CausalWriter(Writer):
 class PersistentWriter(Writer):
     """The writer of a `Persistent` topic."""
 
-    _always_wraps = True
-
     def __init__(
         self,
         domain: TopicDomain,
@@ -78,54 +73,12 @@ class PersistentWriter(Writer):
         self._keeper = keeper_of(self._outlet)
         self._appender = appender
         self._stream = stream
-        self._direct = topic.encode is None and not isinstance(topic.order, SelectiveTotal)
+        self._coalescer = None
         self._now = domain.clock.now
         self._past = None if isinstance(topic.order, Unordered) else domain.past
-        self._write_envelope = domain.write_envelope
-        self._causes: tuple[Cause, ...] = ()
-        self._encoded_causes = b""
-        self._version = -1
-        """The version of the past for which these causes are valid."""
         self._overhead = (
             _FRAMING_BYTES + len(encode_header(stream.header)) + len(stream.schema or b"")
         )
-
-    def write(
-        self,
-        data: Any,
-        *,
-        key: Key = None,
-        headers: HeaderValues = None,
-        lifetime_ms: float | None = None,
-    ) -> Written | None:
-        """See `Writer.write`. The common case takes a shorter path, for latency."""
-        stream, past = self._stream, self._past
-        if (
-            self._direct
-            and self._prepared
-            and type(data) is bytes
-            and (key is None or (type(key) is bytes and len(key) <= KEY_BYTES_MAX))
-            and headers is None
-            and lifetime_ms is None
-            and not (self.closed or self._lost or stream.failure or self._appender.full)
-            and get_ident() == self._owner.ident
-        ):
-            if past is not None and past.version != self._version:
-                self._causes = past.causes(stream.id)
-                self._encoded_causes = encode_causes(self._causes) if self._causes else b""
-            meta = _pack(TAG, stream.id, stream.written + 1, stream.stamp) + self._encoded_causes
-            size = len(data) + len(key or b"") + self._overhead + 3 * len(meta)
-            if size <= stream.record_bytes_max:
-                envelope = Envelope(data, key, None, meta)
-                causes, version = self._causes, 0 if past is None else past.version
-                written = self._write_envelope(self._outlet, envelope)
-                self._append(envelope, size, causes, written, 0)
-                number = written.number if written else -1
-                self._keeper.add_one(stream.written, envelope, number, stream.stamp)
-                if len(causes) <= REPEATED:
-                    self._version = version + 1  # this sample is the only change
-                return written
-        return super().write(data, key=key, headers=headers, lifetime_ms=lifetime_ms)
 
     def _append(
         self,
@@ -222,10 +175,13 @@ class PersistentWriter(Writer):
             await self._appender.drain()
             await super().drain()
 
-    async def flush(self, timeout_s: float | None = None) -> None:
+    async def flush(
+        self, timeout_s: float | None = None, *, strict: bool = False
+    ) -> dict[str, int]:
         """Wait for the log only: readers fetch from it whatever they miss."""
         self._owner.check()
         await self._appender.flush([self._stream], timeout_s)
+        return {}
 
 
 class PersistentTotalWriter(PersistentWriter):

@@ -1,10 +1,9 @@
 """Keeps an outlet's history and sends it to each newly matched `TransientLocal` reader."""
 
-from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from orderwire.kernel import Instant, ProcessId
+from orderwire.kernel import ProcessId
 from orderwire.participant.control import TRANSIENT_LOCAL
 from orderwire.participant.envelopes import Envelope
 from orderwire.participant.matching import Outlet
@@ -13,9 +12,6 @@ from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.transient.history import History, Kept, Snapshot
 from orderwire.participant.transient.transfers import Transfers
 
-_RECENT_MAX = 4
-"""Bounds the samples that the history's size limit does not cover yet."""
-
 
 class Keeper:
     """Shared by the writers of one outlet."""
@@ -23,9 +19,7 @@ class Keeper:
     def __init__(
         self, domain: TopicDomain, outlet: Outlet, history: History, transfers: Transfers
     ) -> None:
-        self._history = domain.histories[history.id] = history
-        self._recent: deque[Kept] = deque(maxlen=min(history.depth, _RECENT_MAX))
-        """The latest writes to one key. Most are replaced before the history is needed."""
+        self.history = domain.histories[history.id] = history
         self._domain = domain
         self._outlet = outlet
         self._transfers = transfers
@@ -37,23 +31,6 @@ class Keeper:
         outlet.on_change = self._serve
         self._serve()
         transfers.start()
-
-    @property
-    def history(self) -> History:
-        """The history, with all samples written so far."""
-        self._store_recent()
-        return self._history
-
-    def _store_recent(self) -> None:
-        while self._recent:
-            self._history.add(self._recent.popleft())
-
-    def add_one(self, sequence: int, envelope: Envelope, number: int, stamp: Instant) -> None:
-        """Keep a single sample. Not for total order, which updates the history on delivery."""
-        recent = self._recent
-        if recent and (recent[0].envelope.key != envelope.key or len(recent) == _RECENT_MAX):
-            self._store_recent()
-        recent.append(Kept(sequence, envelope, number, stamp, 0, next(self._transfers.sequences)))
 
     def add(
         self,
