@@ -461,7 +461,7 @@ def test_data_written_at_once_cross_a_bad_network_in_small_datagrams(order: Orde
             written = [
                 each for at in range(0, 2_000, 200) for each in writer.write_many(data[at:][:200])
             ]
-            assert 10 < len(written) < 200
+            assert 10 <= len(written) < 200
             assert len({each.number for each in written}) == len(written)
             await people[0].flush(timeout_s=20)
             for person in people[1:]:

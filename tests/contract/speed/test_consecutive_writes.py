@@ -130,7 +130,7 @@ async def test_a_failed_deferred_send_is_raised_and_counted(monkeypatch):
             broken.setattr(writer._domain._host, "submit", fail)
             writer.write(b"a")
             writer.write(b"b")
-            await asyncio.sleep(0)
+            writer._domain.coalescer.flush()
         with pytest.raises(LocalProtocolError, match=r"2 messages .* could not be sent: no buffer"):
             await writer.flush()
         assert ana.counters.unconfirmed == 2

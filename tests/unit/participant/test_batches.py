@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire.kernel import RemoteProtocolError
+from orderwire.ordering.wire import encode_varint
 from orderwire.participant.batches import BATCH_DATA_MAX, cut, pack, unpack
 
 DATA = st.lists(st.binary(max_size=70), min_size=1, max_size=40)
@@ -39,10 +40,11 @@ def test_what_is_cut_short_or_goes_on_is_refused(data: list[bytes], junk: bytes,
             unpack(broken, 0)
 
 
-@pytest.mark.parametrize("head", [b"\x00", b"\x01", b"\x82\x40" + bytes(9_000)])
-def test_no_data_or_too_many_are_refused(head: bytes) -> None:
-    with pytest.raises(RemoteProtocolError, match="expected 1 to"):
-        unpack(head, 0)
+@pytest.mark.parametrize("count", [0, BATCH_DATA_MAX + 1])
+def test_no_data_or_too_many_are_refused(count: int) -> None:
+    table = (b"\0\0" + b"\x10\0" * count)[: 2 * count]
+    with pytest.raises(RemoteProtocolError, match=r"more than 4096|a table of 0"):
+        unpack(encode_varint(len(table)) + b"\0" + table, 0)
 
 
 @given(lengths=st.lists(st.integers(0, 90), min_size=1, max_size=60), room=st.integers(1, 200))

@@ -180,7 +180,7 @@ def test_writing_at_once_refuses_what_writing_does() -> None:
         assert (me.counters.unread, me.counters.written) == (1, 0)
         me.reader(ROOM)
         for data, message in (
-            ([b"a", "b"], "got str in the batch"),
+            ([b"a", "b"], "takes bytes, got str"),
             ([bytes(DATA_BYTES_MAX), b"b"], r"batch of .* is too large"),
         ):
             with pytest.raises(LocalProtocolError, match=message):

@@ -537,9 +537,8 @@ class TotalDomain(TopicDomain):
             self._counters.unclaimed += not durable
             return
         now = Instant(max(self.clock.now(), said.stamp))  # skew must not make a delay negative
-        samples = samples_of(
-            said.envelopes, said.topic, seat.name, message.number, said.stamp, now, now
-        )
+        envelopes = said.envelopes or [Envelope(each) for each in said.data]
+        samples = samples_of(envelopes, said.topic, seat.name, message.number, said.stamp, now, now)
         meta = samples[0].meta
         offered = VOLATILE if meta is None else TRANSIENT_LOCAL if meta[:1] == TAG else PERSISTENT
         for reader in readers:

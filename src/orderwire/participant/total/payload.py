@@ -57,7 +57,7 @@ class Entry(NamedTuple):
     stamp: Instant
     data: Sequence[bytes]
     envelopes: Sequence[Envelope] = ()
-    """The samples whose payloads are `data`."""
+    """In a burst, the samples whose payloads are `data`."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -119,5 +119,7 @@ def decode(payload: bytes) -> Greeting | Entry:
     except UnicodeDecodeError as error:
         raise RemoteProtocolError(f"topic name is not valid UTF-8: {error}") from None
     (stamp,) = _STAMP.unpack_from(payload, at + length)
-    envelopes = unpack_envelopes(payload, begin) if first & 1 else [Envelope(payload[begin:])]
+    if not first & 1:
+        return Entry(topic, Instant(stamp), (payload[begin:],))
+    envelopes = unpack_envelopes(payload, begin)
     return Entry(topic, Instant(stamp), [each.data for each in envelopes], envelopes)

@@ -1,0 +1,81 @@
+"""A flush reports the samples that did not reach a member, and a timeout names what is pending."""
+
+import asyncio
+import logging
+from contextlib import asynccontextmanager
+
+import pytest
+from loopback import free_members
+
+from orderwire import DeltaCausal, Fifo, MessagesDroppedError, Participant, Topic, Unordered
+
+pytestmark = pytest.mark.network
+
+
+@asynccontextmanager
+async def trio(order):
+    """Ana writes to Ben and Carl."""
+    members, topic = free_members("ana", "ben", "carl"), Topic("t", order=order)
+    ana, ben, carl = (Participant(name, members=members, restarted=False) for name in members)
+    async with ana, ben, carl:
+        writer, _ = ana.writer(topic), (ben.reader(topic), carl.reader(topic))
+        await writer.wait_matched(2, 30)
+        yield ana, ben, writer
+
+
+def stop_receiving(participant):
+    for domain in participant._domains:
+        domain.channel.detach()
+
+
+@pytest.mark.parametrize(
+    "order", [Unordered(), Fifo(), DeltaCausal(lifetime_ms=60_000)], ids=lambda order: order.label
+)
+@pytest.mark.parametrize("whole", [False, True], ids=["writer", "participant"])
+def test_samples_for_a_member_that_ended_are_reported_once(order, whole, caplog):
+    async def test():
+        async with trio(order) as (ana, ben, writer):
+            flush = ana.flush if whole else writer.flush
+            writer.write(b"arrives")
+            assert await flush(30, strict=True) == {}
+            stop_receiving(ben)
+            for _ in range(3):
+                writer.write(b"in flight")
+            with pytest.raises(TimeoutError, match=r"after 0\.2 s, .* unacknowledged by ben$"):
+                await flush(0.2)
+            await ben._endpoint.close()
+            with caplog.at_level(logging.WARNING):
+                assert await flush(30) == {"ben": 3}
+            assert "never acknowledged: 3 for ben" in caplog.text
+            assert await flush(30, strict=True) == {}
+
+            writer.write_many([b"never sent"] * 2)
+            with pytest.raises(MessagesDroppedError, match="2 for ben") as error:
+                await flush(30, strict=True)
+            assert (error.value.members, error.value.counts) == (("ben",), {"ben": 2})
+
+    asyncio.run(test())
+
+
+def test_a_member_that_closed_its_reader_misses_nothing():
+    async def test():
+        async with trio(Fifo()) as (_, ben, writer):
+            await ben.close()
+            while writer.matched > 1:
+                await asyncio.sleep(0.005)
+            writer.write(b"x")
+            assert await writer.flush(30, strict=True) == {}
+
+    asyncio.run(test())
+
+
+def test_a_drain_that_times_out_names_the_reader():
+    async def test():
+        async with Participant("me", members={"me": "127.0.0.1:0"}) as me:
+            topic = Topic("unread", order=Fifo())
+            me.reader(topic)
+            me.writer(topic).write(b"x")
+            with pytest.raises(TimeoutError, match="reader of 'unread' still has 1 samples"):
+                await me.drain(0.01)
+
+    asyncio.run(test())
