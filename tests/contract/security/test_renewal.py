@@ -24,6 +24,8 @@ from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.security.authority import Authority
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
+from orderwire.aio.zookeeper.access import ZookeeperAccess
+from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
 from orderwire.cli.main import main
 
@@ -220,6 +222,15 @@ async def test_a_participant_exports_the_time_left(ca):
         metrics = (await asyncio.to_thread(released.get, f"http://{ana.http}/metrics")).decode()
     days = re.findall(r'remaining_seconds{file=".*/(.*)"} (.*)', metrics)
     assert {file: round(float(s) * SECOND) for file, s in days} == {"ana.pem": 10, "ca.pem": 3_650}
+
+
+@in_a_loop
+async def test_a_zookeeper_client_reports_its_expiring_certificate(ca, caplog):
+    cert, key = ca.issue("client", days=3)
+    client = ZookeeperClient("127.0.0.1:1", access=ZookeeperAccess(ca=ca.ca, cert=cert, key=key))
+    assert f"{cert} expires on" in caplog.text
+    assert cert in [files.cert for files in renewal.loaded()]
+    await client.close()
 
 
 @pytest.mark.extended

@@ -27,6 +27,7 @@ from kazoo.retry import KazooRetry
 from kazoo.security import ANYONE_ID_UNSAFE, CREATOR_ALL_ACL, Permissions
 
 from orderwire.aio.net.addresses import split_address
+from orderwire.aio.net.renewal import TlsFiles
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.errors import (
     BadVersion,
@@ -173,7 +174,11 @@ class ZookeeperClient:
         self.heard_ns = 0
         """When the newest answer of this session was asked for, by the monotonic clock: so long
         after it the server does not end the session.  0 when it has not answered yet."""
-        self._access = access or ZookeeperAccess()
+        self._access = access = access or ZookeeperAccess()
+        if access.cert is not None and access.key is not None:
+            with contextlib.suppress(ImportError):  # a minimal install has no cryptography
+                # Only reports expiry: kazoo reads the files again for each connection.
+                self._tls_files = TlsFiles(access.cert, access.key)
         self._key = key
         self._failover: Failover | None = None
         self._heard = _Heard()
