@@ -121,6 +121,8 @@ async def test_a_revoked_member_is_cut_off_until_it_is_renewed(ca, caplog, revok
         await exchange(eve, other, Topic("later", order=Fifo()))
 
 
+@pytest.mark.extended
+@pytest.mark.serial
 @in_a_loop
 async def test_a_connection_ends_with_its_certificate_and_returns_with_the_renewed_one(ca, caplog):
     ben = member(ca, "ben")
@@ -301,3 +303,24 @@ def test_revoking_a_name_covers_its_earlier_and_moved_certificates(ca, tmp_path)
     assert len(load(ca, "ben").server.files.revoked) == 3
     with pytest.raises(LocalProtocolError, match=r"ana\.pem is revoked in .*ca\.crl"):
         Credentials.load(cert=kept[0], key=kept[1], ca=ca.ca)
+
+
+@pytest.mark.slow
+@in_a_loop
+async def test_total_order_continues_when_replaced_certificates_expire(ca, caplog):
+    held = {name: member(ca, name, days=6 * SECOND) for name in ("relay", "ana", "ben")}
+    relay = await ChannelRelay.open(("127.0.0.1", 0), RelaySettings(), credentials=held["relay"])
+    topic = Topic("plans", order=SelectiveTotal(relay=join_address(*relay.address)))
+    try:
+        async with pair(held["ana"], held["ben"]) as (ana, ben):
+            writer, reader = await exchange(ana, ben, topic)
+            for name in held:
+                ca.renew(name)
+            number, left = 0, 20
+            while left:
+                writer.write(b"%d" % number)
+                assert (await reader.read(60)).data == b"%d" % number
+                number, left = number + 1, left - ("expired on" in caplog.text)
+                await asyncio.sleep(0.01)
+    finally:
+        await relay.close()
