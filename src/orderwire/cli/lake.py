@@ -1,4 +1,4 @@
-"""`orderwire lake`: inspect, compact and vacuum the tables of a lake."""
+"""`orderwire lake`: inspect, compact, repair and vacuum the tables of a lake."""
 
 from collections.abc import Callable
 from functools import partial
@@ -31,7 +31,7 @@ _TABLES = click.option(
 
 @click.group()
 def command() -> None:
-    """Inspect, compact or vacuum a lake, also while an ingest is running. Needs no Java."""
+    """Inspect, compact, repair or vacuum a lake, also while an ingest runs. Needs no Java."""
 
 
 @command.command()
@@ -86,6 +86,21 @@ def vacuum(
     """
     action = partial(maintenance.vacuum, retain_hours=retain_hours, dry_run=dry_run)
     _report(location, tables, as_json, action, "would be deleted" if dry_run else "deleted")
+
+
+@command.command()
+@_LAKE
+@_TABLES
+@JSON
+def repair(location: str, tables: tuple[str, ...], as_json: bool) -> None:
+    """Rewrite the statistics by which readers skip files. No row changes.
+
+    Filters can miss rows of a table that 0.2.0 or 0.1.0 wrote, until this command, an ingest or an
+    optimize has run on it.
+
+    Example: orderwire lake repair --lake lake
+    """
+    _report(location, tables, as_json, maintenance.repair, "statistics rewritten")
 
 
 def _report(

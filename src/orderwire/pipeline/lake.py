@@ -11,9 +11,9 @@ Everything but `append_batch` and `read` works without Spark.
 import json
 import re
 import shutil
-import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import takewhile
@@ -25,22 +25,22 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 from deltalake import CommitProperties, DeltaTable, Schema, Transaction
-from deltalake.exceptions import DeltaError, TableNotFoundError
+from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
 from deltalake.transaction import AddAction, RemoveAction
 
 from orderwire.kernel.files import make_directories
 from orderwire.kernel.paths import UnsupportedLocationError, local_path
 from orderwire.pipeline import lake_files
 from orderwire.pipeline.errors import LakeError, LakeLocationError, OptionError
-from orderwire.pipeline.storage import parts
+from orderwire.pipeline.storage import parts, statistics
 from orderwire.pipeline.storage.lease import leased
+from orderwire.pipeline.storage.statistics import file_statistics as file_statistics
 from orderwire.pipeline.tables import TABLES, TableSettings
 from orderwire.trace.locations import (
     Location,
     S3Access,
     S3Path,
     locate,
-    open_input,
     parquet_dataset,
     put,
 )
@@ -67,6 +67,11 @@ CHECKPOINT_COMMITS = 10
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
+_PLAIN_PATH = re.compile(r"[A-Za-z0-9._/-]+")
+"""Writers escape other paths differently, and a second spelling would count as a second file."""
+_COLUMN_RULES = ("delta.invariants", "delta.generationExpression", "delta.identity.", "__CHAR_VAR")
+REPAIR_ATTEMPTS_MAX = 10
+_FOOTER_THREADS = 8
 _REFUSED_FEATURES = {"deletionVectors", "columnMapping"}
 """With these a data file alone does not say which rows or columns are the table's."""
 
@@ -368,26 +373,15 @@ class Lake:
         """
         actions: list[AddAction | RemoveAction] = []
         added: dict[str, dict[str, Any]] = {}
+        columns = statistics.listed_columns(table) or []
         for file in files:
-            with open_input(file) as opened:
-                footer, size = pq.read_metadata(opened), opened.size()
-            columns = TABLES[name].statistics if name in TABLES else _integer_columns(footer)
-            statistics = file_statistics(footer, columns)
-            added[str(file)] = {"num_records": statistics["numRecords"]} | {
+            actions.append(action := statistics.add_action(self.path(name), file, columns))
+            found = json.loads(action.stats)
+            added[str(file)] = {"num_records": found["numRecords"]} | {
                 f"{bound}.{column}": value
                 for bound in ("min", "max")
-                for column, value in statistics[f"{bound}Values"].items()
+                for column, value in found.get(f"{bound}Values", {}).items()
             }
-            actions.append(
-                AddAction(
-                    str(file).removeprefix(f"{self.path(name)}/"),
-                    size,
-                    {},
-                    time.time_ns() // 1_000_000,
-                    True,
-                    json.dumps(statistics),
-                )
-            )
         metadata = {"application": application, **(describe(added) if describe else {})}
         before = table.version()
         try:
@@ -443,17 +437,65 @@ class Lake:
                     schema=wanted,
                     mode="ignore",
                     name=name,
-                    configuration={"delta.checkpointInterval": str(CHECKPOINT_COMMITS)},
+                    configuration={
+                        "delta.checkpointInterval": str(CHECKPOINT_COMMITS),
+                        statistics.PROPERTY: ",".join(_default_statistics(name, wanted)),
+                    },
                 )
                 self.sync_log(name, [0])
             table = self.delta(name)
         have, want = (pa.struct(pa.schema(each.to_arrow())) for each in (table.schema(), wanted))
-        if name not in TABLES:
-            _check_unconstrained(name, table, have)
+        _check_unconstrained(name, table)
         if _adds_fields(have, want, name):
             table.alter.add_columns(wanted.fields)
             self.sync_log(name, [table.version()])
+        if _wanted_statistics(name, table) != statistics.listed_columns(table):
+            self.repair(name)
+            return self.delta(name)
         return table
+
+    def repair(self, name: str, *, force: bool = False) -> int:
+        """Rewrite a table's statistics if they can mislead a filter, or in any case with `force`.
+
+        No row or data file changes. Returns the number of files whose statistics were rewritten.
+        """
+        root, alone = self.path(name), CommitProperties(max_commit_retries=0)
+        known: dict[tuple[str, ...], AddAction] = {}
+
+        def describe(columns: list[str], path: str) -> AddAction:
+            if (key := (path, *columns)) not in known:
+                known[key] = statistics.add_action(root, root / path, columns, data_change=False)
+            return known[key]
+
+        for _ in range(REPAIR_ATTEMPTS_MAX):
+            if (table := self._open(name)) is None:
+                return 0
+            before, listed = table.version(), statistics.listed_columns(table)
+            if (columns := _wanted_statistics(name, table)) == listed and not force:
+                return 0
+            paths = pa.table(table.get_add_actions())["path"].to_pylist()
+            with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
+                plain = filter(_PLAIN_PATH.fullmatch, paths)
+                actions = list(pool.map(partial(describe, columns), plain))
+            # Any commit in between may have removed one of the files, or added another.
+            try:
+                if actions:
+                    table.create_write_transaction(
+                        [*actions], "append", table.schema(), commit_properties=alone
+                    )
+                    table = self.delta(name, before + 1)
+                if columns != listed:
+                    table.alter.set_table_properties(
+                        {statistics.PROPERTY: ",".join(columns)}, commit_properties=alone
+                    )
+            except CommitFailedError:
+                continue
+            self.sync_log(name, range(before, table.version() + 1))
+            return len(actions)
+        raise LakeError(
+            f"the statistics of table {name} were not repaired, because other programs keep "
+            "committing to it; pause them and run again"
+        )
 
     def _load(self, name: str, version: int | None = None) -> DeltaTable | None:
         path = self.path(name)
@@ -501,30 +543,6 @@ def spark_schema(name: str) -> "StructType":
     return from_arrow_schema(_settings(name).schema)
 
 
-def file_statistics(about: pq.FileMetaData, columns: Iterable[str]) -> dict[str, Any]:
-    """What a Delta log keeps of a file: rows, and least, greatest and nulls of some columns."""
-    least: dict[str, Any] = {}
-    greatest: dict[str, Any] = {}
-    nulls: dict[str, int] = {}
-    at = {about.schema.column(i).path: i for i in range(len(about.schema))}
-    for column in columns:
-        chunks = [
-            about.row_group(group).column(at[column]).statistics
-            for group in range(about.num_row_groups)
-        ]
-        if all(chunk is not None and chunk.has_min_max for chunk in chunks):
-            least[column] = min(chunk.min for chunk in chunks)
-            greatest[column] = max(chunk.max for chunk in chunks)
-        if all(chunk is not None and chunk.has_null_count for chunk in chunks):
-            nulls[column] = sum(chunk.null_count for chunk in chunks)
-    return {
-        "numRecords": about.num_rows,
-        "minValues": least,
-        "maxValues": greatest,
-        "nullCount": nulls,
-    }
-
-
 def _settings(name: str) -> TableSettings:
     settings = TABLES.get(name)
     if settings is None:
@@ -563,15 +581,42 @@ def _delta_arguments(path: Location) -> dict[str, Any]:
     return {"table_uri": f"s3://{quote(path.key)}", "storage_options": given}
 
 
-def _integer_columns(footer: pq.FileMetaData) -> list[str]:
-    fields = footer.schema.to_arrow_schema()
-    return [f.name for f in fields if pa.types.is_integer(f.type) and f.name.isidentifier()]
+def _default_statistics(name: str, schema: Schema) -> list[str]:
+    if name in TABLES:
+        return list(TABLES[name].statistics)
+    return statistics.default_columns(pa.schema(schema.to_arrow()))
 
 
-def _check_unconstrained(name: str, table: DeltaTable, columns: pa.StructType) -> None:
+def _wanted_statistics(name: str, table: DeltaTable) -> list[str]:
+    """Return the columns to list. A table with files gains none: these would lack the bounds."""
+    listed, default = statistics.listed_columns(table), _default_statistics(name, table.schema())
+    if listed is None or listed == default:
+        return default
+    exact = statistics.exact_columns(pa.schema(table.schema().to_arrow()))
+    kept = [column for column in listed if column in exact]
+    return kept if table.file_uris() else list(dict.fromkeys(default + kept))
+
+
+def _column_rules(kind: Any, path: str = "") -> Iterator[str]:
+    """Yield the rules in a type of Delta's JSON schema, at any depth."""
+    if not isinstance(kind, dict):
+        return
+    for field in kind.get("fields", ()):
+        name = f"{path}.{field['name']}" if path else field["name"]
+        if not field["nullable"]:
+            yield f"{name} NOT NULL"
+        yield from (f"{name} {key}" for key in field["metadata"] if key.startswith(_COLUMN_RULES))
+        yield from _column_rules(field["type"], name)
+    if not kind.get("containsNull", kind.get("valueContainsNull", True)):
+        yield f"{path}[] NOT NULL"
+    for inner in ("elementType", "keyType", "valueType"):
+        yield from _column_rules(kind.get(inner), f"{path}[]")
+
+
+def _check_unconstrained(name: str, table: DeltaTable) -> None:
     """Refuse a table with rules that a commit of finished files would bypass."""
     rules = [key for key in table.metadata().configuration if key.startswith("delta.constraints.")]
-    rules += [f"{field.name} NOT NULL" for field in columns if not field.nullable]
+    rules += _column_rules(json.loads(table.schema().to_json()))
     if rules:
         raise LakeError(
             f"table {name} has constraints that this writer cannot enforce ({', '.join(rules)}); "

@@ -1,4 +1,4 @@
-"""Status, compaction and vacuum of a lake's tables. All are safe beside a running ingest."""
+"""Status, compaction, repair and vacuum of tables. All are safe beside a running ingest."""
 
 import time
 from collections.abc import Iterator
@@ -39,6 +39,12 @@ class Optimized(msgspec.Struct, frozen=True):
     files_added: int
 
 
+class Repaired(msgspec.Struct, frozen=True):
+    """The files whose statistics a repair rewrote."""
+
+    files: int
+
+
 class Vacuumed(msgspec.Struct, frozen=True):
     """What a vacuum deleted."""
 
@@ -67,6 +73,7 @@ def optimize(lake: Lake, name: str, target_bytes: int | None = None) -> Optimize
     with _maintaining(lake, name):
         for attempt in range(1, ATTEMPTS_MAX + 1):
             try:
+                lake.repair(name)
                 rewrite_outdated(lake, name)
                 table = lake.delta(name)
                 before = table.version()
@@ -79,6 +86,12 @@ def optimize(lake: Lake, name: str, target_bytes: int | None = None) -> Optimize
         sync_files([file for file in written if isinstance(file, Path)])
         lake.sync_log(name, range(before, table.version() + 1))
     return Optimized(done["numFilesRemoved"], done["numFilesAdded"])
+
+
+def repair(lake: Lake, name: str) -> Repaired:
+    """Rewrite the statistics of all files from their Parquet footers. No row changes."""
+    with _maintaining(lake, name):
+        return Repaired(lake.repair(name, force=True))
 
 
 def vacuum(lake: Lake, name: str, retain_hours: int, *, dry_run: bool = False) -> Vacuumed:

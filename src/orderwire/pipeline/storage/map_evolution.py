@@ -1,6 +1,5 @@
 """Rewrite the files in which a map's values lack newer fields: deltalake cannot compact them."""
 
-import json
 import time
 from collections.abc import Iterator
 
@@ -11,6 +10,7 @@ from deltalake.transaction import AddAction, RemoveAction
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
 from orderwire.pipeline.storage.parts import READ_ROWS, PartWriter
+from orderwire.pipeline.storage.statistics import add_action, listed_columns
 from orderwire.trace.locations import locate, open_input, parquet_dataset
 
 _Path = tuple[str, ...]
@@ -35,9 +35,7 @@ def rewrite_outdated(lake: Lake, name: str) -> None:
         rows, now = writer.close(), time.time_ns() // 1_000_000
         actions.append(RemoveAction(file.removeprefix(f"{root}/"), False, now, size, {}))
         for new in reported_files(root, rows):
-            statistics = json.dumps({"numRecords": rows[new.name]})
-            with open_input(new) as opened:
-                actions.append(AddAction(new.name, opened.size(), {}, now, False, statistics))
+            actions.append(add_action(root, new, listed_columns(table) or [], data_change=False))
     if actions:
         table.create_write_transaction(actions, mode="append", schema=table.schema())
         lake.sync_log(name, range(before, lake.delta(name).version() + 1))

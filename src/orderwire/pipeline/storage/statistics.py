@@ -1,0 +1,118 @@
+"""The per-file statistics in a Delta log, by which readers skip files.
+
+deltalake takes a missing bound for null, and then skips a file that has matching rows. It also
+rounds the bounds of decimals, and no bound covers NaN. A table therefore lists, in a standard
+property, the columns with exact bounds, and each file has bounds for all of them or for none.
+"""
+
+import json
+import re
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import date, datetime
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from deltalake import DeltaTable
+from deltalake.transaction import AddAction
+
+from orderwire.trace.locations import Location, open_input
+
+PROPERTY = "delta.dataSkippingStatsColumns"
+COLUMNS_MAX = 32
+"""Delta's default. Columns that start with an underscore have the same allowance again."""
+TEXT_MAX = 64
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_LAST_CHARACTER = "\U0010ffff"
+
+
+def listed_columns(table: DeltaTable) -> list[str] | None:
+    """Return the columns that have statistics; None if the table does not specify them."""
+    listed = table.metadata().configuration.get(PROPERTY)
+    return None if listed is None else list(filter(None, listed.split(",")))
+
+
+def exact_columns(schema: pa.Schema) -> list[str]:
+    """Return the columns for which both this writer and deltalake write exact bounds."""
+    # deltalake applies a listed name to nested fields too.
+    inexact = set(_fractional_fields(schema))
+    return [
+        field.name
+        for field in schema
+        if _has_exact_bounds(field.type) and _NAME.fullmatch(field.name)
+        if field.name not in inexact
+    ]
+
+
+def default_columns(schema: pa.Schema) -> list[str]:
+    """Choose the columns of a new table."""
+    names = exact_columns(schema)
+    own, metadata = ([n for n in names if n.startswith("_") == each] for each in (False, True))
+    return own[:COLUMNS_MAX] + metadata[:COLUMNS_MAX]
+
+
+def file_statistics(about: pq.FileMetaData, columns: Iterable[str]) -> dict[str, Any]:
+    """Return a file's number of rows, and the bounds and null counts of these columns."""
+    least, greatest, nulls = {}, {}, {}
+    groups = list(map(about.row_group, range(about.num_row_groups)))
+    at = {about.schema.column(i).path: i for i in range(len(about.schema))}
+    rows_only = {"numRecords": about.num_rows}
+    for column in columns:
+        if column not in at:  # the file is older than the column
+            nulls[column] = about.num_rows
+            continue
+        chunks = [group.column(at[column]).statistics for group in groups if group.num_rows]
+        if not all(chunk is not None and chunk.has_null_count for chunk in chunks):
+            return rows_only
+        nulls[column] = sum(chunk.null_count for chunk in chunks)
+        if chunks := [chunk for chunk in chunks if chunk.num_values]:
+            if not all(chunk.has_min_max for chunk in chunks):  # Parquet omits long strings
+                return rows_only
+            try:
+                least[column] = _bound(min(chunk.min for chunk in chunks), upper=False)
+                greatest[column] = _bound(max(chunk.max for chunk in chunks), upper=True)
+            except (OverflowError, ValueError):  # a year that Python lacks, or not UTF-8
+                return rows_only
+    return rows_only | {"minValues": least, "maxValues": greatest, "nullCount": nulls}
+
+
+def add_action(
+    root: Location,
+    file: Location,
+    columns: Sequence[str],
+    partition: Mapping[str, str | None] | None = None,
+    *,
+    data_change: bool = True,
+) -> AddAction:
+    """Describe a Parquet file below a table's folder."""
+    with open_input(file) as opened:
+        statistics, size = file_statistics(pq.read_metadata(opened), columns), opened.size()
+    path, now = str(file).removeprefix(f"{root}/"), time.time_ns() // 1_000_000
+    return AddAction(path, size, partition or {}, now, data_change, json.dumps(statistics))
+
+
+def _bound(value: Any, *, upper: bool) -> Any:
+    if isinstance(value, datetime):
+        return value.isoformat(timespec="microseconds").replace("+00:00", "Z")
+    if isinstance(value, date):
+        return value.isoformat()
+    if isinstance(value, bytes):
+        value = value.decode()
+    if not isinstance(value, str) or len(value) <= TEXT_MAX:
+        return value
+    if not upper:
+        return value[:TEXT_MAX]
+    return value if value[TEXT_MAX] == _LAST_CHARACTER else value[:TEXT_MAX] + _LAST_CHARACTER
+
+
+def _has_exact_bounds(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_integer(kind) or pa.types.is_temporal(kind) or kind == pa.string())
+
+
+def _fractional_fields(fields: Iterable[pa.Field]) -> Iterator[str]:
+    for field in fields:
+        if pa.types.is_struct(field.type):
+            yield from _fractional_fields(field.type)
+        elif pa.types.is_decimal(field.type) or pa.types.is_floating(field.type):
+            yield field.name

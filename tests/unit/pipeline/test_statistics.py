@@ -1,0 +1,134 @@
+"""Filters find every row: statistics are exact, and those of earlier releases are repaired."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pyarrow as pa
+import pytest
+from click.testing import CliRunner
+from deltalake import DeltaTable, Schema, write_deltalake
+from lake_filters import BIG, append, fill, wrong_filters
+from released import unpack
+
+from orderwire.cli.main import main
+from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.storage import statistics
+from orderwire.pipeline.storage.maintenance import optimize, repair
+
+
+@pytest.mark.parametrize("engines", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_filters_on_every_type_before_and_after_optimize(tmp_path, engines):
+    fill(lake := Lake(tmp_path), "t")
+    assert wrong_filters(lake, "t", engines=engines) == []
+    assert (
+        len(lake.delta("t").file_uris(file_pruning_predicate="id = 20")) == 2
+    )  # one has no bounds
+    assert optimize(lake, "t").files_added == 1
+    assert wrong_filters(lake, "t", engines=engines) == []
+
+
+def test_a_table_may_have_no_column_with_bounds(tmp_path):
+    lake = Lake(tmp_path)
+    for batch in range(2):
+        append(lake, "t", pa.table({"price": [batch + 0.5]}), batch)
+    assert (lake.version("t"), wrong_filters(lake, "t")) == (2, [])
+    optimize(lake, "t")
+    assert wrong_filters(lake, "t") == []
+
+
+def logged_statistics(lake, name):
+    """Return the newest statistics of each live file, as the log spells them."""
+    lines = [
+        json.loads(line)
+        for file in sorted((lake.path(name) / "_delta_log").glob("*.json"))
+        for line in file.read_text().splitlines()
+    ]
+    added = {
+        str(lake.path(name) / e["add"]["path"]): e["add"]["stats"] for e in lines if "add" in e
+    }
+    return [json.loads(added[file]) for file in lake.files(name)]
+
+
+@pytest.mark.parametrize(
+    "action", [repair, optimize, lambda lake, name: append(lake, name, pa.table({"id": [3]}), 0)]
+)
+def test_rounded_decimal_bounds_are_removed(tmp_path, action):
+    lake, uids = Lake(tmp_path), pa.array([BIG, BIG + 1], pa.decimal128(20, 0))
+    write_deltalake(tmp_path / "t", pa.table({"id": [1, 2], "uid": uids}))
+    action(lake, "t")
+    assert {key for file in logged_statistics(lake, "t") for key in file["maxValues"]} == {"id"}
+    assert wrong_filters(lake, "t") == []
+
+
+def test_the_command_repairs_the_tables_of_the_first_release(tmp_path):
+    lake = Lake(unpack("files", tmp_path) / "lake")
+    before = {name: (lake.files(name), lake.read_arrow(name)) for name in lake.tables()}
+    assert wrong_filters(lake, "dests") != []
+    result = CliRunner().invoke(main, ["lake", "repair", "--lake", str(lake.root), "--json"])
+    for name, (files, rows) in before.items():
+        assert json.loads(result.stdout)["tables"][name] == {"files": len(files)}
+        assert (lake.files(name), lake.read_arrow(name)) == (files, rows)
+        assert wrong_filters(lake, name) == []
+        assert lake.removals(name, 0) == ([], True)
+
+
+def test_a_repair_does_not_revive_files_that_were_merged_meanwhile(tmp_path, monkeypatch):
+    for number in range(2):
+        write_deltalake(tmp_path / "t", pa.table({"id": [number]}), mode="append")
+
+    def after_a_compaction(threads):
+        monkeypatch.undo()
+        DeltaTable(tmp_path / "t").optimize.compact()
+        return ThreadPoolExecutor(threads)
+
+    monkeypatch.setattr("orderwire.pipeline.lake.ThreadPoolExecutor", after_a_compaction)
+    assert (lake := Lake(tmp_path)).repair("t") == 1
+    assert sorted(lake.read_arrow("t")["id"].to_pylist()) == [0, 1]
+    assert statistics.listed_columns(lake.delta("t")) == ["id"]
+
+
+def field(name, kind, nullable=True, **metadata):
+    return {"name": name, "type": kind, "nullable": nullable, "metadata": metadata}
+
+
+def struct(*fields):
+    return {"type": "struct", "fields": fields}
+
+
+INVARIANT = {"delta.invariants": json.dumps({"expression": {"expression": "c > 0"}})}
+REQUIRED = struct(field("x", "long", nullable=False))
+
+
+@pytest.mark.parametrize("name", ["t", "raw_messages"])
+@pytest.mark.parametrize(
+    ("column", "rule"),
+    [
+        (field("c", "long", **INVARIANT), "c delta.invariants"),
+        (field("c", struct(field("x", "long", **INVARIANT))), "c.x delta.invariants"),
+        (field("c", "long", **{"delta.generationExpression": "id + 1"}), "c delta.generation"),
+        (field("c", "string", __CHAR_VARCHAR_TYPE_STRING="varchar(2)"), "c __CHAR_VARCHAR"),
+        (field("c", REQUIRED), "c.x NOT NULL"),
+        (field("c", {"type": "array", "elementType": "long", "containsNull": False}), "c[] NOT"),
+        (field("c", {"type": "array", "elementType": REQUIRED, "containsNull": True}), "c[].x NOT"),
+        (
+            field(
+                "c",
+                {
+                    "type": "map",
+                    "keyType": "string",
+                    "valueType": "long",
+                    "valueContainsNull": False,
+                },
+            ),
+            "c[] NOT NULL",
+        ),
+    ],
+)
+def test_column_rules_of_another_program_are_refused(tmp_path, name, column, rule):
+    schema = Schema.from_json(json.dumps(struct(field("id", "long"), column)))
+    DeltaTable.create(tmp_path / name, schema)
+    with pytest.raises(LakeError, match="cannot enforce") as refused:
+        append(lake := Lake(tmp_path), name, pa.table({"id": [1]}), 0)
+    assert rule in str(refused.value)
+    assert lake.version(name) == 0
