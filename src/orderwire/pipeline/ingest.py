@@ -367,6 +367,7 @@ class _Run:
         def land(messages: DataFrame, batch: int) -> None:
             ends = end_offsets(checkpoint, batch, log.topic)
             if ends != writer.offsets:
+                writer.begin(ends)
                 self.land(writer, messages, ends)
 
         starting = json.dumps({log.topic: writer.offsets})

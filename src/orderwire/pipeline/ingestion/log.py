@@ -14,8 +14,10 @@ import msgspec
 
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError, OptionError
-from orderwire.pipeline.ingestion.topic_probe import RecordDigest
+from orderwire.pipeline.ingestion.topic_probe import RecordDigest, TopicProbe
 from orderwire.pipeline.lake import COMMIT_KEY, Lake
+from orderwire.pipeline.source import anchors
+from orderwire.pipeline.source.offsets import TopicPartition, Watermarks
 from orderwire.pipeline.typed.kinds import Kind
 from orderwire.trace.locations import (
     S3Path,
@@ -67,6 +69,31 @@ class Position(msgspec.Struct, frozen=True):
     end: int
     last: RecordDigest | None = None
     """The record before `end`. It reveals a log that was truncated and has grown again."""
+    epoch: int | msgspec.UnsetType | None = msgspec.UNSET
+    """The leader epoch of `last`. It does the same if compaction has removed that record."""
+
+
+def changed_partitions(
+    topic: str,
+    probe: TopicProbe,
+    positions: Mapping[int, Position],
+    bounds: Mapping[int, Watermarks],
+) -> dict[int, str]:
+    """Describe the partitions whose records before the position are not those that were read."""
+    named = {TopicPartition(topic, number): at for number, at in positions.items()}
+    changed = anchors.changes(
+        probe.last_records,
+        {
+            p: anchors.Anchor(
+                at.last.offset, None if at.epoch is msgspec.UNSET else at.epoch, at.last.sha256
+            )
+            for p, at in named.items()
+            if at.last
+        },
+        {p: at.end for p, at in named.items()},
+        {TopicPartition(topic, number): marks for number, marks in bounds.items()},
+    )
+    return {p.partition: f"partition {p.partition} {why}" for p, why in changed.items()}
 
 
 class TypedBatch(msgspec.Struct, frozen=True):

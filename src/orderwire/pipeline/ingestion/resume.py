@@ -16,7 +16,14 @@ from msgspec.structs import replace
 from orderwire.pipeline.checkpoints import CHECKPOINTS, applications_of, end_offsets, last_batch
 from orderwire.pipeline.errors import DataLossError, LakeError, PipelineError, TopicChangedError
 from orderwire.pipeline.ingestion.lineage import EXPIRED, effective_commit
-from orderwire.pipeline.ingestion.log import IngestCommit, IngestLog, Position, Skipped, Tally
+from orderwire.pipeline.ingestion.log import (
+    IngestCommit,
+    IngestLog,
+    Position,
+    Skipped,
+    Tally,
+    changed_partitions,
+)
 from orderwire.pipeline.ingestion.rows import stored_digests, tally_files
 from orderwire.pipeline.ingestion.topic_probe import TopicProbe
 from orderwire.pipeline.source import offsets
@@ -239,6 +246,7 @@ def _checked_positions(
         _accept_change(log, f"its id is {topic_id}, not {state.topic_id}", recovery)
         return beginning
     positions = beginning | state.partitions
+    changed = changed_partitions(log.topic, probe, state.partitions, bounds)
     for number, position in state.partitions.items():
         marks, last = bounds.get(number), position.last
         if marks is None:
@@ -247,8 +255,11 @@ def _checked_positions(
             continue
         if marks.high < position.end:
             why = f"partition {number} ends at offset {marks.high}, before {position.end}"
-        elif (
+        elif number in changed:
+            why = changed[number]
+        elif (  # 0.2.0 kept an earlier record if the last offset had none
             last is not None
+            and position.epoch is msgspec.UNSET
             and last.offset >= marks.low
             and probe.digest(number, last.offset) not in (None, last)
         ):

@@ -1,7 +1,7 @@
 """The driver's view of a topic: its identity, its watermarks, and digests of single records."""
 
-import hashlib
 import time
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
@@ -9,12 +9,16 @@ from typing import Any, Protocol
 import msgspec
 
 from orderwire.pipeline.errors import OptionError, PipelineError, UnknownTopicError
+from orderwire.pipeline.source.anchors import Anchor, Anchors, digest
 from orderwire.pipeline.source.client import ReadLimits
-from orderwire.pipeline.source.kafka_client import REQUEST_SECONDS_MAX, KafkaClient, metadata_error
-from orderwire.pipeline.source.offsets import OffsetRange, Watermarks, refuse_unanswered
+from orderwire.pipeline.source.kafka_client import REQUEST_SECONDS_MAX, KafkaClient, spelled_id
+from orderwire.pipeline.source.offsets import (
+    OffsetRange,
+    TopicPartition,
+    Watermarks,
+    refuse_unanswered,
+)
 
-_NO_TOPIC_ID = "A" * 22
-"""The zero UUID in base64: brokers without topic ids report it."""
 _UNCOMMITTED = {"isolation.level": "read_uncommitted"}
 
 
@@ -30,10 +34,7 @@ class RecordDigest(msgspec.Struct, frozen=True):
         cls, offset: int, timestamp_ms: int | None, key: bytes | None, value: bytes | None
     ) -> "RecordDigest":
         """Compute the digest of a record."""
-        # The first release stored timestamps beyond 2^63 microseconds wrapped around.
-        timestamp = timestamp_ms if timestamp_ms and 0 < timestamp_ms < 1 << 42 else None
-        content = msgspec.msgpack.encode((timestamp, key, value))
-        return cls(offset, hashlib.sha256(content).hexdigest()[:16])
+        return cls(offset, digest(timestamp_ms, key, value))
 
 
 class TopicProbe(Protocol):
@@ -51,6 +52,10 @@ class TopicProbe(Protocol):
         """Return the digest of the record at a committed offset; None if there is no record."""
         ...
 
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return the last record of each range that has one."""
+        ...
+
     def uncommitted(self) -> "TopicProbe":
         """Return a new probe whose bounds include open transactions."""
         ...
@@ -64,24 +69,20 @@ class NativeProbe:
     """A probe that takes librdkafka settings."""
 
     def __init__(self, topic: str, settings: Mapping[str, str]) -> None:
-        from confluent_kafka.admin import AdminClient
-
         self._topic, self._settings = topic, settings
         self._servers = settings["bootstrap.servers"]
         # Brokers return the first batch whatever its size, and no more is needed.
         self._client = KafkaClient({**settings, "max.partition.fetch.bytes": "1024"}.items())
-        self._admin = AdminClient({"log_level": 0, **settings})
 
     def topic_id(self) -> str | None:
         """Return the topic's id."""
-        from confluent_kafka import KafkaException, TopicCollection
+        if (found := self._client.topic_ids([self._topic]).get(self._topic)) is None:
+            self.bounds()  # raises if the topic is missing
+        return found
 
-        request = TopicCollection([self._topic])
-        futures = self._admin.describe_topics(request, request_timeout=REQUEST_SECONDS_MAX)
-        try:
-            return _topic_id(str(futures[self._topic].result().topic_id))
-        except KafkaException as error:
-            raise metadata_error(self._topic, self._servers, error.args[0]) from None
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return the last record of each range that has one."""
+        return self._client.last_records(wanted)
 
     def bounds(self) -> dict[int, Watermarks]:
         """Return the watermarks of every partition."""
@@ -108,7 +109,6 @@ class NativeProbe:
     def close(self) -> None:
         """Close the connections."""
         self._client.close()
-        del self._admin
 
 
 class JavaProbe:
@@ -138,7 +138,7 @@ class JavaProbe:
     def topic_id(self) -> str | None:
         """Return the topic's id."""
         with self._errors():
-            return _topic_id(self._describe().topicId().toString())
+            return spelled_id(self._describe().topicId().toString())
 
     def bounds(self) -> dict[int, Watermarks]:
         """Return the watermarks of every partition."""
@@ -150,18 +150,31 @@ class JavaProbe:
 
     def digest(self, partition: int, offset: int) -> RecordDigest | None:
         """Return the digest of one record."""
-        deadline = time.monotonic() + REQUEST_SECONDS_MAX
+        found = self._last_record(OffsetRange(self._topic, partition, offset, offset + 1))
+        return found and RecordDigest(offset, found.sha256)
+
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return the last record of each range that has one."""
+        found = {TopicPartition(r.topic, r.partition): self._last_record(r) for r in wanted}
+        return {where: anchor for where, anchor in found.items() if anchor}
+
+    def _last_record(self, wanted: OffsetRange) -> Anchor | None:
+        last, deadline = None, time.monotonic() + REQUEST_SECONDS_MAX
         with self._errors():
-            name = self._kafka.common.TopicPartition(self._topic, partition)
+            name = self._kafka.common.TopicPartition(self._topic, wanted.partition)
             self._consumer.assign([name])
-            self._consumer.seek(name, offset)
-            while self._consumer.position(name) == offset:
+            self._consumer.seek(name, wanted.start)
+            while wanted.start <= self._consumer.position(name) < wanted.end:
                 if time.monotonic() > deadline:
-                    raise PipelineError(f"timed out reading {self._topic}/{partition}@{offset}")
-                records = self._consumer.poll(self._jvm.java.time.Duration.ofMillis(200))
-                if records.count() and (first := records.records(name)[0]).offset() == offset:
-                    return RecordDigest.of(offset, first.timestamp(), first.key(), first.value())
-        return None
+                    raise PipelineError(f"timed out reading {wanted}")
+                polled = self._consumer.poll(self._jvm.java.time.Duration.ofMillis(200))
+                records = polled.records(name)
+                if inside := bisect_left(records, wanted.end, key=lambda r: r.offset()):
+                    last, deadline = records[inside - 1], time.monotonic() + REQUEST_SECONDS_MAX
+            if last is None or last.offset() < wanted.start:
+                return None
+            sha256 = digest(last.timestamp(), last.key(), last.value())
+            return Anchor(last.offset(), last.leaderEpoch().orElse(None), sha256)
 
     def uncommitted(self) -> "JavaProbe":
         """Return a new probe whose bounds include open transactions."""
@@ -184,8 +197,3 @@ class JavaProbe:
             yield
         except Py4JJavaError as error:
             raise PipelineError(f"topic {self._topic}: {error.java_exception}") from None
-
-
-def _topic_id(text: str) -> str | None:
-    """Spell an id as Kafka's tools do; librdkafka uses the other base64 alphabet."""
-    return None if text == _NO_TOPIC_ID else text.replace("+", "-").replace("/", "_")

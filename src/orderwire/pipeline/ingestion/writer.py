@@ -12,11 +12,19 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from orderwire.pipeline.errors import InterferenceError, WriterConflictError
-from orderwire.pipeline.ingestion.log import IngestLog, Position, Skipped, TypedBatch
+from orderwire.pipeline.ingestion.log import (
+    IngestLog,
+    Position,
+    Skipped,
+    TypedBatch,
+    changed_partitions,
+)
 from orderwire.pipeline.ingestion.resume import Recovery, resume
 from orderwire.pipeline.ingestion.rows import tally_files
-from orderwire.pipeline.ingestion.topic_probe import TopicProbe
+from orderwire.pipeline.ingestion.topic_probe import RecordDigest, TopicProbe
 from orderwire.pipeline.lake import Appended, Lake
+from orderwire.pipeline.source import anchors
+from orderwire.pipeline.source.offsets import TopicPartition
 from orderwire.pipeline.tables import TABLES
 
 _LOG = logging.getLogger(__name__)
@@ -50,8 +58,10 @@ class TopicWriter:
         self.state = self.plan.state
         for table in log.tables:
             log.lake.clean(table, log.application)
+            log.lake.repair(table)
         self.batch = log.last_batch()
         """The number of the last committed batch."""
+        self._next: dict[int, Position] | None = None
 
     @property
     def offsets(self) -> dict[int, int]:
@@ -64,6 +74,29 @@ class TopicWriter:
         nothing = partial(self.log.lake.append_table, table, TABLES[table].schema.empty_table())
         self.commit(nothing, self.offsets, self.plan.state.skipped)
 
+    def begin(self, ends: Mapping[int, int]) -> dict[int, Position]:
+        """Identify the records at which a batch ends. Call it before they are read."""
+        topic, bounds = self.log.topic, self._probe.bounds()
+        old = dict.fromkeys(ends, Position(0, 0, 0)) | self.state.partitions
+        floors, moved = {}, {}
+        for number, end in ends.items():
+            if end == old[number].end:
+                continue
+            if number not in bounds or not old[number].end < end <= bounds[number].high:
+                raise InterferenceError(
+                    f"{topic}/{number} was truncated during the ingest; run again"
+                )
+            name = TopicPartition(topic, number)
+            floors[name], moved[name] = max(old[number].end, bounds[number].low), end
+        found = anchors.find(self._probe.last_records, floors, moved)
+        self._next = {
+            n: replace(at, start=at.end, end=ends.get(n, at.end)) for n, at in old.items()
+        }
+        for (_, number), anchor in found.items():
+            last = RecordDigest(anchor.offset, anchor.sha256)
+            self._next[number] = replace(self._next[number], last=last, epoch=anchor.epoch)
+        return self._next
+
     def commit(
         self,
         append: Append,
@@ -73,13 +106,13 @@ class TopicWriter:
     ) -> Appended:
         """Commit the records from the current offsets up to `ends`. Raises PipelineError."""
         log, lake, batch = self.log, self.log.lake, self.batch + 1
-        positions = {n: self._advanced(n, end) for n, end in {**self.offsets, **ends}.items()}
+        positions, self._next = self._next or self.begin(ends), None
         state = replace(self.state, partitions=positions, skipped=skipped, typed=typed)
 
         def describe(files: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
             nonlocal state
             versions = {table: lake.version(table) or 0 for table in log.tables}
-            self._check_undisturbed()
+            self._check_undisturbed(positions)
             rows = {Path(path).name: file["num_records"] for path, file in files.items()}
             state = replace(state, files=rows, read_versions=versions)
             if log.trace:
@@ -107,18 +140,19 @@ class TopicWriter:
         if self.log.lake.recorded(self.log.table, self.log.application) != self._recorded:
             raise self._fenced()
 
-    def _advanced(self, partition: int, end: int) -> Position:
-        old = self.state.partitions.get(partition, Position(0, 0, 0))
-        if end < old.end:
-            raise InterferenceError(f"{self.log.topic}/{partition} was truncated; run again")
-        last = old.last if end == old.end else self._probe.digest(partition, end - 1) or old.last
-        return Position(old.first, old.end, end, last)
-
-    def _check_undisturbed(self) -> None:
+    def _check_undisturbed(self, positions: Mapping[int, Position]) -> None:
         """Check, after a batch was read and before it is committed, that its basis still holds."""
         log = self.log
         if self._probe.topic_id() != self.state.topic_id:
             raise InterferenceError(f"topic {log.topic} was recreated during the ingest; run again")
+        if moved := {n: at for n, at in positions.items() if at.end > at.start}:
+            bounds = self._probe.bounds()
+            for each in ({n: at for n, at in self.state.partitions.items() if n in moved}, moved):
+                if changed := changed_partitions(log.topic, self._probe, each, bounds):
+                    raise InterferenceError(
+                        f"topic {log.topic} was truncated during the ingest: "
+                        f"{min(changed.values())}; run again"
+                    )
         self.check_fence()
         for table, version in self.state.read_versions.items():
             if operations := log.lake.removals(table, version)[0]:

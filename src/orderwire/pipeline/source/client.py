@@ -11,6 +11,7 @@ from typing import Protocol
 import msgspec
 
 from orderwire.pipeline.errors import DataLossError, OffsetsWentBackError, ReadStuckError
+from orderwire.pipeline.source.anchors import Anchors
 from orderwire.pipeline.source.offsets import (
     Bounds,
     OffsetRange,
@@ -66,6 +67,8 @@ class ReadLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Longest time without progress, in milliseconds."""
     fail_on_data_loss: bool = True
     """Whether a record below the low watermark is an error or is skipped."""
+    epoch_max: int | None = None
+    """The leader epoch of the range's last record when it was planned."""
 
 
 class TopicClient(Protocol):
@@ -93,6 +96,14 @@ class TopicClient(Protocol):
         Ends when the *position* has reached the range's end, so offsets may have gaps anywhere.
         Raises DataLossError, OffsetsWentBackError or ReadStuckError.
         """
+        ...
+
+    def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
+        """Return the ids of the topics that exist and have one. A recreated topic has a new id."""
+        ...
+
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return the last record of each range that has one. Raises ReadStuckError."""
         ...
 
     def close(self) -> None:
@@ -125,6 +136,14 @@ def ends_below(wanted: OffsetRange, position: int, high: int) -> OffsetsWentBack
     return OffsetsWentBackError(
         f"{wanted}: the partition ends at {high} now, below the planned end; position {position}. "
         "The topic was recreated or its log was truncated"
+    )
+
+
+def replaced(where: TopicPartition, why: str) -> OffsetsWentBackError:
+    """The error for a log that no longer holds the records that were read from it."""
+    return OffsetsWentBackError(
+        f"{where} {why}. The topic was recreated or its log was truncated, so continuing would "
+        "skip records; start with a new checkpoint, or set failOnDataLoss=false to skip them"
     )
 
 
@@ -247,6 +266,14 @@ class MemoryClient:
         chosen = [m for m in self.logs.get(where, []) if start <= m.at < wanted.end]
         for at in range(0, len(chosen), limits.chunk_messages):
             yield chosen[at : at + limits.chunk_messages]
+
+    def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
+        """Return nothing: these topics have no ids."""
+        return {}
+
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return nothing: these logs have no leaders."""
+        return {}
 
     def close(self) -> None:
         """Remember that it was closed."""

@@ -13,8 +13,9 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol, cast
 
-from confluent_kafka import Consumer, KafkaError, KafkaException
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection
 from confluent_kafka import TopicPartition as ClientPartition
+from confluent_kafka.admin import AdminClient
 
 from orderwire.pipeline.errors import (
     OptionError,
@@ -22,7 +23,15 @@ from orderwire.pipeline.errors import (
     TopicAccessError,
     UnknownTopicError,
 )
-from orderwire.pipeline.source.client import Message, ReadLimits, ends_below, lost_below, stuck
+from orderwire.pipeline.source.anchors import Anchor, Anchors, digest
+from orderwire.pipeline.source.client import (
+    Message,
+    ReadLimits,
+    ends_below,
+    lost_below,
+    replaced,
+    stuck,
+)
 from orderwire.pipeline.source.offsets import (
     Bounds,
     OffsetRange,
@@ -50,6 +59,11 @@ CLIENTS_MAX = 8
 """Most cached clients of one process; the one unused for longest is closed."""
 
 _EARLIEST, _LATEST = -2, -1  # ListOffsets' own timestamps for the two watermarks
+
+_NO_TOPIC_ID = "A" * 22
+"""The zero UUID in base64: brokers without topic ids report it."""
+_REJECTED = (KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE)
+_RANGE_ENDS = (KafkaError._PARTITION_EOF, KafkaError._UNKNOWN_PARTITION, *_REJECTED)
 
 _INTERNAL_TOPICS = {"__consumer_offsets", "__share_group_state", "__transaction_state"}
 
@@ -83,12 +97,23 @@ def metadata_error(topic: str, servers: str, error: KafkaError) -> PipelineError
     )
 
 
+def spelled_id(text: str) -> str | None:
+    """Spell a topic's id as Kafka's tools do; librdkafka uses the other base64 alphabet."""
+    return None if text == _NO_TOPIC_ID else text.replace("+", "-").replace("/", "_")
+
+
 class _Polled(Message, Protocol):
     """A record, or an event in its place."""
 
     def error(self) -> KafkaError | None:
         """What the event says; None for a record."""
         ...
+
+    def topic(self) -> str: ...
+
+    def partition(self) -> int: ...
+
+    def leader_epoch(self) -> int | None: ...
 
 
 class KafkaClient:
@@ -108,6 +133,60 @@ class KafkaClient:
         except (KafkaException, ValueError, TypeError) as error:
             raise OptionError(f"the Kafka client rejected its options: {error}") from None
         self._servers = given.get("bootstrap.servers", "")
+        self._given = given
+        self._admin: AdminClient | None = None
+
+    def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
+        """Return the ids of the topics that exist and have one."""
+        if not (names := list(topics)):
+            return {}
+        self._admin = admin = self._admin or AdminClient({"log_level": 0, **self._given})
+        futures = admin.describe_topics(TopicCollection(names), request_timeout=REQUEST_SECONDS_MAX)
+        found = {}
+        for topic, future in futures.items():
+            try:
+                found[topic] = spelled_id(str(future.result().topic_id))
+            except KafkaException as error:
+                failure = metadata_error(topic, self._servers, error.args[0])
+                if not isinstance(failure, UnknownTopicError):
+                    raise failure from None
+        return {topic: spelled for topic, spelled in found.items() if spelled}
+
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return the last record of each range that has one, reading all ranges at once."""
+        consumer, limits = self._consumer, ReadLimits()
+        left = {TopicPartition(each.topic, each.partition): each for each in wanted}
+        last: dict[TopicPartition, _Polled] = {}
+        consumer.assign([ClientPartition(*each[:3]) for each in wanted])
+        progress = time.monotonic()
+        try:
+            while left:
+                got = cast("_Polled | None", consumer.poll(POLL_SECONDS_MAX))
+                error = None if got is None else got.error()
+                code = error and error.code()
+                if got is None or code not in (None, *_RANGE_ENDS):
+                    first = next(iter(left.values()))
+                    if error and code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                        raise metadata_error(first.topic, self._servers, error)
+                    if time.monotonic() - progress > limits.stuck_ms / 1000:
+                        raise stuck(first, first.start, limits, f"last error: {self._last_error}")
+                    continue
+                if (where := TopicPartition(got.topic(), got.partition())) not in left:
+                    continue
+                progress, end = time.monotonic(), left[where].end
+                if not error and got.offset() < end:
+                    last[where] = got
+                if error or got.offset() >= end - 1:
+                    del left[where]
+                    consumer.incremental_unassign([ClientPartition(*where)])
+        finally:
+            consumer.unassign()
+        return {
+            where: Anchor(
+                m.offset(), m.leader_epoch(), digest(m.timestamp()[1], m.key(), m.value())
+            )
+            for where, m in last.items()
+        }
 
     def topics(self) -> list[str]:
         """Return the names of all topics except the broker's internal ones."""
@@ -154,7 +233,7 @@ class KafkaClient:
         consumer = self._consumer
         consumer.assign([ClientPartition(topic, number, position)])
         waiting: list[Message] = []
-        waiting_bytes = 0
+        waiting_bytes, rejected = 0, False
         progress = looked = time.monotonic()
         try:
             while position < end:
@@ -163,7 +242,7 @@ class KafkaClient:
                 if not got:
                     first = consumer.poll(min(POLL_SECONDS_MAX, limits.stuck_ms / 1000))
                     got = [] if first is None else [cast("_Polled", first)]
-                before, rejected = position, False
+                before = position
                 events: list[tuple[_Polled, KafkaError]] = []
                 records = got
                 if got and any(map(type(got[0]).error, got)):
@@ -175,13 +254,21 @@ class KafkaClient:
                     position = records[-1].offset() + 1
                     if position > end:
                         del records[bisect_left([m.offset() for m in records], end) :]
+                    epoch = records[-1].leader_epoch() if records else None
+                    if limits.epoch_max is not None and (epoch or 0) > limits.epoch_max:
+                        why = f"has records of the later leader epoch {epoch} before offset {end}"
+                        raise replaced(TopicPartition(topic, number), why)
                     waiting += records
                     waiting_bytes += sum(map(len, records))
                 for event, error in events:
                     code = error.code()
                     if code == KafkaError._PARTITION_EOF:
                         position = max(position, event.offset())
-                    elif code in (KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE):
+                    elif code in _REJECTED:
+                        # librdkafka has no code of its own for a truncation found by leader epoch.
+                        if "truncation" in error.str() and limits.fail_on_data_loss:
+                            why = f"was truncated while it was read ({error.str()})"
+                            raise replaced(TopicPartition(topic, number), why)
                         rejected = True
                     elif code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                         raise metadata_error(topic, self._servers, error)
@@ -205,7 +292,7 @@ class KafkaClient:
                     if found > position:
                         progress = time.monotonic()
                     if found > position or rejected:
-                        position = found
+                        position, rejected = found, False
                         consumer.assign([ClientPartition(topic, number, position)])
             if waiting:
                 yield waiting
@@ -215,6 +302,7 @@ class KafkaClient:
     def close(self) -> None:
         """Close the connections."""
         self._consumer.close()
+        self._admin = None
 
     def _look(self, wanted: OffsetRange, position: int, limits: ReadLimits) -> int:
         """Compare a silent range with the watermarks; return where to go on."""

@@ -16,6 +16,8 @@ from orderwire.pipeline.errors import OptionError, PipelineError
 EARLIEST = -2
 LATEST = -1
 """Offsets that stand for a bound in the JSON of `startingOffsets` and `endingOffsets`."""
+LOGS_KEY = "#logs"
+"""A key beside the topics in a checkpoint's offsets (see `positions`). No topic has this name."""
 
 
 class TopicPartition(NamedTuple):
@@ -83,6 +85,7 @@ def decode(nested: Mapping[str, Mapping[str, int]]) -> dict[TopicPartition, int]
     return {
         TopicPartition(topic, int(partition)): offset
         for topic, partitions in nested.items()
+        if topic != LOGS_KEY
         for partition, offset in partitions.items()
     }
 
@@ -95,7 +98,9 @@ def parse_wanted(option: str, text: str) -> Wanted:
     if word == "latest":
         return "latest"
     try:
-        wanted = decode(msgspec.json.decode(text, type=_Nested))
+        given = msgspec.json.decode(text, type=dict[str, object])
+        given.pop(LOGS_KEY, None)  # copied from a query's progress
+        wanted = decode(msgspec.convert(given, _Nested))
     except (*UNREADABLE, ValueError) as error:
         raise OptionError(
             f"option {option}={text!r} is neither earliest, latest nor JSON of the form "

@@ -24,13 +24,15 @@ from orderwire.pipeline.errors import (
     PipelineError,
     UnknownTopicError,
 )
+from orderwire.pipeline.source import anchors
 from orderwire.pipeline.source import offsets as plan
 from orderwire.pipeline.source.arrow import check_columns, record_batches
-from orderwire.pipeline.source.client import ReadLimits, TopicClient, fewer_collections
+from orderwire.pipeline.source.client import ReadLimits, TopicClient, fewer_collections, replaced
 from orderwire.pipeline.source.kafka_client import CLIENTS, KafkaClient
 from orderwire.pipeline.source.offsets import Bounds, OffsetRange, Offsets, TopicPartition
 from orderwire.pipeline.source.offsets import refuse_unanswered as refuse_unanswered
 from orderwire.pipeline.source.options import SourceOptions
+from orderwire.pipeline.source.positions import StreamPosition
 
 _LOG = logging.getLogger(__name__)
 
@@ -38,15 +40,15 @@ MISSING_ANSWERS_MAX = 5
 """Micro-batches in a row that may find a known partition missing before that counts as loss."""
 
 Connect: TypeAlias = Callable[[SourceOptions], TopicClient]
-_Nested: TypeAlias = dict[str, dict[str, int]]
+_Nested: TypeAlias = dict[str, Any]
 
 
 class RangePartition(InputPartition):
     """One range of offsets: what one task reads."""
 
-    def __init__(self, wanted: OffsetRange) -> None:
+    def __init__(self, wanted: OffsetRange, epoch_max: int | None = None) -> None:
         super().__init__(str(wanted))
-        self.wanted = wanted
+        self.wanted, self.epoch_max = wanted, epoch_max
 
 
 def connect(options: SourceOptions) -> KafkaClient:
@@ -64,6 +66,11 @@ def _offsets_at(client: TopicClient, side: str, times_ms: int | Offsets, bounds:
         return found
     # The log may have grown since `bounds` was read.
     return {p: min(offset, bounds[p].high) for p, offset in found.items()}
+
+
+def _limits(wanted: Sequence[OffsetRange]) -> tuple[Offsets, Offsets]:
+    by_name = {TopicPartition(r.topic, r.partition): r for r in wanted}
+    return {p: r.start for p, r in by_name.items()}, {p: r.end for p, r in by_name.items()}
 
 
 class _Reading:
@@ -93,6 +100,7 @@ class _Reading:
             chunk_messages=options.batch_rows,
             stuck_ms=options.stuck_ms,
             fail_on_data_loss=options.fail_on_data_loss,
+            epoch_max=partition.epoch_max if options.fail_on_data_loss else None,
         )
         client = self._connect(options)
         try:
@@ -167,10 +175,12 @@ class _Reading:
         _LOG.warning("skipped (failOnDataLoss=false): %s", told)
         return plan.clip(wanted, bounds)
 
-    def tasks(self, wanted: Sequence[OffsetRange]) -> list[InputPartition]:
-        """One input partition for each piece of the ranges."""
+    def tasks(self, wanted: Sequence[OffsetRange], last: anchors.Anchors) -> list[InputPartition]:
+        """One input partition for each piece of the ranges, which end with the `last` records."""
         pieces = plan.limit_size(wanted, self.options.task_rows_max)
-        return [RangePartition(r) for r in plan.split(pieces, self.options.partitions_min)]
+        epochs: dict[tuple[str, int], int | None] = {p: anchor.epoch for p, anchor in last.items()}
+        pieces = plan.split(pieces, self.options.partitions_min)
+        return [RangePartition(r, epochs.get((r.topic, r.partition))) for r in pieces]
 
 
 class OrderwireReader(DataSourceReader):
@@ -192,10 +202,11 @@ class OrderwireReader(DataSourceReader):
         try:
             bounds = reading.known_bounds(client)
             start, end = reading.start(client, bounds, "earliest"), reading.end(client, bounds)
+            wanted = reading.there(plan.ranges(start, end), bounds)
+            last = anchors.find(client.last_records, *_limits(wanted))
         finally:
             reading.release(client)
-        wanted = plan.ranges(start, end)
-        return reading.tasks(reading.there(wanted, bounds))
+        return reading.tasks(wanted, last)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Read one range as Arrow batches."""
@@ -220,6 +231,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         self._latest: Offsets = {}
         self._missing_answers = 0
         self._triggered_at = -math.inf
+        self._planned: StreamPosition | None = None
 
     @property
     def skipped(self) -> int:
@@ -229,7 +241,8 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
     def initialOffset(self) -> _Nested:
         """Where a query without a checkpoint begins."""
         bounds = self.reading.known_bounds(self._open())
-        return plan.encode(self.reading.start(self._open(), bounds, "latest"))
+        start = self.reading.start(self._open(), bounds, "latest")
+        return self._advance(StreamPosition({}, {}, {}), start, bounds).encode()
 
     def getDefaultReadLimit(self) -> ReadLimit:
         """The limit of `maxOffsetsPerTrigger`."""
@@ -244,8 +257,11 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
 
     def latestOffset(self, start: _Nested, limit: ReadLimit) -> _Nested:
         """The end of the next micro-batch: never below `start`, never without its partitions."""
-        begin = plan.decode(start)
+        position = StreamPosition.decode(start)
+        begin = dict(position.offsets)
         bounds = self._bounds(begin)
+        if self._planned is None:
+            self._check(position, begin, bounds)
         latest: dict[TopicPartition, int] = {p: marks.high for p, marks in bounds.items()}
         if self._target is not None:
             self._check_target(begin, latest)
@@ -262,7 +278,13 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
                 end = plan.admit(begin, end, rows_max)
             case _:
                 raise OptionError(f"the source cannot limit a micro-batch by {limit!r}")
-        return plan.encode(end)
+        if end == position.offsets:
+            self._planned = position
+            return start
+        # In this order, a truncation at any moment contradicts the old anchors or the new ones.
+        self._planned = self._advance(position, end, bounds)
+        self._check(position, {p: at for p, at in position.offsets.items() if at < end[p]}, bounds)
+        return self._planned.encode()
 
     def reportLatestOffset(self) -> _Nested | None:
         """How far the topics reach, for the query's progress."""
@@ -270,7 +292,8 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
 
     def partitions(self, start: Mapping[str, Any], end: Mapping[str, Any]) -> list[InputPartition]:
         """Cut a micro-batch into tasks; the same offsets give the same records, also on replay."""
-        begin, until = plan.decode(start), plan.decode(end)
+        planned = StreamPosition.decode(end)
+        begin, until = plan.decode(start), planned.offsets
         dropped = set(begin) - set(until)
         assert not dropped, f"end offset without {sorted(dropped)}"
         client = self._open()
@@ -290,7 +313,10 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
                 break
             time.sleep(self.reading.options.offset_retry_ms / 1000)
             bounds = client.bounds(moved)
-        return self.reading.tasks(self.reading.there(wanted, bounds))
+        wanted = self.reading.there(wanted, bounds)
+        if planned != self._planned:  # a replay after a restart
+            self._check(planned, until, bounds)
+        return self.reading.tasks(wanted, planned.anchors)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Read one range as Arrow batches."""
@@ -301,6 +327,35 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         if self._client is not None:
             self.reading.release(self._client)
             self._client = None
+
+    def _advance(self, old: StreamPosition, ends: Offsets, bounds: Bounds) -> StreamPosition:
+        """Return the position at `ends`, with the ids and anchors that the logs have now."""
+        client = self._open()
+        ids = client.topic_ids({p.topic for p in bounds})
+        stale = {
+            p: end
+            for p, end in ends.items()
+            if p in bounds and end <= bounds[p].high
+            if p not in old.anchors or end != old.offsets[p]
+        }
+        floors = {p: max(bounds[p].low, old.offsets[p] if p in old.anchors else 0) for p in stale}
+        found = anchors.find(client.last_records, floors, stale)
+        return StreamPosition(ends, {**old.topic_ids, **ids}, {**old.anchors, **found})
+
+    def _check(self, position: StreamPosition, ends: Offsets, bounds: Bounds) -> None:
+        """Raise OffsetsWentBackError if the logs before `ends` are not those that were read."""
+        client, known = self._open(), position.topic_ids
+        ids = client.topic_ids(known)
+        changed = {
+            p: f"belongs to topic id {ids[p.topic]}, not {known[p.topic]}"
+            for p in position.offsets
+            if ids.get(p.topic) not in (None, known.get(p.topic))
+        } or anchors.changes(client.last_records, position.anchors, ends, bounds)
+        if changed:
+            where, why = min(changed.items())
+            if self.reading.options.fail_on_data_loss:
+                raise replaced(where, why)
+            _LOG.warning("records are skipped (failOnDataLoss=false): %s %s", where, why)
 
     def _delays(self, backlog: int) -> bool:
         """Whether to wait for `minOffsetsPerTrigger`. availableNow never waits: it would stop."""

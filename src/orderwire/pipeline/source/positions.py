@@ -1,0 +1,52 @@
+"""A stream's position as its checkpoint holds it: offsets, and which logs they refer to."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.source import offsets
+from orderwire.pipeline.source.anchors import Anchor, Anchors
+from orderwire.pipeline.source.offsets import LOGS_KEY, Offsets, TopicPartition
+
+FORMAT_VERSION = 1
+
+
+class _Logs(msgspec.Struct):
+    version: int
+    ids: dict[str, str] = {}
+    last: dict[str, dict[str, Anchor]] = {}
+
+
+class StreamPosition(msgspec.Struct, frozen=True):
+    """Checkpoints of 0.2.0 and 0.1.0 have only the offsets."""
+
+    offsets: Offsets
+    topic_ids: Mapping[str, str]
+    anchors: Anchors
+
+    @classmethod
+    def decode(cls, stored: Mapping[str, Any]) -> "StreamPosition":
+        """Read Spark's JSON. Raises PipelineError."""
+        given = stored.get(LOGS_KEY, {"version": FORMAT_VERSION})
+        if given["version"] != FORMAT_VERSION:
+            raise PipelineError(
+                f"the checkpoint has format version {given['version']}, but this release reads "
+                f"version {FORMAT_VERSION}; upgrade Orderwire"
+            )
+        logs = msgspec.convert(given, _Logs)
+        anchors = {
+            TopicPartition(topic, int(number)): anchor
+            for topic, partitions in logs.last.items()
+            for number, anchor in partitions.items()
+        }
+        return cls(offsets.decode(stored), logs.ids, anchors)
+
+    def encode(self) -> dict[str, Any]:
+        """Return Spark's JSON. Spark compares its text, so the keys are sorted."""
+        logs = _Logs(FORMAT_VERSION, dict(sorted(self.topic_ids.items())))
+        for (topic, number), anchor in sorted(self.anchors.items()):
+            logs.last.setdefault(topic, {})[str(number)] = anchor
+        known = {LOGS_KEY: msgspec.to_builtins(logs)} if logs.ids or logs.last else {}
+        return {**offsets.encode(self.offsets), **known}
