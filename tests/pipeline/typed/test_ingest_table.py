@@ -14,7 +14,9 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from kafka import KafkaProducer
+from lake_filters import OPERATORS, conditions, fill, wrong_filters
 from loopback import free_members
+from pyspark.sql import functions as F
 
 from orderwire import Fifo, Persistent, Topic
 from orderwire.pipeline.errors import (
@@ -88,6 +90,30 @@ def test_records_keep_their_metadata(orders):
     assert orders.ingest(schema="any variant") == TableIngested(0, 0)
     with pytest.raises(OptionError, match=r"\$.price is decimal\(5, 2\), not double"):
         orders.ingest(schema="price double")
+
+
+def test_filters_find_ingested_rows_and_dead_letters(orders):
+    orders.write(
+        {"orderId": 1, "item": "valve", "Price": 9.99}, {"orderId": 2, "item": "pump"}, "{"
+    )
+    assert orders.ingest(schema="orderid long, price decimal(9, 2)") == TableIngested(2, 1)
+    assert orders.rows("orderid", "price") == [(1, Decimal("9.99")), (2, None)]
+    for table in (TABLE, DEAD):
+        assert wrong_filters(orders.lake, table) == []
+
+
+def test_spark_filters_every_type_before_and_after_optimize(spark, tmp_path):
+    fill(lake := Lake(tmp_path), "t")
+    for _ in range(2):
+        rows, frame = lake.read_arrow("t"), lake.read(spark, "t")
+        for field, symbol, value, hits in conditions(rows):
+            if symbol == "=" and value == rows[field.name].drop_null().sort()[-1].as_py():
+                literal = value if field.name != "local" else F.expr(f"timestamp_ntz'{value}'")
+                found = frame.where(OPERATORS[symbol](frame[field.name], literal)).select("id")
+                assert {row.id for row in found.collect()} == {
+                    rows["id"][at].as_py() for at in hits
+                }
+        optimize(lake, "t")
 
 
 def test_a_corrupt_header_name_does_not_block_the_topic(orders, servers):

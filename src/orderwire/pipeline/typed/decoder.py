@@ -1,6 +1,6 @@
 """Many records at a time: Arrow's JSON parser where it is exact, and `values` for the rest."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import pyarrow as pa
@@ -16,7 +16,8 @@ from orderwire.pipeline.typed.kinds import (
     field_count,
     merge,
 )
-from orderwire.pipeline.typed.values import DOUBLE_DIGITS, Converter, UndecodableError, infer, parse
+from orderwire.pipeline.typed.numbers import may_round
+from orderwire.pipeline.typed.values import Converter, UndecodableError, infer, parse
 
 _PIECES = 8
 _BULK_ROWS_MIN = 64
@@ -25,14 +26,6 @@ _PARSED_AS = {
     **dict.fromkeys(("string", "date", "timestamp", "timestamp_ntz"), pa.string()),
     "unknown": pa.null(),
 }
-_INEXACT_DOUBLE = "|".join(
-    [
-        *(rf"[1-9]\d{{{n}}}\.\d{{{DOUBLE_DIGITS - n}}}" for n in range(DOUBLE_DIGITS)),
-        rf"\.0*[1-9]\d{{{DOUBLE_DIGITS}}}|\d{{{DOUBLE_DIGITS + 1}}}[.eE]|\.0{{20}}",
-        r"\d[eE]-\d{3,}\s*[,}\]]",
-    ]
-)
-"""Matches at least the numbers that have too many digits for a double, or underflow."""
 
 
 class Decoder:
@@ -58,7 +51,10 @@ class Decoder:
     def _use(self, kind: Kind) -> None:
         self.kind, self._converter = kind, Converter(kind)
         self._schema = pa.schema([*arrow_fields(kind), ("_raw", pa.binary())])
-        parsed = _parsed_type(kind)
+        self._configure_parser()
+
+    def _configure_parser(self) -> None:
+        parsed = _parsed_type(self.kind, "$", self._converter.respelled)
         self._has_doubles = "double" in str(parsed)
         self._options = parsed and pyarrow.json.ParseOptions(
             explicit_schema=pa.schema(list(parsed)), unexpected_field_behavior="error"
@@ -84,7 +80,7 @@ class Decoder:
             if not pc.all(pc.and_(pc.starts_with(text, "{"), pc.ends_with(text, "}"))).as_py():
                 return None
             joined = pc.binary_join(pa.ListArray.from_arrays([0, len(text)], text), "\n")
-            if self._has_doubles and pc.match_substring_regex(joined, _INEXACT_DOUBLE)[0].as_py():
+            if self._has_doubles and may_round(joined):
                 return None
             content = joined[0].as_buffer()
             reading = pyarrow.json.ReadOptions(use_threads=False, block_size=content.size + 1)
@@ -107,6 +103,8 @@ class Decoder:
         if self.kind is not before:
             self._use(self.kind)
             return pa.table({})  # `decode` starts again
+        if self._converter.respelled:
+            self._configure_parser()
         return pa.Table.from_pylist(rows, self._schema)
 
     def _row(self, value: bytes) -> dict[str, Any]:
@@ -132,13 +130,16 @@ class Decoder:
         return row if complete else row | {"_raw": value}
 
 
-def _parsed_type(kind: Kind) -> "pa.DataType | None":
+def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.DataType | None":
     """Return the type that the bulk parser reads; None if it cannot read this one exactly."""
     if kind.name == "array" and kind.element and kind.element.name != "unknown":
-        element = _parsed_type(kind.element)
+        element = _parsed_type(kind.element, f"{path}[]", respelled)
         return None if element is None else pa.list_(element)
     if arrow_fields(kind):
-        fields = [(name, _parsed_type(each)) for name, (_, each) in kind.fields.items()]
+        fields = [
+            (respelled.get(f"{path}.{name}", name), _parsed_type(each, f"{path}.{name}", respelled))
+            for name, (_, each) in kind.fields.items()
+        ]
         return None if any(parsed is None for _, parsed in fields) else pa.struct(fields)
     return _PARSED_AS.get(kind.name)
 

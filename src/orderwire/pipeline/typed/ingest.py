@@ -4,6 +4,7 @@ The driver plans offset ranges and commits; tasks read, decode and write. The ta
 position, so no streaming query or checkpoint is involved.
 """
 
+import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
@@ -35,6 +36,7 @@ from orderwire.pipeline.typed.kinds import Kind
 from orderwire.pipeline.typed.task import Decoded, DecodeTask
 from orderwire.trace.locations import Location, remove_folder
 
+_LOG = logging.getLogger(__name__)
 BATCH_ROWS_PER_CORE = 2_000_000
 """Default size of a batch: the work that a crash can undo."""
 TASK_ROWS_MIN = 100_000
@@ -112,7 +114,8 @@ def _declared(schema: StructType | str | None) -> Kind:
     try:
         parsed = StructType.fromDDL(schema) if isinstance(schema, str) else schema
         if isinstance(parsed, StructType):
-            return kinds.from_arrow(pa.struct(to_arrow_schema(parsed, timezone="UTC")))
+            columns = pa.struct(to_arrow_schema(parsed, timezone="UTC"))
+            return kinds.as_declared(kinds.from_arrow(columns))
         problem = "it names no fields"
     except PySparkException as error:
         problem = str(error).strip().splitlines()[0]
@@ -147,7 +150,7 @@ class _Run:
             ]
             with self.lake.files_lock(self.table), self.lake.files_lock(self.dead_table):
                 writers = list(map(self.open, logs, probes))
-            self.kind = self.initial_kind(writers)
+            self.use(self.initial_kind(writers))
             for writer in writers:
                 plan = writer.plan
                 # A plain start does not justify creating a table whose fields are unknown.
@@ -180,13 +183,19 @@ class _Run:
             return kind
         columns = [] if self.lake.version(self.table) is None else self.lake.schema(self.table)
         own = [column for column in columns if column.name not in kinds.METADATA.names]
-        kind = kinds.merge(kinds.from_arrow(pa.struct(own)), self.declared)
-        if found := kinds.conflict(self.declared, kind, columns=False):
+        stored = kinds.from_arrow(pa.struct(own))
+        try:
+            return kinds.declare(stored, self.declared)
+        except OptionError as error:
             raise OptionError(
-                f"the schema contradicts table {self.table}, in which {found}; correct the "
+                f"the schema contradicts table {self.table}, in which ${error}; correct the "
                 "schema, or ingest into a new table"
-            )
-        return kind
+            ) from None
+
+    def use(self, kind: Kind) -> None:
+        for each in sorted(set(kinds.shadowed(kind)) - set(kinds.shadowed(self.kind))):
+            _LOG.warning("table %s: %s", self.table, each)
+        self.kind = kind
 
     def catch_up(self, writer: TopicWriter, probe: TopicProbe, stop: Event) -> None:
         topic, cores = writer.log.topic, self.spark.sparkContext.defaultParallelism
@@ -210,6 +219,7 @@ class _Run:
         folder = lake.batch_folder(self.table, log.application, batch)
         dead_folder = lake.batch_folder(self.dead_table, log.application, batch)
         writer.check_fence()
+        writer.begin(ends := {each.partition: each.end for each in ranges})
         with ExitStack() as held:
             if self.transform is not None:
                 folder = lake.path(self.table) / "_staging"
@@ -222,9 +232,8 @@ class _Run:
             dead = {name: rows for each in done for name, rows in each.dead_letters.items()}
             reported_files(dead_folder, dead)
             typed = TypedBatch(batch, dead, kind if self.transform else None)
-            ends = {each.partition: each.end for each in ranges}
             writer.commit(self.appender(kinds.row_schema(kind), files), ends, skipped, typed)
-        self.kind = kind
+        self.use(kind)
         self.totals.rows[self.dead_table] += dead_letters.publish(log, writer.state)
 
     def decode(self, task: DecodeTask, ranges: list[OffsetRange]) -> tuple[Kind, list[Decoded]]:

@@ -1,6 +1,7 @@
 """The type of a topic's records, and how it maps to columns and evolves."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from itertools import count
 from typing import Any
 
@@ -65,7 +66,9 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     digits: tuple[int, int] = (0, 0)
     """Precision and scale of a decimal."""
     provisional: bool = False
-    """An inferred `long` that no commit holds yet, and that may still become a `double`."""
+    """An inferred type that no commit holds yet."""
+    declared: bool = False
+    """The user specified this type."""
 
 
 UNKNOWN, EMPTY, JSON = Kind("unknown"), Kind("struct"), Kind("json")
@@ -81,7 +84,7 @@ def merge(old: Kind, new: Kind, reserved: Iterable[str] = _RESERVED) -> Kind:
     if old.name == "unknown":
         old = replace(new, element=new.element and UNKNOWN, fields={})
     if old.name != new.name:
-        return new if old.provisional and new.name == "double" else old
+        return new if old.provisional and (old.name, new.name) == ("long", "double") else old
     if old.element and new.element:
         return replace(old, element=merge(old.element, new.element, [""]))
     fields = dict(old.fields)
@@ -100,6 +103,54 @@ def settled(kind: Kind) -> Kind:
     fields = {name: (column, settled(each)) for name, (column, each) in kind.fields.items()}
     element = kind.element and settled(kind.element)
     return replace(kind, provisional=False, element=element, fields=fields)
+
+
+def as_declared(kind: Kind) -> Kind:
+    """Mark a type and all its parts as declared."""
+    fields = {name: (column, as_declared(each)) for name, (column, each) in kind.fields.items()}
+    element = kind.element and as_declared(kind.element)
+    return replace(kind, declared=True, element=element, fields=fields)
+
+
+def declare(stored: Kind, declared: Kind, reserved: Iterable[str] = _RESERVED) -> Kind:
+    """Apply a user's schema to a table's type, matching names in any case. Raises OptionError."""
+    if stored.name == "unknown":
+        return merge(stored, declared, reserved)
+    if (stored.name, stored.digits) != (declared.name, declared.digits):
+        raise OptionError(f" is {type_name(stored)}, not {type_name(declared)}")
+    if stored.element and declared.element:
+        with _inside("[]"):
+            stored = replace(stored, element=declare(stored.element, declared.element, [""]))
+    others = {name.lower(): name for name in stored.fields if name not in declared.fields}
+    fields, new = dict(stored.fields), []
+    for given, (_, kind) in declared.fields.items():
+        name = given if given in fields else others.pop(given.lower(), None)
+        if name is None:
+            new.append((given, kind))
+            continue
+        with _inside(f".{name}"):
+            fields[name] = fields[name][0], declare(fields[name][1], kind, [""])
+    stored = replace(stored, fields=fields, declared=True)
+    return merge(stored, struct_of(new), reserved) if new else stored
+
+
+@contextmanager
+def _inside(step: str) -> Iterator[None]:
+    try:
+        yield
+    except OptionError as error:
+        raise OptionError(f"{step}{error}") from None
+
+
+def shadowed(kind: Kind, path: str = "") -> Iterator[str]:
+    """Describe the fields that have a column of their own beside a declared one in another case."""
+    while kind.element:
+        kind = kind.element
+    declared = {name.lower(): name for name, (_, each) in kind.fields.items() if each.declared}
+    for name, (column, each) in kind.fields.items():
+        if not each.declared and name.lower() in declared:
+            yield f"field {path}{name} is in column {column}, not in {declared[name.lower()]}"
+        yield from shadowed(each, f"{path}{name}.")
 
 
 def field_count(kind: Kind) -> int:
@@ -153,7 +204,7 @@ def arrow_type(kind: Kind) -> "pa.DataType | None":
         return pa.struct(fields)
     if kind.name == "decimal":
         return pa.decimal128(*kind.digits)
-    return pa.string() if kind == JSON else SCALARS.get(kind.name)
+    return pa.string() if kind.name == "json" else SCALARS.get(kind.name)
 
 
 def arrow_fields(struct: Kind) -> list[pa.Field]:
@@ -164,7 +215,7 @@ def arrow_fields(struct: Kind) -> list[pa.Field]:
             metadata = {} if column == name else {_PATH: f"$.{name}"}
             while kind.element:
                 kind = kind.element
-            if kind == JSON:
+            if kind.name == "json":
                 metadata[_ENCODING] = "json"
             fields.append(pa.field(column, stored, metadata=metadata or None))
     return fields

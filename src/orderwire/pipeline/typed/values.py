@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from orderwire.pipeline.typed.kinds import (
     DEPTH_MAX,
@@ -29,18 +30,30 @@ from orderwire.pipeline.typed.kinds import (
 
 DOUBLE_DIGITS = 17
 """Significant digits that identify a double. A number with more was not a double."""
-_FLOAT_DIGITS = 9
 _SHOWN_MAX = 80
 _BELOW_MICROSECOND = re.compile(r"[.,]\d{6}0*[1-9]")
-_EPOCH = re.compile(r"\d{9}")
-"""Python would read the Unix time 1701011212345 as a day in the year 1701."""
+_MOMENT = re.compile(
+    r"(?P<day>\d{4}-(?:\d\d-\d\d|W\d\d-\d)|\d{4}(?:\d{4}|W\d{3}))"
+    r"(?:[T ](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?))?"
+    r" ?(?P<zone>Z|[+-]\d\d(?::?[0-5]\d(?::?[0-5]\d)?)?)?"
+)
+"""ISO 8601. Python alone would read a zone after a date as a time, a fraction of an hour as one of
+a second, and the Unix time 1701011212345 as a day in the year 1701."""
 _INFERRED = {
     type(None): UNKNOWN,
-    bool: Kind("boolean"),
+    bool: Kind("boolean", provisional=True),
     int: Kind("long", provisional=True),
-    Decimal: Kind("double"),
-    float: Kind("double"),
-    str: Kind("string"),
+    Decimal: Kind("double", provisional=True),
+    float: Kind("double", provisional=True),
+    str: Kind("string", provisional=True),
+}
+_SHAPES: dict[type, tuple[str, ...]] = {
+    bool: ("boolean",),
+    int: ("byte", "short", "int", "long", "float", "double", "decimal"),
+    Decimal: ("float", "double", "decimal"),
+    str: ("string", "date", "timestamp", "timestamp_ntz"),
+    dict: ("struct", "map"),
+    list: ("array",),
 }
 _CONTAINERS: dict[type, str] = {dict: "an object", list: "an array"}
 _to_json = msgspec.json.Encoder(decimal_format="number").encode
@@ -92,16 +105,38 @@ def infer(value: Any, known: Kind, depth: int = 0) -> Kind:
         for name in value:
             if re.search("[\0\ud800-\udfff]", name):
                 raise UndecodableError(f"field name {name[:_SHOWN_MAX]!r} is not valid text")
-        return struct_of(
+        spellings = _spellings(known)
+        named = {_field_of(name, value, known, spellings) or name: value[name] for name in value}
+        fields = (
             (name, infer(each, known.fields.get(name, ("", UNKNOWN))[1], depth + 1))
-            for name, each in value.items()
+            for name, each in named.items()
         )
+        return replace(struct_of(fields), provisional=True)
     if isinstance(value, list | dict):
         element = known.element or UNKNOWN
         for each in value.values() if isinstance(value, dict) else value:
             element = merge(element, infer(each, element, depth + 1), [""])
-        return Kind("map" if isinstance(value, dict) else "array", element)
+        return Kind("map" if isinstance(value, dict) else "array", element, provisional=True)
     return _INFERRED.get(type(value), UNKNOWN)
+
+
+def _spellings(struct: Kind) -> dict[str, str]:
+    """Return the declared and the committed fields by their names in lower case."""
+    fields = reversed(struct.fields.items())
+    return {n.lower(): n for n, (_, kind) in fields if not kind.provisional and kind != UNKNOWN}
+
+
+def _field_of(
+    name: str, record: dict[str, Any], struct: Kind, spellings: dict[str, str]
+) -> str | None:
+    """Return the field of this name; in another case if the record has only one spelling."""
+    if name in struct.fields:
+        return name
+    if (field := spellings.get(folded := name.lower())) is None:
+        return None
+    kind, value = struct.fields[field][1], record[name]
+    fits = kind.declared or value is None or kind.name in ("json", *_SHAPES.get(type(value), ()))
+    return field if fits and list(map(str.lower, record)).count(folded) == 1 else None
 
 
 class Converter:
@@ -109,6 +144,8 @@ class Converter:
 
     def __init__(self, record: Kind) -> None:
         self._complete = True
+        self.respelled: dict[str, str] = {}
+        """How records last spelled a declared field, by its path, if in another case."""
         self._convert = self._of_struct(record, "$")
 
     def convert(self, record: dict[str, Any]) -> tuple[dict[str, Any], bool]:
@@ -160,7 +197,7 @@ class Converter:
             case "timestamp" | "timestamp_ntz":
                 return (str,), partial(self._timestamp, kind.name == "timestamp")
             case "date":
-                return (str,), lambda text: date.fromisoformat(_iso(text))
+                return (str,), lambda text: date.fromisoformat(_iso(text, day_only=True))
             case "binary":
                 return (str,), partial(base64.b64decode, validate=True)
             case "string":
@@ -172,15 +209,21 @@ class Converter:
 
     def _of_struct(self, kind: Kind, path: str) -> Convert:
         fields: dict[str, tuple[str, Convert]] = {}  # built on demand: the type may change often
+        spellings = _spellings(kind)
 
         def convert(value: dict[str, Any]) -> dict[str, Any]:
             row = {}
-            for name, each in value.items():
+            for given, each in value.items():
+                name = given if given in fields else _field_of(given, value, kind, spellings)
+                if name is None:
+                    raise UndecodableError(f"{path} has the new field {given[:_SHOWN_MAX]!r}")
                 if name not in fields:
-                    if name not in kind.fields:
-                        raise UndecodableError(f"{path} has the new field {name[:_SHOWN_MAX]!r}")
                     column, field = kind.fields[name]
                     fields[name] = column, self._of(field, f"{path}.{name}")
+                if name != given and kind.fields[name][1].declared:
+                    self.respelled[f"{path}.{name}"] = given
+                elif name != given:  # it may be another field
+                    self._complete = False
                 column, convert_field = fields[name]
                 row[column] = convert_field(each)
             return row
@@ -192,8 +235,7 @@ class Converter:
         if isinstance(value, Decimal) and value.is_finite():
             if math.isinf(nearest) or (value and not nearest):
                 raise OverflowError
-            digits = len(bytes(value.as_tuple().digits).rstrip(b"\0"))
-            if digits > (_FLOAT_DIGITS if single else DOUBLE_DIGITS):
+            if value != Decimal(str(np.float32(nearest)) if single else repr(nearest)):
                 self._complete = False
         elif nearest != value and not math.isnan(nearest):
             raise OverflowError
@@ -220,7 +262,10 @@ def _decimal(exact: Context, unit: Decimal, value: int | Decimal | str) -> Decim
     return number
 
 
-def _iso(text: str) -> str:
-    if _EPOCH.match(text):
+def _iso(text: str, *, day_only: bool = False) -> str:
+    found = _MOMENT.fullmatch(text.upper())
+    if found is None or (day_only and (found["time"] or found["zone"])):
         raise ValueError(text)
-    return text.upper()
+    return (
+        found["day"] if day_only else f"{found['day']}T{found['time'] or '00'}{found['zone'] or ''}"
+    )

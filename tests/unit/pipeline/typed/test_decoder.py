@@ -18,9 +18,12 @@ from orderwire.pipeline.typed.kinds import (
     EMPTY,
     SCALARS,
     arrow_type,
+    as_declared,
+    declare,
     from_arrow,
     from_json_schema,
     settled,
+    shadowed,
 )
 
 PADDING = [b"{}"] * 64
@@ -62,6 +65,12 @@ def as_type(name, text):
         ("date", '"2024-02-29"', date(2024, 2, 29)),
         ("timestamp", '"2024-01-01T01:00:00+01:00"', datetime(2024, 1, 1, tzinfo=UTC)),
         ("timestamp", '"9999-12-31 00:00:00"', datetime(9999, 12, 31, tzinfo=UTC)),
+        ("timestamp", '"2024-03-09+01:00"', datetime(2024, 3, 8, 23, tzinfo=UTC)),
+        ("timestamp", '"2024-03-09-0530"', datetime(2024, 3, 9, 5, 30, tzinfo=UTC)),
+        ("timestamp", '"2024-03-09Z"', datetime(2024, 3, 9, tzinfo=UTC)),
+        ("timestamp", '"20240309T101500Z"', datetime(2024, 3, 9, 10, 15, tzinfo=UTC)),
+        ("double", "99999999999999.98", 99999999999999.98),
+        ("double", "1.2345678901234568e-05", 1.2345678901234567e-05),
         ("binary", '"AP8="', b"\0\xff"),
         ("array", "[null,\n1]", [None, 1]),
         ("map", '{"x": 1, "X": null}', [("x", 1), ("X", None)]),
@@ -87,9 +96,13 @@ def test_a_value_keeps_its_meaning(name, text, value):
             '"01/02/2024"',
             '"0000-01-01"',
             '"1701011212"',
+            '"2024-W10"',
         ],
-        "timestamp": ["1700000000", '"1701011212345"', '""'],
-        "timestamp_ntz": ['"2024-01-01T00:00:00+01:00"'],
+        "timestamp": [
+            *("1700000000", '"1701011212345"', '""', '"2024-03-09T10.5"', '"2024-03-09T10:30.5"'),
+            *('"2024-03-09/10"', '"2024-03-09T10:00+01:75"'),
+        ],
+        "timestamp_ntz": ['"2024-01-01T00:00:00+01:00"', '"2024-03-09+01:00"'],
         "binary": ['"a b"'],
         "array": ["1", '[1, "2"]'],
     }.items(),
@@ -135,6 +148,51 @@ def test_inference_waits_for_a_value_and_widens_integers():
 def test_a_row_keeps_the_record_if_its_columns_cannot(value):
     ((row,), _) = decode([value])
     assert row["_raw"] == value
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("double", "99999999999999.99"),
+        ("double", "0.10000000000000001"),
+        ("double", "1.2345e-322"),
+        ("float", "16777.2171"),
+    ],
+)
+def test_a_fraction_that_prints_differently_is_kept_in_the_raw_record(name, text):
+    ((row,), _) = as_type(name, text)
+    assert text.encode() in row["_raw"]
+
+
+def test_printed_doubles_and_other_spellings_use_the_bulk_parser(monkeypatch):
+    numbers = np.random.default_rng(1).normal(size=2_000) * 10.0 ** np.arange(-8, 12).repeat(100)
+    values = pa.array([json.dumps({"Level": each}) for each in numbers], pa.binary())
+    decoder = Decoder(as_declared(from_arrow(pa.struct([("level", pa.float64())]))))
+    decoder.decode(values[:1])
+    monkeypatch.setattr(Decoder, "_singly", None)
+    assert decoder.decode(values)[0]["level"].to_pylist() == list(numbers)
+
+
+def test_a_declared_name_matches_in_any_case():
+    columns = [("orderid", pa.int64()), ("to", pa.list_(pa.struct([("price", TYPES["decimal"])])))]
+    kind = as_declared(from_arrow(pa.struct(columns)))
+    rows, reasons = decode(
+        ['{"orderId": 1, "TO": [{"Price": 9.99}], "n": 2}', '{"ORDERID": ""}'], kind
+    )
+    assert (rows, list(reasons)) == (
+        [{"orderid": 1, "to": [{"price": Decimal("9.99")}], "n": 2}],
+        [1],
+    )
+    (decoder := Decoder(kind)).decode(pa.array([b'{"orderid": 1, "orderId": 2}']))
+    assert list(shadowed(decoder.kind)) == ["field orderId is in column orderId_2, not in orderid"]
+
+
+def test_a_stored_name_matches_in_any_case_if_the_type_agrees():
+    stored = from_arrow(pa.struct([("ID", pa.int64())]))
+    assert decode(['{"id": 1}'], stored) == ([{"ID": 1, "_raw": b'{"id": 1}'}], {})
+    assert decode(['{"id": "x"}'], stored) == ([{"id_2": "x"}], {})
+    declared = declare(stored, as_declared(from_arrow(pa.struct([("Id", pa.int64())]))))
+    assert decode(['{"id": 1}'], declared) == ([{"ID": 1}], {})
 
 
 def test_nanoseconds_are_kept_in_the_raw_record():
