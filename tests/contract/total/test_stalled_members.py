@@ -3,13 +3,15 @@
 import asyncio
 import threading
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 from discovered import in_a_loop, until
 from view_cluster import QUICK, start_relay
 
-from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic
+from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
 from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.kernel import ms
 
 pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(120)]
 
@@ -82,3 +84,22 @@ async def test_a_member_that_discovery_has_dropped_misses_nothing(order):
         reader.close()
         await until(lambda: writer.write(b"closed reader") is None)
         assert other.read_nowait() is None
+
+
+@in_a_loop
+async def test_a_member_that_cannot_receive_expels_no_other(order):
+    enter = partial(TotalGroup.enter, order.zookeeper, order.group, least=3, session_ns=ms(2000))
+    deaf, *others = groups = await asyncio.gather(enter(), enter(), enter())
+    try:
+        await asyncio.gather(*(each.settled() for each in groups))
+        deaf._port._connection.endpoint.pdus.detach()  # it still sends
+        for each in groups:
+            await each.write(b"to all")
+        await until(lambda: deaf.excluded and all(len(each.members) == 2 for each in others))
+        assert "did not respond" in deaf.excluded
+        for each in others:
+            messages = aiter(each)
+            senders = {(await anext(messages)).source for _ in groups}
+            assert senders == {group.me for group in groups}
+    finally:
+        await asyncio.gather(*(each.close(wait_s=1) for each in groups))

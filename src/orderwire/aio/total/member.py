@@ -248,7 +248,10 @@ class TotalMember:
 
     def _settle(self) -> None:
         """Give the core what it can take, do what is due, and send it all."""
-        if self._closed or (self._port is not None and self._port.is_stalled):
+        if self._closed:
+            return
+        if self._port is not None and self._port.is_stalled:
+            self._port.flush()
             return
         core = self.core
         if self._queue:

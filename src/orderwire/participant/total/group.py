@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from threading import get_ident
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, cast
 
 from orderwire.aio.net.addresses import is_loopback, looked_up_ipv4, split_address
 from orderwire.aio.net.clock import GroupClock, shared_origin_ns
@@ -418,7 +418,8 @@ class TotalGroup:
             MembershipLostError: This member was excluded.
             LocalProtocolError: The destinations are empty or unknown.
         """
-        await self.wait_room()
+        if self._member.is_full:
+            await self.wait_room()
         return self.write_now(payload, destinations)
 
     def write_now(
@@ -530,19 +531,17 @@ class TotalGroup:
 
     def __aiter__(self) -> AsyncIterator[TotalMessage]:
         """Iterate over messages in total order until this member is closed or excluded."""
-        return self._messages()
+        return cast(AsyncIterator[TotalMessage], self._events(views=False))
 
-    async def _messages(self) -> AsyncIterator[TotalMessage]:
-        async for event in self.events():
-            if isinstance(event, TotalMessage):
-                yield event
-
-    async def events(self) -> AsyncIterator[TotalMessage | Installed]:
+    def events(self) -> AsyncIterator[TotalMessage | Installed]:
         """Iterate over messages and view changes until this member is closed or excluded.
 
         Yields:
             Each `TotalMessage` and `Installed` view, in total order.
         """
+        return self._events(views=True)
+
+    async def _events(self, *, views: bool) -> AsyncIterator[TotalMessage | Installed]:
         while True:
             ready = self._ready
             while ready:
@@ -554,7 +553,7 @@ class TotalGroup:
                 await self._arrived.wait()
                 continue
             told = self._inbox.popleft()
-            if isinstance(told, Installed):
+            if isinstance(told, Installed) and views:
                 yield told
             elif isinstance(told, Delivered):
                 self._inbox_packs -= 1
