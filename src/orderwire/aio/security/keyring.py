@@ -32,7 +32,6 @@ class Session:
     def __init__(self, identity: Identity, send_key: Callable[[bytes], object]) -> None:
         self.identity = identity
         self.send_key = send_key
-        self.address: Address | None = None
         self.openers: dict[int, dict[int, Opener]] = {UNICAST: {}, MULTICAST: {}}
         self.rekey()
 
@@ -62,8 +61,6 @@ class Keyring:
     ) -> None:
         """`rejected` counts "altered", "replayed" and "foreign"; `group` is for multicast."""
         self.sessions: dict[Address, Session] = {}
-        self.roaming: set[Session] = set()
-        """Sessions whose address is learned from their authentic datagrams."""
         self.on_plaintext: Callable[[memoryview, Address, Instant], bool] | None = None
         """Sees unencrypted datagrams, and returns whether it accepted one."""
         self._restricted = identity.restricted
@@ -82,31 +79,22 @@ class Keyring:
         self, address: Address, identity: Identity, send_key: Callable[[bytes], object]
     ) -> None:
         """Start a session with a peer whose address is known."""
-        self._attach(address, Session(identity, send_key))
-
-    def _attach(self, address: Address, session: Session) -> None:
-        """Use this session for the peer at this address."""
-        old = self.sessions.get(address)
-        if old is not None:
-            old.address = None
-            if old.identity == session.identity and session not in self.roaming:
-                session.openers = old.openers
-        if session.address is not None:
-            del self.sessions[session.address]
-        session.address = address
+        old, session = self.sessions.get(address), Session(identity, send_key)
+        if old is not None and old.identity == identity:
+            session.openers = old.openers
         self.sessions[address] = session
         self._group_sealer = None
 
     def detach(self, address: Address | None) -> None:
         """Discard the keys of the peer at this address, if any."""
         if address is not None and address in self.sessions:
-            self.sessions.pop(address).address = None
+            del self.sessions[address]
             self._group_sealer = None
 
     def rekey(self) -> None:
         """Replace all sending keys."""
         self._group_sealer = None
-        for session in self.roaming.union(self.sessions.values()):
+        for session in self.sessions.values():
             session.rekey()
 
     def add_key(self, session: Session, message: memoryview) -> None:
@@ -155,19 +143,15 @@ class Keyring:
                 self._rejected["foreign"] += 1
             return
         kind, key_id, number, length = HEADER.unpack_from(record)
-        session = known = self.sessions.get(address)
+        session = self.sessions.get(address)
         if session is None or key_id not in session.openers[kind]:
-            session = next((each for each in self.roaming if key_id in each.openers[kind]), None)
-            if session is None or (known is not None and known.identity != session.identity):
-                if kind == UNICAST or not (self._restricted or key_id in self._own_ids):
-                    self._hold(record, address, arrived)
-                return
+            if kind == UNICAST or not (self._restricted or key_id in self._own_ids):
+                self._hold(record, address, arrived)
+            return
         data = session.openers[kind][key_id].open(record, number, length)
         if isinstance(data, str):
             self._rejected[data] += 1
             return
-        if session is not known:
-            self._attach(address, session)
         self._received(memoryview(data), address, arrived)
 
     def merged(
