@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -107,9 +108,16 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
         for number in numbers:
             encrypted = {"on": True, "off": False, "both": number % 2 == 0}[settings.encryption]
             plans.setdefault(encrypted, []).append(draw(settings.seed, number, kinds))
-        async with asyncio.TaskGroup() as tasks:
-            for encrypted, own in plans.items():
-                tasks.create_task(deployment(own, encrypted=encrypted))
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(deployment(own, encrypted=on)) for on, own in plans.items()]
+
+            def interrupt() -> None:
+                result.odd.append("the run was interrupted")
+                for task in tasks:
+                    task.cancel()
+
+            for stop in (signal.SIGINT, signal.SIGTERM):
+                asyncio.get_running_loop().add_signal_handler(stop, interrupt)
 
     asyncio.run(both())
     result.rounds.sort(key=lambda each: each.number)
