@@ -26,6 +26,7 @@ from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.exits import flush_on_terminate
 from orderwire.participant.loop_thread import LoopThread, new_private_loop
 from orderwire.participant.participant import LINGER_S
+from orderwire.participant.services.calls import Request
 from orderwire.participant.services.responder import Handler
 from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.writer import write_with_backpressure
@@ -111,13 +112,15 @@ class Participant:
 
     def request(self, service: Service | str, data: Any = b"", **options: Any) -> Sample:
         """Return one responder's reply; see `orderwire.Participant.request`."""
-        return self._owner.run(lambda: self._inner.request(service, data, **options))
+        request = Request(service, data, **options, to_all=False)
+        return self._inner._request_blocking(self._owner, request).reply()
 
     def request_all(
         self, service: Service | str, data: Any = b"", **options: Any
     ) -> list[Sample | Exception]:
         """Return every responder's outcome; see `orderwire.Participant.request_all`."""
-        return self._owner.run(lambda: self._inner.request_all(service, data, **options))
+        request = Request(service, data, **options, to_all=True)
+        return self._inner._request_blocking(self._owner, request).outcomes()
 
     def wait_responders(
         self, service: Service | str, count: int = 1, timeout_s: float | None = None
@@ -360,6 +363,11 @@ class Responder:
     def handled(self) -> int:
         """Requests for which the handler returned a reply."""
         return self._inner.handled
+
+    @property
+    def expired(self) -> int:
+        """Requests that were not started, because their timeout had passed."""
+        return self._inner.expired
 
     @property
     def failed(self) -> int:

@@ -1,6 +1,9 @@
 """Request/reply."""
 
 import asyncio
+import sys
+import threading
+import time
 from dataclasses import dataclass
 
 import pytest
@@ -77,10 +80,10 @@ async def test_concurrent_requests_get_their_own_replies_and_leave_nothing_behin
             *(ana.request(f"echo/{n}", headers={"h": "!"}, timeout_s=WAIT_S) for n in range(1_100))
         )
         assert [each.data for each in replies] == [b"echo/%d!" % n for n in range(1_100)]
-        await until(lambda: not ben._exchange._tasks)
+        await until(lambda: not ben._exchange._accepted)
         with pytest.raises(TimeoutError, match="no reply to 'echo/alone' from ben"):
             await ana.request("echo/alone", timeout_s=0.01)
-        assert not ana._exchange._pending
+        assert not ana._exchange.caller.pending
 
 
 @in_a_loop
@@ -120,6 +123,169 @@ async def test_overload_and_closing_end_a_request(
         await (ana, ben)[closes].close(linger_s=0)
         with pytest.raises(error):
             await waiting
+
+
+@pytest.mark.parametrize("kind", ["plain", "thread", "coroutine"])
+def test_a_request_that_expired_while_its_responder_was_stalled_is_not_started(kind: str) -> None:
+    members, ran, stalled, resume = (
+        free_members("ana", "ben"),
+        [],
+        threading.Event(),
+        threading.Event(),
+    )
+
+    def plain(request: Sample) -> None:
+        ran.append(request.data)
+
+    async def coroutine(request: Sample) -> None:
+        plain(request)
+
+    with (
+        sync.Participant("ana", members=members) as ana,
+        sync.Participant("ben", members=members) as ben,
+    ):
+        ben.responder(
+            "move", coroutine if kind == "coroutine" else plain, in_thread=kind == "thread"
+        )
+        ana.wait_responders("move", 1, WAIT_S)
+        ben._owner.post(lambda: (stalled.set(), resume.wait()))
+        stalled.wait()
+        try:
+            with pytest.raises(TimeoutError):
+                ana.request("move", bytes(100_000), timeout_s=0.05)  # sent over the stream
+            with pytest.raises(TimeoutError):
+                ana.request("move", b"late", timeout_s=0.05)
+            time.sleep(0.05)  # more than the clocks can differ
+        finally:
+            resume.set()
+        ana.request("move", b"in time", timeout_s=WAIT_S)
+        ana.flush(WAIT_S)
+    assert ran == [b"in time"]
+
+
+@in_a_loop
+async def test_a_request_that_expired_in_transit_or_in_the_queue_is_not_started() -> None:
+    class Delay:
+        ns = 0
+
+        def fate(self, to: int, data: bytes) -> tuple[int]:
+            return (self.ns,)
+
+    members, delay, ran, release = free_members("ana", "ben"), Delay(), [], asyncio.Event()
+
+    async def move(request: Sample) -> None:
+        ran.append(request.data)
+        await release.wait()
+
+    async with (
+        Participant("ana", members=members, impairment=delay) as ana,
+        Participant("ben", members=members) as ben,
+    ):
+        responder = ben.responder("move", move, concurrency=1)
+        await ana.wait_responders("move", 1, WAIT_S)
+        delay.ns = 500_000_000
+        with pytest.raises(TimeoutError):
+            await ana.request("move", b"in transit", timeout_s=0.3)
+        await until(lambda: ran or responder.expired)
+        assert ran == []
+        delay.ns = 0
+        first = asyncio.create_task(ana.request("move", b"first", timeout_s=WAIT_S))
+        await until(lambda: ran)
+        with pytest.raises(TimeoutError):
+            await ana.request("move", b"queued", timeout_s=0.05)
+        await asyncio.sleep(0.05)  # more than the clocks can differ
+        release.set()
+        await first
+        await until(lambda: not ben._exchange._accepted)
+        assert ran == [b"first"]
+
+
+@in_a_loop
+async def test_responders_that_answer_are_preferred(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with group("fifo", "carl") as (_, ana, ben, carl):
+        healthy, offset = asyncio.Event(), 0.0
+
+        async def stuck(_: Sample) -> None:
+            await healthy.wait()
+
+        async def sources(count: int) -> list[str]:
+            return [(await ana.request("s", timeout_s=WAIT_S)).source for _ in range(count)]
+
+        ben.responder("s", stuck)
+        carl.responder("s", lambda _: None)
+        await ana.wait_responders("s", 2, WAIT_S)
+        waiting = asyncio.create_task(ana.request("s", timeout_s=None))
+        await until(lambda: ben._exchange._accepted)
+        assert await sources(4) == ["carl"] * 4  # ben has a request outstanding
+        healthy.set()
+        await waiting
+        healthy.clear()
+        monkeypatch.setattr(ana._exchange.caller, "time", lambda: time.monotonic() - offset)
+        offset = 120  # moves the time of avoidance into the past
+        with pytest.raises(TimeoutError, match="from ben"):
+            await ana.request("s", timeout_s=0.05)
+        assert await sources(4) == ["carl"] * 4
+        healthy.set()
+        offset = 0
+        assert await sources(4) == ["ben", "carl"] * 2
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_requests_and_plain_handlers_need_no_task(in_thread: bool) -> None:
+    members, tasks = free_members("ana", "ben"), []
+
+    def factory(loop, coroutine, **options):
+        tasks.append(coroutine)
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    with (
+        sync.Participant("ana", members=members) as ana,
+        sync.Participant("ben", members=members) as ben,
+    ):
+        ben.responder("echo", lambda request: request.data, in_thread=in_thread)
+        ana.wait_responders("echo", 1, WAIT_S)
+        ana.request("echo")
+        for each in (ana, ben):
+            each._owner.loop.set_task_factory(factory)
+        for number in range(50):
+            assert ana.request("echo", b"%d" % number).data == b"%d" % number
+            assert [each.data for each in ana.request_all("echo", b"all")] == [b"all"]
+        assert tasks == []
+
+
+@pytest.mark.parametrize("end", ["replies", "disconnection"])
+def test_work_grows_linearly_with_pending_requests(end: str) -> None:
+    """The requests overflow the send buffer, and then wait for the handler."""
+
+    async def work(count: int) -> int:
+        counted, release = 0, asyncio.Event()
+
+        def profile(frame, event, _) -> None:
+            nonlocal counted
+            counted += event == "call" and "/services/" in frame.f_code.co_filename
+
+        async def hold(_: Sample) -> None:
+            await release.wait()
+
+        async with group() as (_, ana, ben):
+            ben.responder("s", hold, concurrency=4)
+            await ana.wait_responders("s", 1, WAIT_S)
+            sys.setprofile(profile)
+            try:
+                requests = [ana.request("s", bytes(30_000), timeout_s=None) for _ in range(count)]
+                outcomes = asyncio.gather(*requests, return_exceptions=True)
+                await until(lambda: ben._exchange._accepted == count)
+                if end == "replies":
+                    release.set()
+                else:
+                    await ben.close(linger_s=0)
+                kinds = set(map(type, await outcomes))
+            finally:
+                sys.setprofile(None)
+        assert kinds == {Sample if end == "replies" else RequestError}
+        return counted
+
+    assert asyncio.run(work(600)) < 11 * asyncio.run(work(60))
 
 
 def test_the_blocking_api_has_requests_keys_and_histories() -> None:

@@ -6,68 +6,67 @@ member and names its service, so a request creates no writer, reader or topic.
 
 import asyncio
 import contextlib
-import itertools
+import logging
 import math
-import secrets
-import struct
-from collections.abc import Callable, Coroutine, Sequence
-from enum import IntEnum
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
 from orderwire.kernel import (
-    BufferFullError,
+    NS_PER_S,
     LocalProtocolError,
-    MessageTooLargeError,
+    OrderwireError,
     PermissionDeniedError,
     ProcessId,
 )
-from orderwire.participant.bursts.writing import wrap
-from orderwire.participant.envelopes import Envelope, HeaderValues, Key
-from orderwire.participant.matching import Outlet
+from orderwire.participant.envelopes import Envelope
 from orderwire.participant.qos import Unordered
 from orderwire.participant.samples import Sample
+from orderwire.participant.services.calls import Address, Caller, Request
+from orderwire.participant.services.messages import META, Courier, Kind, Meta
 from orderwire.participant.services.responder import Handler, Responder
-from orderwire.participant.services.service import (
-    HandlerError,
-    NoRespondersError,
-    RequestError,
-    Service,
-    to_bytes,
-    topics_of,
-)
+from orderwire.participant.services.service import NoRespondersError, Service, topics_of
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.topics import Topic
-from orderwire.participant.writer import DATA_BYTES_MAX, RETRY_PAUSE_S
+
+_LOG = logging.getLogger(__name__)
 
 REQUESTS = Unordered(domain="orderwire-requests")
 
-REQUEST_TIMEOUT_S = 10.0
 ADVERTISEMENT_S = 0.2
 """A request waits this long for a responder whose advertisement is still in flight."""
+HANDSHAKE_S = 5.0
+"""A request that has overtaken its sender's handshake waits this long for it."""
 ACCEPTED_MAX = 65_536
 ACCEPTED_BYTES_MAX = 256 << 20
 """Limits of a participant's unanswered requests. Further ones are rejected."""
-ERROR_CHARACTERS_MAX = 4_096
-
-_META = struct.Struct("<BHQQd")
 
 
-class _Kind(IntEnum):
-    REQUEST = 0
-    REPLY = 1
-    ERROR = 2
-    CLOSED = 3
-    OVERLOADED = 4
+class _Job:
+    """A request, from its arrival until its reply has left."""
 
+    def __init__(self, exchange: "Exchange", request: Sample, meta: Meta, refused: bool) -> None:
+        self._exchange = exchange
+        self.request, self.meta, self.refused = request, meta, refused
+        self.member, self.name = meta.sender, request.topic
+        self.deadline_ns = request.stamp + meta.timeout_s * NS_PER_S
+        self.size = len(request.data)
+        self._reply: Envelope | None = None
 
-class _Meta(NamedTuple):
-    kind: int
-    sender: ProcessId
-    request: int
-    responder: int = 0
-    timeout_s: float = 0.0
+    def reply(self, kind: Kind, data: bytes = b"") -> None:
+        exchange = self._exchange
+        if exchange.ended is None:
+            meta = META.pack(kind, exchange.caller.me, self.meta.request, 0, 0.0)
+            self._reply = Envelope(data, meta=meta)
+            exchange.courier.send(self)
+
+    def envelope(self) -> Envelope | None:
+        return self._reply
+
+    def left(self, error: OrderwireError | None) -> None:
+        if error is not None:
+            _LOG.error("cannot reply to %r from %s: %s", self.name, self.request.source, error)
+        self._exchange.release(self)
 
 
 class Exchange:
@@ -75,21 +74,23 @@ class Exchange:
 
     def __init__(self, me: ProcessId, domain: TopicDomain, joining: Callable[[], bool]) -> None:
         """`joining()` is true while a new participant is still connecting to other members."""
+        self._loop = asyncio.get_running_loop()
+        self.courier = Courier(me, domain)
+        self.caller = Caller(me, domain, self.courier, self._loop.time)
+        self.ended: LocalProtocolError | None = None
         self._me = me
         self._domain = domain
         self._matching = domain.matching
         self._joining = joining
-        self._loop = asyncio.get_running_loop()
         self._responders: dict[int, Responder] = {}
-        self._last_used: dict[int, int] = {}
-        """Responder token → its latest request, for round-robin."""
-        self._ids = itertools.count(secrets.randbits(62))  # a restart must not reuse them
-        self._pending: dict[tuple[ProcessId, int], asyncio.Future[tuple[int, Sample] | None]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._accepted_bytes = 0
-        self._ended: LocalProtocolError | None = None
+        self._working: WeakSet[Responder] = WeakSet()
+        """Includes closed responders that still have requests."""
+        self._arrived: list[_Job] = []
+        self._early: dict[ProcessId, tuple[list[_Job], asyncio.Task[None]]] = {}
+        self._accepted = self._accepted_bytes = 0
+        self._idle = asyncio.Event()
         self._matching.inboxes[domain.key] = self
-        self._matching.on_reset.append(self._interrupt)
+        self._matching.on_reset += self.caller.reset, self.courier.reset
 
     def responder(
         self, service: Service | str, handler: Handler, *, in_thread: bool, concurrency: int
@@ -101,13 +102,19 @@ class Exchange:
             self._matching.unsubscribe(token)
 
         responder = Responder(
-            service, handler, in_thread=in_thread, concurrency=concurrency, withdraw=withdraw
+            service,
+            handler,
+            in_thread=in_thread,
+            concurrency=concurrency,
+            withdraw=withdraw,
+            now=self._domain.clock.now,
         )
         name = responder.pattern.text
         if "*" not in name and not self._matching.may_read(self._me, name):
             raise PermissionDeniedError(f"answering {name!r} needs permission to subscribe to it")
         token = self._matching.subscribe(name, self._domain.key).token
         self._responders[token] = responder
+        self._working.add(responder)
         return responder
 
     async def wait_responders(
@@ -118,7 +125,7 @@ class Exchange:
         if type(count) is not int or count < 1:
             raise LocalProtocolError(f"count={count!r} must be at least 1")
         await self._matching.wait_until(
-            lambda: self._ended or len(self._find(name)) >= count, timeout_s
+            lambda: self.ended or len(self._find(name)) >= count, timeout_s
         )
         self._require_open()
         if (found := len(self._find(name))) < count:
@@ -126,187 +133,142 @@ class Exchange:
                 f"{name!r} has {found} responders after {timeout_s} s, waited for {count}"
             )
 
-    async def request(
-        self,
-        service: Service | str,
-        data: Any,
-        key: Key,
-        headers: HeaderValues,
-        timeout_s: float | None,
-        *,
-        to_all: bool,
-    ) -> list[Sample | Exception]:
-        """Return the outcome of one responder, or of each. Raises `NoRespondersError`."""
-        requests, replies = topics_of(service)
-        name = requests.name
-        if timeout_s is None:
-            timeout_s = math.inf
-        if not (isinstance(timeout_s, int | float) and timeout_s > 0):
-            raise LocalProtocolError(f"timeout_s={timeout_s!r} must be positive, or None")
+    def start(self, request: Request, finished: Callable[[], object]) -> bool:
+        """Send a request, or return false if no responder is known. Raises LocalProtocolError."""
+        self._require_open()
+        name = request.name
         if not self._matching.may_write(self._me, name):
             raise PermissionDeniedError(f"requesting {name!r} needs permission to publish to it")
-        (envelope,) = wrap([_within_limit(to_bytes(requests, data, "request"))], key, headers)
-        deadline = self._loop.time() + timeout_s
-        while not (found := self._find(name)):
-            wait_s = min(ADVERTISEMENT_S, deadline - self._loop.time())
-            await self._matching.wait_until(lambda: self._find(name), wait_s)
-            if not self._find(name) and (wait_s < ADVERTISEMENT_S or not self._joining()):
-                break
+        if request.deadline is None:
+            request.deadline = self._loop.time() + request.timeout_s
+        if found := self._find(name):
+            self.caller.start(request, found, finished)
+        return bool(found)
 
-        async def call(member: ProcessId, token: int) -> Sample | Exception:
-            source = self._domain.members[member]
-            try:
-                return await self._call(member, token, replies, envelope, deadline)
-            except RequestError as error:
-                return error
-            except TimeoutError:
-                return TimeoutError(f"no reply to {name!r} from {source} within {timeout_s:g} s")
+    async def run(self, request: Request) -> None:
+        """Send a request and wait for its outcomes or its timeout. Raises `NoRespondersError`."""
+        finished = self._loop.create_future()
 
+        def wake() -> None:
+            if not finished.done():
+                finished.set_result(None)
+
+        while not self.start(request, wake):
+            await self._await_responder(request)
+        timer = None
+        if request.deadline is not None and request.deadline < math.inf:
+            timer = self._loop.call_at(request.deadline, wake)
+        try:
+            await finished
+        finally:
+            if timer is not None:
+                timer.cancel()
+            if request.unanswered:
+                self.caller.abandon(request)
+
+    async def _await_responder(self, request: Request) -> None:
+        assert request.deadline is not None
+        name, wait_s = request.name, min(ADVERTISEMENT_S, request.deadline - self._loop.time())
+        await self._matching.wait_until(lambda: self.ended or self._find(name), wait_s)
         self._require_open()
-        if to_all and found:
-            return await asyncio.gather(*itertools.starmap(call, found))
-        outcome: Sample | Exception = NoRespondersError(
-            f"no responders for {name!r}; start one, or wait for it with wait_responders()"
-        )
-        for responder in sorted(found, key=lambda each: self._last_used.get(each[1], 0)):
-            outcome = await call(*responder)
-            if not isinstance(outcome, NoRespondersError):
-                break
-        if isinstance(outcome, NoRespondersError):
-            raise outcome
-        return [outcome]
+        if not self._find(name) and (wait_s < ADVERTISEMENT_S or not self._joining()):
+            raise NoRespondersError(
+                f"no responders for {name!r}; start one, or wait for it with wait_responders()"
+            )
 
-    def _find(self, name: str) -> list[tuple[ProcessId, int]]:
+    def _find(self, name: str) -> list[Address]:
         return [
             (member, each.token)
             for member, each in self._matching.subscribers(name)
             if each.domain == self._domain.key
         ]
 
-    async def _call(
-        self, member: ProcessId, token: int, replies: Topic, envelope: Envelope, deadline: float
-    ) -> Sample:
-        name, source = replies.name, self._domain.members[member]
-        if len(self._last_used) > ACCEPTED_MAX:
-            self._last_used.clear()
-        request = self._last_used[token] = next(self._ids)
-        meta = _Meta(_Kind.REQUEST, self._me, request, token, deadline - self._loop.time())
-        future = self._pending[member, request] = self._loop.create_future()
-        try:
-            async with asyncio.timeout_at(None if math.isinf(deadline) else deadline):
-                answer = await future if await self._send(member, name, envelope, meta) else None
-        finally:
-            del self._pending[member, request]
-        if answer is None:
-            self._require_open()
-            raise RequestError(f"{source} disconnected before it replied to {name!r}")
-        reply: Sample
-        kind, reply = answer
-        if kind == _Kind.ERROR:
-            text = reply.data.decode(errors="replace")
-            failure = HandlerError(f"the handler of {name!r} at {source} failed with {text}")
-            failure.responder, failure.error_type = source, text.partition(":")[0]
-            raise failure
-        if kind != _Kind.REPLY:
-            state = "has closed" if kind == _Kind.CLOSED else "is overloaded"
-            raise NoRespondersError(f"no responders for {name!r}: the one at {source} {state}")
-        try:
-            return (
-                reply if replies.decode is None else replace(reply, data=replies.decode(reply.data))
-            )
-        except Exception as error:
-            raise RequestError(
-                f"cannot decode the reply to {name!r} from {source}: {error}"
-            ) from error
-
-    async def _send(self, member: ProcessId, name: str, envelope: Envelope, meta: _Meta) -> bool:
-        """Send with backpressure; return false if the member is not connected."""
-        outlet = Outlet(0, name, self._domain.key, me=self._me)
-        outlet.expect(member)
-        envelopes = [replace(envelope, meta=_META.pack(*meta))]
-        if not self._matching.is_known(member):  # its request may have overtaken its handshake
-            await self._matching.wait_known(lambda: (member,), ADVERTISEMENT_S)
-        while self._ended is None and self._matching.is_known(member):
-            with contextlib.suppress(BufferFullError):
-                self._domain.write_envelopes(outlet, envelopes)
-                return True
-            await asyncio.sleep(RETRY_PAUSE_S)
-            await self._domain.drain(outlet)
-        return False
-
     def put(self, samples: Sequence[Sample]) -> None:
-        """Accept requests and replies."""
-        members = self._domain.members
+        """Accept requests and replies. Handlers run afterwards, because they may write."""
         for sample in samples:
-            if sample.meta is None or len(sample.meta) != _META.size:
+            if sample.meta is None or len(sample.meta) != META.size:
                 continue
-            meta = _Meta(*_META.unpack(sample.meta))
-            if meta.sender >= len(members) or members[meta.sender] != sample.source:
+            meta = Meta(*META.unpack(sample.meta))
+            if not self._is_from(meta.sender, sample):
                 continue
-            sample = replace(sample, meta=None)
-            if meta.kind != _Kind.REQUEST:
-                future = self._pending.get((meta.sender, meta.request))
-                if future is not None and not future.done():
-                    future.set_result((meta.kind, sample))
-            elif self._ended is None and self._matching.may_write(meta.sender, sample.topic):
-                if len(self._tasks) < ACCEPTED_MAX and self._accepted_bytes < ACCEPTED_BYTES_MAX:
-                    self._accepted_bytes += len(sample.data)
-                    self._spawn(self._answer(sample, meta))
-                elif len(self._tasks) < 2 * ACCEPTED_MAX:
-                    self._spawn(self._reply(sample.topic, meta, _Kind.OVERLOADED))
+            if meta.kind != Kind.REQUEST:
+                self.caller.receive(meta, replace(sample, meta=None))
+            elif self.ended is None and self._accepted < 2 * ACCEPTED_MAX:
+                full = self._accepted >= ACCEPTED_MAX or self._accepted_bytes >= ACCEPTED_BYTES_MAX
+                job = _Job(
+                    self, replace(sample, data=b"" if full else sample.data, meta=None), meta, full
+                )
+                self._accepted += 1
+                self._accepted_bytes += job.size
+                if not self._arrived:
+                    self._domain.call_soon(self._dispatch_arrived)
+                self._arrived.append(job)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    def release(self, job: _Job) -> None:
+        """Stop counting a request that has been answered or dropped."""
+        self._accepted -= 1
+        self._accepted_bytes -= job.size
+        if not self._accepted:
+            self._idle.set()
 
-    async def _answer(self, request: Sample, meta: _Meta) -> None:
-        name, responder = request.topic, self._responders.get(meta.responder)
-        try:
-            if responder is None or not responder.pattern.matches(name):
-                await self._reply(name, meta, _Kind.CLOSED)
-                return
-            reply = await responder.answer(request, self._loop.time() + meta.timeout_s)
-            if reply is not None:
-                await self._reply(name, meta, _Kind.REPLY, _within_limit(reply))
-        except (Exception, asyncio.CancelledError) as error:
-            if self._ended is None:
-                text = f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]
-                await self._reply(name, meta, _Kind.ERROR, text.encode(errors="replace"))
-        finally:
-            self._accepted_bytes -= len(request.data)
+    def _is_from(self, member: ProcessId, sample: Sample) -> bool:
+        members = self._domain.members
+        return member < len(members) and members[member] == sample.source
 
-    async def _reply(self, name: str, to: _Meta, kind: _Kind, data: bytes = b"") -> None:
-        await self._send(to.sender, name, Envelope(data), _Meta(kind, self._me, to.request))
+    def _dispatch_arrived(self) -> None:
+        arrived, self._arrived = self._arrived, []
+        for job in arrived:
+            # Until a member has connected, its id has an unchecked name and another's permissions.
+            if self.ended is not None or self._matching.is_known(job.member):
+                self._dispatch(job)
+            elif job.member in self._early:
+                self._early[job.member][0].append(job)
+            else:
+                task = self._loop.create_task(self._await_handshake(job.member))
+                self._early[job.member] = [job], task
 
-    def _interrupt(self, member: ProcessId | None) -> None:
-        for (responder, _), future in self._pending.items():
-            if member in (None, responder) and not future.done():
-                future.set_result(None)
+    async def _await_handshake(self, member: ProcessId) -> None:
+        await self._matching.wait_known(lambda: (member,), HANDSHAKE_S)
+        for job in self._early.pop(member)[0]:
+            self._dispatch(job)
+
+    def _dispatch(self, job: _Job) -> None:
+        matching, responder = self._matching, self._responders.get(job.meta.responder)
+        if not (
+            self.ended is None
+            and matching.is_known(job.member)
+            and self._is_from(job.member, job.request)
+            and matching.may_write(job.member, job.name)
+        ):
+            self.release(job)
+        elif job.refused:
+            job.reply(Kind.OVERLOADED)
+        elif responder is None or not responder.pattern.matches(job.name):
+            job.reply(Kind.CLOSED)
+        else:
+            responder.answer(job)
 
     def _require_open(self) -> None:
-        if self._ended is not None:
-            raise self._ended
+        if self.ended is not None:
+            raise self.ended
 
     async def finish(self, timeout_s: float) -> None:
         """Close the responders and let the accepted requests be answered."""
         for responder in list(self._responders.values()):
             responder.close()
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=timeout_s)
+        if self._accepted and self.ended is None:
+            self._idle.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._idle.wait()
 
     def end(self, error: LocalProtocolError) -> None:
         """Cancel running handlers and fail outstanding requests with this error."""
-        self._ended = error
-        self._interrupt(None)
+        self.ended = error
+        self.caller.end(error)
+        self.courier.reset(None)
         self._matching.wake()
-        for task in self._tasks - {asyncio.current_task()}:
+        for _, task in self._early.values():
             task.cancel()
-
-
-def _within_limit(data: bytes) -> bytes:
-    if len(data) > DATA_BYTES_MAX:
-        raise MessageTooLargeError(
-            f"payload of {len(data)} bytes is too large, at most {DATA_BYTES_MAX}; split it"
-        )
-    return data
+        for responder in list(self._working):
+            responder.cancel()

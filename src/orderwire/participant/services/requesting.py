@@ -1,17 +1,23 @@
 """The request/reply methods of a participant."""
 
+import threading
 from abc import ABC, abstractmethod
-from typing import Any
+from typing import Any, cast
 
 from orderwire.participant.envelopes import HeaderValues, Key
+from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.samples import Sample
-from orderwire.participant.services.exchange import REQUEST_TIMEOUT_S, Exchange
+from orderwire.participant.services.calls import REQUEST_TIMEOUT_S, Request
+from orderwire.participant.services.exchange import Exchange
 from orderwire.participant.services.responder import CONCURRENCY, Handler, Responder
 from orderwire.participant.services.service import Service
+from orderwire.participant.shared_loop import SharedLoop
 
 
 class Requesting(ABC):
     """Base class of `Participant` for request/reply."""
+
+    _exchange: Exchange | None
 
     @abstractmethod
     def _opened_exchange(self) -> Exchange: ...
@@ -49,9 +55,10 @@ class Requesting(ABC):
         headers: HeaderValues = None,
         timeout_s: float | None = REQUEST_TIMEOUT_S,
     ) -> Sample:
-        """Send a request to one responder, chosen round-robin, and return its reply.
+        """Send a request to one responder and return its reply.
 
-        The handler runs at most once.
+        Responders take turns, and those that answer are preferred. The handler runs at most once,
+        and is not started after the timeout.
 
         Args:
             service: A `Service` or its name.
@@ -67,11 +74,9 @@ class Requesting(ABC):
             TimeoutError: No reply arrived in time.
             LocalProtocolError: An argument is invalid, or the participant is not open.
         """
-        exchange = self._opened_exchange()
-        (outcome,) = await exchange.request(service, data, key, headers, timeout_s, to_all=False)
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
+        request = Request(service, data, key, headers, timeout_s, to_all=False)
+        await self._opened_exchange().run(request)
+        return request.reply()
 
     async def request_all(
         self,
@@ -91,11 +96,28 @@ class Requesting(ABC):
             NoRespondersError: The service has no responder.
             LocalProtocolError: An argument is invalid, or the participant is not open.
         """
-        exchange = self._opened_exchange()
-        return await exchange.request(service, data, key, headers, timeout_s, to_all=True)
+        request = Request(service, data, key, headers, timeout_s, to_all=True)
+        await self._opened_exchange().run(request)
+        return request.outcomes()
 
     async def wait_responders(
         self, service: Service | str, count: int = 1, timeout_s: float | None = None
     ) -> None:
         """Wait until a service has at least `count` responders, or raise `TimeoutError`."""
         await self._opened_exchange().wait_responders(service, count, timeout_s)
+
+    def _request_blocking(self, owner: LoopThread, request: Request) -> Request:
+        """Send a request from this thread, as a guest of a shared loop, and wait until it ends."""
+        owner.require_guest()
+        loop, exchange, finished = cast(SharedLoop, owner.loop), self._exchange, threading.Lock()
+        finished.acquire()
+        try:
+            if exchange is None or not loop.visit(exchange.start, request, finished.release):
+                owner.run(lambda: self._opened_exchange().run(request))
+            else:
+                loop.send_held()
+                finished.acquire(timeout=min(request.timeout_s, threading.TIMEOUT_MAX))
+        finally:
+            if exchange is not None and request.unanswered:
+                loop.visit(exchange.caller.abandon, request)
+        return request

@@ -1,26 +1,46 @@
 """Runs the handler of a service."""
 
 import asyncio
+import contextlib
 import inspect
 import logging
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.samples import Sample
+from orderwire.participant.services.messages import Kind
 from orderwire.participant.services.service import Service, to_bytes, topics_of
+from orderwire.participant.shared_loop import SharedLoop
+from orderwire.participant.threads import DaemonExecutor
 from orderwire.participant.topics import Pattern, Topic
 
 _LOG = logging.getLogger(__name__)
 
 CONCURRENCY = 256
 """Default number of handler calls that run at the same time."""
+ERROR_CHARACTERS_MAX = 4_096
 
 Handler = Callable[[Sample], Any]
+_Result = bytes | BaseException | Awaitable[Any] | None
+"""What came of calling a handler; None if the request had expired."""
+
+
+class Job(Protocol):
+    """An accepted request."""
+
+    request: Sample
+    deadline_ns: float
+    """In group time."""
+
+    def reply(self, kind: Kind, data: bytes = b"") -> None:
+        """Send the outcome."""
 
 
 class Responder:
@@ -30,6 +50,7 @@ class Responder:
         pattern (Pattern): The service names that it answers.
         handled (int): Requests for which the handler returned a reply.
         failed (int): Requests that ended in a `HandlerError`.
+        expired (int): Requests that were not started, because their timeout had passed.
         closed (bool): Whether the responder has been closed.
     """
 
@@ -41,6 +62,7 @@ class Responder:
         in_thread: bool,
         concurrency: int,
         withdraw: Callable[[], None],
+        now: Callable[[], int] = time.time_ns,
     ) -> None:
         if not callable(handler):
             raise LocalProtocolError(f"handler={handler!r} must be a function of one sample")
@@ -54,14 +76,19 @@ class Responder:
             (None, None) if isinstance(service, str) else topics_of(service)
         )
         self.pattern = Pattern(service if isinstance(service, str) else service.name)
-        self.handled = self.failed = 0
+        self.handled = self.failed = self.expired = 0
         self.closed = False
         self._handler = handler
+        self._is_coroutine = inspect.iscoroutinefunction(handler)
         self._withdraw = withdraw
         self._owner = LoopThread()
-        self._slots = asyncio.Semaphore(concurrency)
-        self._threads = ThreadPoolExecutor(concurrency, "orderwire-handler") if in_thread else None
-        self._active = 0
+        self._now = now
+        self._concurrency = concurrency
+        self._threads = DaemonExecutor(concurrency, "orderwire-handler") if in_thread else None
+        self._waiting: deque[Job] = deque()
+        self._running = 0
+        self._starting = False
+        self._tasks: set[asyncio.Future[Any]] = set()
 
     def close(self) -> None:
         """Stop accepting requests. Those already accepted are still answered."""
@@ -69,46 +96,94 @@ class Responder:
             self._owner.check()
             self.closed = True
             self._withdraw()
-            self._stop_threads()
+            self._start_waiting()
 
-    async def answer(self, request: Sample, deadline: float) -> bytes | None:
-        """Internal: return the encoded reply, or `None` if the request timed out in the queue."""
-        loop = asyncio.get_running_loop()
-        self._active += 1
+    def answer(self, job: Job) -> None:
+        """Internal: run the handler as soon as `concurrency` allows, unless the request expires."""
+        self._waiting.append(job)
+        self._start_waiting()
+
+    def cancel(self) -> None:
+        """Internal: drop the waiting requests and cancel the running coroutines."""
+        self._waiting.clear()
+        for task in self._tasks - {asyncio.current_task()}:
+            task.cancel()
+        self._start_waiting()
+
+    def _start_waiting(self) -> None:
+        if self._starting:  # a plain handler has finished inside the loop below
+            return
+        self._starting = True
         try:
-            async with self._slots:
-                if loop.time() > deadline:
-                    return None
-                if self._requests is not None and self._requests.decode is not None:
-                    request = replace(request, data=self._requests.decode(request.data))
+            while self._waiting and self._running < self._concurrency:
+                job = self._waiting.popleft()
+                self._running += 1
                 if self._threads is None:
-                    result = self._call(request)
-                else:
-                    result = await loop.run_in_executor(self._threads, self._call, request)
-                if inspect.isawaitable(result):
-                    result = await result
-                reply = to_bytes(self._replies, result, "reply")
-        except Exception:
-            self.failed += 1
-            _LOG.exception(
-                "handler of %r failed on a request from %s", request.topic, request.source
-            )
-            raise
+                    self._settle(job, self._run(job, (Exception, asyncio.CancelledError)))
+                    continue
+                try:
+                    self._threads.submit(self._run_in_thread, job)
+                except RuntimeError as error:  # no thread could be started
+                    self._settle(job, error)
         finally:
-            self._active -= 1
-            self._stop_threads()
-        self.handled += 1
-        return reply
+            self._starting = False
+        if self.closed and not self._running and self._threads is not None:
+            self._threads.shutdown()
 
-    def _call(self, request: Sample) -> Any:
+    def _run(self, job: Job, caught: tuple[type[BaseException], ...]) -> _Result:
+        request = job.request
         try:
-            return self._handler(request)
-        except (StopIteration, SystemExit) as error:
-            if self._threads is None:
-                raise
-            # A future cannot carry the first, and the second would stop the event loop.
-            raise RuntimeError(f"the handler raised {error!r}") from error
+            if self._requests is not None and self._requests.decode is not None:
+                request = replace(request, data=self._requests.decode(request.data))
+            if not self._now() <= job.deadline_ns:
+                return None
+            result = self._handler(request)
+            if type(result) is not bytes and inspect.isawaitable(result):
+                return result
+            return to_bytes(self._replies, result, "reply")
+        except caught as error:
+            return error
 
-    def _stop_threads(self) -> None:
-        if self.closed and not self._active and self._threads is not None:
-            self._threads.shutdown(wait=False)
+    def _run_in_thread(self, job: Job) -> None:
+        settle = partial(self._settle, job, self._run(job, (BaseException,)))
+        if isinstance(loop := self._owner.loop, SharedLoop):
+            loop.visit(lambda: loop.is_closed() or settle())
+        else:
+            self._owner.post(settle)
+
+    def _settle(self, job: Job, result: _Result) -> None:
+        if isinstance(result, bytes):
+            self.handled += 1
+            job.reply(Kind.REPLY, result)
+        elif result is None:
+            self.expired += 1
+            job.reply(Kind.EXPIRED)
+        elif isinstance(result, BaseException):
+            if not isinstance(result, asyncio.CancelledError):
+                self.failed += 1
+                about = job.request.topic, job.request.source
+                _LOG.error("handler of %r failed on a request from %s", *about, exc_info=result)
+            text = type(result).__name__
+            with contextlib.suppress(Exception):  # its __str__ may fail too
+                text += f": {result}"
+            job.reply(Kind.ERROR, text[:ERROR_CHARACTERS_MAX].encode(errors="replace"))
+        else:
+            task = asyncio.ensure_future(self._await(job, result), loop=self._owner.loop)
+            self._tasks.add(task)
+            task.add_done_callback(partial(self._awaited, job, result))
+            return
+        self._running -= 1
+        self._start_waiting()
+
+    async def _await(self, job: Job, result: Awaitable[Any]) -> bytes | None:
+        # A coroutine function's body begins only now, perhaps after others have blocked the loop.
+        if self._is_coroutine and not self._now() <= job.deadline_ns:
+            return None
+        return to_bytes(self._replies, await result, "reply")
+
+    def _awaited(self, job: Job, result: Awaitable[Any], task: asyncio.Future[Any]) -> None:
+        self._tasks.discard(task)
+        if inspect.iscoroutine(result):
+            result.close()  # it may never have begun
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        self._settle(job, task.result() if error is None else error)

@@ -1,12 +1,19 @@
 """Service names, payload types and the errors of a request."""
 
+from functools import lru_cache
 from typing import Any
 
 import msgspec
 
-from orderwire.kernel import LocalProtocolError, OrderwireError, PayloadTypeError
+from orderwire.kernel import (
+    LocalProtocolError,
+    MessageTooLargeError,
+    OrderwireError,
+    PayloadTypeError,
+)
 from orderwire.participant.qos import Unordered
 from orderwire.participant.topics import Topic
+from orderwire.participant.writer import DATA_BYTES_MAX
 
 
 class RequestError(OrderwireError):
@@ -46,6 +53,13 @@ class Service(msgspec.Struct, frozen=True):
 
 def topics_of(service: Service | str) -> tuple[Topic, Topic]:
     """Return the name and serialisation of a service's requests and of its replies."""
+    try:
+        return _cached_topics(service)
+    except TypeError:  # a type that is not hashable
+        return _topics(service)
+
+
+def _topics(service: Service | str) -> tuple[Topic, Topic]:
     if isinstance(service, str):
         untyped = Topic(service, Unordered())
         return untyped, untyped
@@ -57,15 +71,22 @@ def topics_of(service: Service | str) -> tuple[Topic, Topic]:
     )
 
 
+_cached_topics = lru_cache(1_024)(_topics)
+
+
 def to_bytes(topic: Topic | None, value: Any, what: str) -> bytes:
-    """Serialise a request or a reply. Raises `PayloadTypeError`."""
+    """Serialise a request or a reply. Raises `PayloadTypeError` and `MessageTooLargeError`."""
     if topic is not None and topic.encode is not None:
-        return topic.encode(value)
-    if value is None:
-        return b""
-    if not isinstance(value, bytes | bytearray | memoryview):
+        data = topic.encode(value)
+    elif value is None or isinstance(value, bytes | bytearray | memoryview):
+        data = b"" if value is None else bytes(value)
+    else:
         raise PayloadTypeError(
             f"the {what} must be bytes, got {type(value).__name__}; encode it, or use "
             f"Service(name, {what}=YourType)"
         )
-    return bytes(value)
+    if len(data) > DATA_BYTES_MAX:
+        raise MessageTooLargeError(
+            f"payload of {len(data)} bytes is too large, at most {DATA_BYTES_MAX}; split it"
+        )
+    return data
