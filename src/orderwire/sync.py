@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Self, cast
+from typing import Any, Self, TypeVar, cast
 
 from orderwire import participant as aio
 from orderwire.kernel import BufferFullError, ClosedError, LocalProtocolError
@@ -32,6 +32,8 @@ from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.writer import write_with_backpressure
 
 __all__ = ["Participant", "Reader", "Responder", "Writer"]
+
+T = TypeVar("T")  # a released name
 
 
 class Participant:
