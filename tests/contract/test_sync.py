@@ -244,3 +244,53 @@ def test_typed_topics_are_values_and_check_their_arguments():
         Topic("typed", Fifo(), type=Reading, encode=bytes)
     with pytest.raises(LocalProtocolError, match="must be a dataclass"):
         Topic("typed", Fifo(), type=Reading("a", 1))
+
+
+def test_the_blocking_api_has_the_calls_of_the_asyncio_reader_and_writer(pair):
+    writer, reader = connect(pair)
+    assert reader.read_nowait() is None
+    writer.write_many([b"a", b"b"])
+    writer.drain()
+    assert writer.flush(WAIT_S, strict=True) == {}
+    assert (reader.read(WAIT_S).data, reader.read_nowait().data) == (b"a", b"b")
+    reader.drain()
+
+
+def test_a_burst_is_sent_although_its_thread_never_calls_again(pair):
+    samples = queue.SimpleQueue()
+    writer, _ = connect(pair, callback=samples.put)
+    for number in range(50):
+        writer.write(b"%d" % number)
+    assert [int(samples.get(timeout=WAIT_S).data) for _ in range(50)] == list(range(50))
+
+
+def test_a_script_that_is_interrupted_while_it_writes_loses_nothing():
+    script = """
+import signal, sys
+from orderwire import Fifo, Topic
+from orderwire.sync import Participant
+
+members, topic = dict(zip(("ana", "ben"), sys.argv[1:])), Topic("t", Fifo())
+with Participant("ana", members=members) as ana, Participant("ben", members=members) as ben:
+    writer, reader = ana.writer(topic), ben.reader(topic)
+    writer.wait_matched(timeout_s=60)
+    signal.signal(signal.SIGTERM, lambda *_: writer.write(b"from the handler"))
+    domain = writer._inner._domain
+    submit, signals = domain.submit, [signal.SIGINT, signal.SIGTERM]
+
+    def interrupted(*arguments):
+        domain.submit = submit
+        signal.raise_signal(signals.pop())
+        return submit(*arguments)
+
+    for data in (bytes(100_000), bytes(100_001)):
+        writer.flush(60)
+        domain.submit = interrupted
+        try:
+            writer.write(data)
+        except KeyboardInterrupt:
+            writer.write(b"after Ctrl-C")
+    print([len(reader.take(60).data) for _ in range(4)], writer.flush(60))
+"""
+    printed = python(script, *free_members("ana", "ben").values())
+    assert printed == "[100000, 16, 100001, 12] {}\n"

@@ -247,6 +247,10 @@ def deliveries(path):
 def test_a_stored_recording_with_a_burst_replays():
     found = deliveries(Path(__file__).with_name("inputs-v2.jsonl"))
     assert [(each.number, each.payload[1:]) for each in found] == [(n, b"%d" % n) for n in range(5)]
+    found = deliveries(Path(__file__).with_name("inputs-v3.jsonl"))
+    assert [(each.number, each.payload) for each in found] == [
+        *enumerate((b"0", b"1", b"23", b"4"))
+    ]
 
 
 @pytest.mark.parametrize("order", [Fifo(), CAUSAL], ids=lambda order: order.label)
