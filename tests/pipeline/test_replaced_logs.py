@@ -8,6 +8,7 @@ import pytest
 from broker_harness.cluster_client import in_sync, until
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from loopback import free_members
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StructType
 
@@ -104,7 +105,8 @@ def test_an_unclean_election_stops_the_source_and_the_ingest(tmp_path):
     nothing = partial(
         lake.append_table, "raw_messages", TABLES["raw_messages"].schema.empty_table()
     )
-    with ClusterProcess.start(tmp_path, replicas=2, session_ms=2_000) as cluster:
+    listen = list(free_members("0", "1").values())
+    with ClusterProcess.start(tmp_path, replicas=2, listen=listen, session_ms=2_000) as cluster:
         servers = cluster.bootstrap
         config = {"unclean.leader.election.enable": "true", "min.insync.replicas": "1"}
         admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})

@@ -61,10 +61,13 @@ def test_rounded_decimal_bounds_are_removed(tmp_path, action):
     assert wrong_filters(lake, "t") == []
 
 
-def test_the_command_repairs_the_tables_of_the_first_release(tmp_path):
-    lake = Lake(unpack("files", tmp_path) / "lake")
+@pytest.mark.parametrize(
+    ("fixture", "release", "table"), [("files", "0.1.0", "dests"), ("typed", "0.2.0", "sales")]
+)
+def test_the_command_repairs_the_tables_of_earlier_releases(tmp_path, fixture, release, table):
+    lake = Lake(unpack(fixture, tmp_path, release) / "lake")
     before = {name: (lake.files(name), lake.read_arrow(name)) for name in lake.tables()}
-    assert wrong_filters(lake, "dests") != []
+    assert wrong_filters(lake, table) != []
     result = CliRunner().invoke(main, ["lake", "repair", "--lake", str(lake.root), "--json"])
     for name, (files, rows) in before.items():
         assert json.loads(result.stdout)["tables"][name] == {"files": len(files)}
