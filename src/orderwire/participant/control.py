@@ -1,6 +1,6 @@
 """What participants tell each other about topics and readers, over the streams.
 
-On each connection both sides send their whole `State`; later changes follow one by one.  A writer's
+On each connection both sides send their whole `State`; later changes follow, singly or batched.  A writer's
 participant declares its topics under small numbers; a reader's participant answers how many of its
 readers want one. Readers are also advertised, before the `State` and as they are created, so that a
 new writer need not wait for that answer.
@@ -14,8 +14,12 @@ from orderwire.kernel import RemoteProtocolError, parsed
 from orderwire.participant.topics import NAME_BYTES_MAX
 
 PROTOCOL_VERSION = 2
-TOPICS_MAX = 1_024
+TOPICS_MAX = 16_384
 """Topics that one participant may write to at a time."""
+READERS_MAX = 32_768
+"""Readers that one participant may have open."""
+STATE_TOPICS_MAX = 1_024
+"""Topics in one part of a `State`, which must fit into a control message."""
 
 NUMBER_MAX = 1 << 31
 """Topics that one participant may write to in its life."""
@@ -60,6 +64,8 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The names of all members in the order of their ids, or the domain that they found each other
     in: it must be the same everywhere."""
     topics: tuple[Declare, ...]
+    continues: bool = False
+    """Whether another `State` follows with further topics."""
 
 
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -90,8 +96,14 @@ class HistoryAck(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """The oldest unacknowledged `HistoryChunk` has arrived."""
 
 
+class Batch(msgspec.Struct, frozen=True, array_like=True, tag=32):
+    """Several encoded messages, none of which is a batch."""
+
+    messages: list[msgspec.Raw]
+
+
 Message: TypeAlias = (
-    Declare | Withdraw | Want | State | Subscribe | Unsubscribe | HistoryChunk | HistoryAck
+    Declare | Withdraw | Want | State | Subscribe | Unsubscribe | HistoryChunk | HistoryAck | Batch
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -103,7 +115,7 @@ def encode(message: Message) -> bytes:
     return _encoder.encode(message)
 
 
-def decode(data: bytes | memoryview) -> Message:
+def decode(data: bytes | memoryview | msgspec.Raw) -> Message:
     """Parse what `encode` wrote.  Raises RemoteProtocolError on anything else."""
     message: Message = parsed(_decoder.decode, data, f"control message of {len(data)} bytes")
     if isinstance(message, State):
@@ -112,8 +124,8 @@ def decode(data: bytes | memoryview) -> Message:
                 f"unsupported control protocol version {message.version}, expected "
                 f"{PROTOCOL_VERSION}"
             )
-        if len(message.topics) > TOPICS_MAX:
-            raise RemoteProtocolError(f"{len(message.topics)} topics, at most {TOPICS_MAX}")
+        if len(message.topics) > STATE_TOPICS_MAX:
+            raise RemoteProtocolError(f"{len(message.topics)} topics, at most {STATE_TOPICS_MAX}")
         for topic in message.topics:
             _check(topic)
     elif isinstance(message, Declare):

@@ -8,8 +8,9 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Protocol, assert_never
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Protocol, assert_never, cast
 
 from orderwire.kernel import (
     Destinations,
@@ -23,8 +24,11 @@ from orderwire.participant.bursts.sending import OutletState
 from orderwire.participant.control import (
     DURABILITIES,
     PROTOCOL_VERSION,
+    READERS_MAX,
+    STATE_TOPICS_MAX,
     TOPICS_MAX,
     VOLATILE,
+    Batch,
     Declare,
     HistoryAck,
     HistoryChunk,
@@ -37,9 +41,11 @@ from orderwire.participant.control import (
     decode,
     encode,
 )
+from orderwire.participant.mismatches import Mismatches, is_compatible
 from orderwire.participant.qos import SEATED
 from orderwire.participant.samples import Sample
 from orderwire.participant.subscriptions import ANY_DOMAIN, Subscriptions, name_prefix
+from orderwire.participant.topic_index import NameIndex, PatternIndex
 from orderwire.participant.topics import Pattern
 
 _LOG = logging.getLogger(__name__)
@@ -123,24 +129,35 @@ class Outlet(OutletState):
         self.batch_prefix = encode_varint(number << 1 | 1)
         """The same when it holds several data."""
         self._readers: dict[ProcessId, int] = {}
+        """By member; 0 if it is only expected."""
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     def set_readers(self, member: ProcessId, readers: int) -> None:
         """Note how many readers this member has."""
         self.expected.discard(member)
-        if readers:
-            self._readers[member] = readers
-        else:
-            self._readers.pop(member, None)
-        self._count()
+        self._set(member, readers or None)
 
     def expect(self, member: ProcessId, reads: bool = True) -> None:
         """Note whether a member advertises a matching reader."""
-        if reads and member not in self._readers:
-            self.expected.add(member)
-        else:
-            self.expected.discard(member)
-        self._count()
+        if self._readers.get(member):
+            self._changed()
+            return
+        (self.expected.add if reads else self.expected.discard)(member)
+        self._set(member, 0 if reads else None)
+
+    def is_read_by(self, member: ProcessId) -> bool:
+        """Whether a member has or advertises a matching reader."""
+        return member in self._readers
+
+    def _set(self, member: ProcessId, readers: int | None) -> None:
+        before = self._readers.pop(member, 0)
+        if readers is not None:
+            self._readers[member] = readers
+        if self._counts(member):
+            self.matched += (readers or 0) - before
+            others = self.destinations & ~(1 << member)
+            self.destinations = Destinations(others | (readers is not None) << member)
+        self._changed()
 
     def release(self) -> None:
         """Let the readers of all members count."""
@@ -152,17 +169,18 @@ class Outlet(OutletState):
         self._seated = members
         self._count()
 
-    def _count(self) -> None:
+    def _counts(self, member: ProcessId) -> bool:
         seated = self._seated
-        known = dict.fromkeys(self.expected, 0) | self._readers
-        counted = {
-            m: n
-            for m, n in known.items()
-            if (m == self._me or not self.held) and (seated is None or m in seated)
-        }
+        return (member == self._me or not self.held) and (seated is None or member in seated)
+
+    def _count(self) -> None:
+        counted = {m: n for m, n in self._readers.items() if self._counts(m)}
         self.destinations = Destinations(sum(1 << member for member in counted))
         self.matched = sum(counted.values())
-        self.unseated = len(counted) < len(known)
+        self._changed()
+
+    def _changed(self) -> None:
+        self.unseated = self.destinations.bit_count() < len(self._readers)
         named = name_prefix(self.name, self.durability) if self.expected else b""
         self.prefix = named + encode_varint(self.number << 1)
         self.batch_prefix = named + encode_varint(self.number << 1 | 1)
@@ -232,11 +250,19 @@ class Matching:
         self._declared: dict[ProcessId, dict[int, Declare]] = {me: {}}
         self._wanted: dict[ProcessId, dict[int, int]] = {me: {}}
         """Readers here of each declared topic, as last told to its writer's member."""
-        self._retired: dict[ProcessId, dict[int, str]] = {}
-        """Withdrawn topics by number, with their domain: what was written before may still come."""
+        self._retired: dict[ProcessId, OrderedDict[int, Declare]] = {}
+        """Withdrawn topics that still have a route: what was written before may still come."""
         self._readers: dict[Subscriber, int] = {}
         """Each with a number of its own."""
         self._readers_ever = 0
+        self._matches: dict[Subscriber, dict[ProcessId, set[int]]] = {}
+        """The numbers of the declared topics that each reader matches."""
+        self._readers_by_topic: PatternIndex[Subscriber] = PatternIndex()
+        self._outlets_by_name: NameIndex[Outlet] = NameIndex()
+        self._declared_by_name: NameIndex[tuple[ProcessId, Declare]] = NameIndex()
+        self._retired_by_name: NameIndex[tuple[ProcessId, Declare]] = NameIndex()
+        self._partial_states: dict[ProcessId, list[Declare]] = {}
+        self.mismatches = Mismatches(members)
         self.on_offers: Callable[[], None] | None = None
         """Called when this participant writes or reads something else than before."""
         self.routes: dict[str, Routes] = {}
@@ -301,9 +327,13 @@ class Matching:
             self._outlets[name, domain, durability, history] = outlet
             self._numbers[number] = outlet
             declared = Declare(number, name, domain, durability, history)
+            self._outlets_by_name.add(name, outlet)
             for member in self._known - {self._me}:
                 if self._advertises(member, outlet):
                     outlet.expect(member)
+                else:
+                    for each in self._subscriptions[member].of(name):
+                        self._check(self._me, declared, member, each)
             self._tell_all(declared)
             self._learn(self._me, declared)
             self._offers_changed()
@@ -336,6 +366,7 @@ class Matching:
         if outlet.writers == 0:
             del self._outlets[outlet.name, outlet.domain, outlet.durability, outlet.history]
             del self._numbers[outlet.number]
+            self._outlets_by_name.remove(outlet.name, outlet)
             self._tell_all(Withdraw(outlet.number))
             self._retire(self._me, outlet.number)
             if self.on_withdrawn is not None:
@@ -389,34 +420,48 @@ class Matching:
         for outlet in self._numbers.values():
             if outlet.domain == domain:
                 outlet.seat(members)
-        self._tell_readers(domain)
+        for reader in list(self._readers):
+            if reader.domain_key == domain:
+                reader.matches_changed()
+
+    def require_room(self, pattern: str) -> None:
+        """Raise LocalProtocolError if no further reader can be added."""
+        if len(self._readers) >= READERS_MAX:
+            raise LocalProtocolError(
+                f"cannot read {pattern!r}: this participant has reached the limit of {READERS_MAX} "
+                "readers; read several topics with one pattern"
+            )
 
     def add_reader(self, reader: Subscriber, durability: int = VOLATILE) -> None:
         """Match this reader from now on."""
-        self._advertised[reader] = self.subscribe(
-            reader.pattern.text, reader.domain_key, durability
-        )
+        pattern = reader.pattern.text
+        self._advertised[reader] = self.subscribe(pattern, reader.domain_key, durability)
         self._readers[reader] = self._readers_ever
         self._readers_ever += 1
-        self._match_again(reader.domain_key)
+        self._matches[reader] = {}
+        self._readers_by_topic.add(pattern, reader)
+        for member, declared in self._declared_by_name.matching(pattern):
+            if self._accepts(reader, member, declared):
+                self._matches[reader].setdefault(member, set()).add(declared.number)
+                self._route(member, declared, (*self._routed(member, declared), reader))
         reader.matches_changed()
         self._offers_changed()
 
     def remove_reader(self, reader: Subscriber) -> None:
         """Match this reader no more."""
         del self._readers[reader]
+        self._readers_by_topic.remove(reader.pattern.text, reader)
         self.unsubscribe(self._advertised.pop(reader).token)
-        self._match_again(reader.domain_key)
+        for member, numbers in self._matches.pop(reader).items():
+            for number in numbers:
+                declared = self._declared[member][number]
+                self._route(member, declared, _without(self._routed(member, declared), reader))
+        for member, declared in self._retired_by_name.matching(reader.pattern.text):
+            if left := _without(self._routed(member, declared), reader):
+                self.routes[declared.domain][member][declared.number] = declared.name, left
+            else:
+                self._drop_retired(member, declared.number)
         self._offers_changed()
-        for member, numbers in self._retired.items():
-            routes = self.routes.get(reader.domain_key, {}).get(member, {})
-            for number in [n for n, domain in numbers.items() if domain == reader.domain_key]:
-                name, readers = routes[number]
-                left = tuple(each for each in readers if each is not reader)
-                if left:
-                    routes[number] = (name, left)
-                else:
-                    self._drop_retired(member, number)
 
     def subscribe(self, pattern: str, domain: str, durability: int = VOLATILE) -> Subscribe:
         """Advertise a reader or responder."""
@@ -433,7 +478,12 @@ class Matching:
 
     def declared(self) -> list[Declare]:
         """Return the topics that members have declared and may write."""
-        return [each for member, each in self._all_declared() if self.may_write(member, each.name)]
+        return [
+            each
+            for member, topics in self._declared.items()
+            for each in topics.values()
+            if self.may_write(member, each.name)
+        ]
 
     def token_of(self, reader: Subscriber) -> int:
         """Return the token under which a local reader is advertised."""
@@ -442,6 +492,13 @@ class Matching:
     def is_known(self, member: ProcessId) -> bool:
         """Return whether a member is connected and has sent its topics and readers."""
         return member == self._me or (member in self._known and member in self._connected)
+
+    def shares_topics(self, member: ProcessId) -> bool:
+        """Return whether a connected member reads or writes a topic that is matched here."""
+        return self.is_known(member) and (
+            any(count > 0 for count in self._wanted.get(member, {}).values())
+            or any(outlet.is_read_by(member) for outlet in self._numbers.values())
+        )
 
     def subscribers(self, name: str) -> list[tuple[ProcessId, Subscribe]]:
         """Return the advertisements that match a name, whatever their quality of service."""
@@ -481,17 +538,17 @@ class Matching:
         if (inbox := self.inboxes.get(domain)) is not None:
             return name, (inbox,)
         declared = Declare(0, name, domain, durability)
-        readers = tuple(each for each in self._readers if self._is_match(each, member, declared))
+        readers = tuple(
+            each for each in self._candidates(name) if self._is_match(each, member, declared)
+        )
         return (name, readers) if readers else None
 
     def histories_of(self, reader: Subscriber) -> Collection[int]:
         """Return the ids of the histories that connected writers keep for an open reader."""
         return {
             declared.history
-            for member, declared in self._all_declared()
-            if declared.history
-            and self.is_known(member)
-            and self._is_match(reader, member, declared)
+            for member, declared in self._matched(reader)
+            if declared.history and self.is_known(member)
         }
 
     def weaker_writers(self, reader: Subscriber) -> list[str]:
@@ -501,7 +558,7 @@ class Matching:
             f"{self._members[member]} writes {declared.name!r} with durability "
             f"{DURABILITIES[declared.durability]}, but this reader requests "
             f"{DURABILITIES[requested]}"
-            for member, declared in self._all_declared()
+            for member, declared in self._declared_by_name.matching(reader.pattern.text)
             if declared.durability < requested
             and reader.wants(declared.name, own=member == self._me)
         )
@@ -519,17 +576,23 @@ class Matching:
         """Return member and name of every topic that this reader reads, ascending."""
         return sorted(
             (member, declared.name)
-            for member, declared in self._all_declared()
-            if self._is_match(reader, member, declared)
-            and member in self._seated.get(declared.domain, (member,))
+            for member, declared in self._matched(reader)
+            if member in self._seated.get(declared.domain, (member,))
         )
+
+    def count_matches(self, reader: Subscriber) -> int:
+        """Return `len(matches_of(reader))` without listing the topics."""
+        matches, seated = self._matches.get(reader, {}), self._seated.get(reader.domain_key)
+        if seated is None:
+            return sum(map(len, matches.values()))
+        return sum(len(numbers) for member, numbers in matches.items() if member in seated)
 
     def incompatible_with(self, reader: Subscriber) -> list[tuple[ProcessId, str, str]]:
         """Return member, name and domain of topics it would read if their order were the same."""
         matched = set(self.matches_of(reader))
         return sorted(
             (member, declared.name, declared.domain)
-            for member, declared in self._all_declared()
+            for member, declared in self._declared_by_name.matching(reader.pattern.text)
             if declared.domain != reader.domain_key
             and reader.wants(declared.name, own=member == self._me)
             and (member, declared.name) not in matched
@@ -547,7 +610,10 @@ class Matching:
         for subscribe in self._subscriptions[self._me]:
             self._send(member, encode(subscribe))
         mine = tuple(self._declared[self._me].values())
-        self._send(member, encode(State(PROTOCOL_VERSION, self._group, mine)))
+        for at in range(0, len(mine) or 1, STATE_TOPICS_MAX):
+            part = mine[at : at + STATE_TOPICS_MAX]
+            continues = at + len(part) < len(mine)
+            self._send(member, encode(State(PROTOCOL_VERSION, self._group, part, continues)))
         # Wants follow the member's own State, since they are about the topics in it.
 
     def disconnected(self, member: ProcessId) -> None:
@@ -571,8 +637,9 @@ class Matching:
             self._drop_retired(member, number)
 
     def _forget_readers(self, member: ProcessId, but: Sequence[str] = ()) -> None:
+        self._partial_states.pop(member, None)
         for outlet in self._numbers.values():
-            if outlet.domain not in but:
+            if outlet.is_read_by(member) and outlet.domain not in but:
                 absences = self.absences.get(outlet.domain)
                 # Durable topics replay what a member missed.
                 if absences and outlet.durability == VOLATILE and outlet.destinations >> member & 1:
@@ -585,7 +652,16 @@ class Matching:
     def control(self, member: ProcessId, data: bytes | memoryview) -> None:
         """Take a control message.  Raises RemoteProtocolError."""
         message = decode(data)
+        if isinstance(message, Batch):
+            for each in message.messages:
+                self._apply(member, decode(each))
+        else:
+            self._apply(member, message)
+
+    def _apply(self, member: ProcessId, message: Message) -> None:
         match message:
+            case Batch():
+                raise RemoteProtocolError("a batch of control messages contains another batch")
             case State():
                 self._replace(member, message)
             case Declare():
@@ -600,12 +676,7 @@ class Matching:
                         self.absences[outlet.domain].matched(member, outlet)
                     outlet.set_readers(member, message.readers if allowed else 0)
             case Subscribe() | Unsubscribe():
-                if (subscriptions := self._subscriptions.get(member)) is not None:
-                    if isinstance(message, Subscribe):
-                        subscriptions.add(message)
-                    else:
-                        subscriptions.remove(message.token)
-                    self._readers_changed(member)
+                self._reader_changed(member, message)
             case HistoryChunk() | HistoryAck():
                 if self.on_history is not None and self.is_known(member):
                     self.on_history(member, message)
@@ -618,32 +689,57 @@ class Matching:
                 f"{self._members[member]} has a different member list: {state.members.split()} "
                 f"there, {self._group.split()} here. Start all participants with the same members"
             )
-        kept = {declared.number for declared in state.topics}
+        topics = self._partial_states.pop(member, [])
+        topics += state.topics
+        if state.continues and len(topics) <= TOPICS_MAX:  # else `_learn` refuses them
+            self._partial_states[member] = topics
+            return
+        kept = {declared.number for declared in topics}
         for number in [n for n in self._declared.get(member, {}) if n not in kept]:
             self._retire(member, number)
         # It may remember what an earlier life of ours wanted of topics with seats: tell them all.
-        self._wanted[member] = {d.number: -1 for d in state.topics if d.domain.startswith(SEATED)}
-        for declared in state.topics:
+        self._wanted[member] = {d.number: -1 for d in topics if d.domain.startswith(SEATED)}
+        for declared in topics:
             self._learn(member, declared)
         if member in self._connected:
             self._known.add(member)
             for absences in self.absences.values():
                 absences.reconnected(member, lambda outlet: self._advertises(member, outlet))
-            self._readers_changed(member)
-
-    def _readers_changed(self, member: ProcessId) -> None:
-        if member in self._known:
             self._learnt.set()
-            for outlet in self._numbers.values():
-                # All histories for a reader are sent together, so they do not wait for each Want.
-                if outlet.history or member in outlet.expected:
-                    outlet.expect(member, self._advertises(member, outlet))
+            for outlet in self.outlets():
+                self._review(member, outlet, self._subscriptions[member].of(outlet.name))
+
+    def _reader_changed(self, member: ProcessId, change: Subscribe | Unsubscribe) -> None:
+        if (subscriptions := self._subscriptions.get(member)) is None:
+            return
+        added: tuple[Subscribe, ...] = ()
+        if isinstance(change, Subscribe):
+            subscriptions.add(change)
+            added = (change,)
+        reader = added[0] if added else subscriptions.remove(change.token)
+        if reader is not None and member in self._known:
+            self._learnt.set()
+            for outlet in self._outlets_by_name.matching(reader.pattern):
+                self._review(member, outlet, added)
+
+    def _review(self, member: ProcessId, outlet: Outlet, new: Iterable[Subscribe]) -> None:
+        """React to a change in a member's readers of this topic."""
+        for each in new:
+            self._check(self._me, self._declared[self._me][outlet.number], member, each)
+        # All histories for a reader are sent together, so they do not wait for each Want.
+        if outlet.history or member in outlet.expected:
+            outlet.expect(member, self._advertises(member, outlet))
+
+    def _check(
+        self, writer: ProcessId, topic: Declare, member: ProcessId, reader: Subscribe
+    ) -> None:
+        self.mismatches.check(writer, topic, member, reader, self._subscriptions[member])
 
     def _advertises(self, member: ProcessId, outlet: Outlet) -> bool:
         return (
             (member in self._connected or outlet.domain in self._seated)
             and any(
-                each.domain in (outlet.domain, ANY_DOMAIN) and each.durability <= outlet.durability
+                is_compatible(each, outlet.domain, outlet.durability)
                 for each in self._subscriptions[member].of(outlet.name)
             )
             and self._serves(member, outlet)
@@ -666,46 +762,69 @@ class Matching:
                 f"{self._members[member]} declares more than {TOPICS_MAX} topics"
             )
         topics[declared.number] = declared
-        if self._subscriptions[self._me].of(declared.name):  # the writer may be expecting readers
+        self._declared_by_name.add(declared.name, (member, declared))
+        if any(self._subscriptions[self._me].of(declared.name)):  # the writer may expect readers
             self._wanted.setdefault(member, {})[declared.number] = -1
-        self._match(member, declared)
-        self._tell_readers(declared.domain)
+        before = self._unmatch(member, declared)  # it is declared again after a reconnection
+        readers = tuple(
+            each
+            for each in self._candidates(declared.name)
+            if self._accepts(each, member, declared)
+        )
+        for reader in readers:
+            self._matches[reader].setdefault(member, set()).add(declared.number)
+        self._route(member, declared, readers)
+        for reader in dict.fromkeys((*before, *readers)):
+            reader.matches_changed()
 
     def _forget(self, member: ProcessId, number: int) -> None:
-        declared = self._declared.get(member, {}).pop(number, None)
+        declared = self._declared[member].pop(number)
+        self._declared_by_name.remove(declared.name, (member, declared))
         self._wanted.get(member, {}).pop(number, None)
-        if declared is not None:
-            self.routes.get(declared.domain, {}).get(member, {}).pop(number, None)
-            self._tell_readers(declared.domain)
+        readers = self._unmatch(member, declared)
+        self.routes[declared.domain][member].pop(number, None)
+        for reader in readers:
+            reader.matches_changed()
 
     def _retire(self, member: ProcessId, number: int) -> None:
         """A topic was withdrawn, which may be heard of before the last that was written to it."""
         declared = self._declared.get(member, {}).get(number)
         if declared is None:
             return
-        routes = self.routes.get(declared.domain, {}).get(member, {})
-        route = routes.get(number)
+        readers = self._routed(member, declared)
         self._forget(member, number)
-        if route is not None:
-            routes[number] = route
-            retired = self._retired.setdefault(member, {})
-            retired[number] = declared.domain
+        if readers:
+            self.routes[declared.domain][member][number] = declared.name, readers
+            retired = self._retired.setdefault(member, OrderedDict())
+            retired[number] = declared
+            self._retired_by_name.add(declared.name, (member, declared))
             if len(retired) > RETIRED_MAX:
                 self._drop_retired(member, next(iter(retired)))
 
     def _drop_retired(self, member: ProcessId, number: int) -> None:
-        domain = self._retired.get(member, {}).pop(number, None)
-        if domain is not None:
-            self.routes.get(domain, {}).get(member, {}).pop(number, None)
+        if number in self._retired.get(member, ()):
+            declared = self._retired[member].pop(number)
+            self._retired_by_name.remove(declared.name, (member, declared))
+            del self.routes[declared.domain][member][number]
 
     # Matching.
 
-    def _all_declared(self) -> list[tuple[ProcessId, Declare]]:
-        return [
-            (member, declared)
-            for member, topics in self._declared.items()
-            for declared in topics.values()
-        ]
+    def _candidates(self, name: str) -> list[Subscriber]:
+        """Return the readers whose pattern matches a topic, in order of creation."""
+        return sorted(self._readers_by_topic.matching(name), key=self._readers.__getitem__)
+
+    def _matched(self, reader: Subscriber) -> Iterator[tuple[ProcessId, Declare]]:
+        for member, numbers in self._matches.get(reader, {}).items():
+            for number in numbers:
+                yield member, self._declared[member][number]
+
+    def _accepts(self, reader: Subscriber, member: ProcessId, declared: Declare) -> bool:
+        """Like `_is_match`, and log a difference in quality of service."""
+        if self._is_match(reader, member, declared):
+            return True
+        if reader.wants(declared.name, own=member == self._me):
+            self._check(member, declared, self._me, self._advertised[reader])
+        return False
 
     def _is_match(self, reader: Subscriber, member: ProcessId, declared: Declare) -> bool:
         return (
@@ -720,15 +839,19 @@ class Matching:
         advertised = self._advertised.get(reader)
         return VOLATILE if advertised is None or self.accepts_volatile else advertised.durability
 
-    def _match_again(self, domain: str) -> None:
-        for member, declared in self._all_declared():
-            if declared.domain == domain:
-                self._match(member, declared)
+    def _routed(self, member: ProcessId, declared: Declare) -> tuple[Subscriber, ...]:
+        route = self.routes.get(declared.domain, {}).get(member, {}).get(declared.number)
+        return () if route is None else cast("tuple[Subscriber, ...]", route[1])
 
-    def _match(self, member: ProcessId, declared: Declare) -> None:
-        readers = tuple(
-            reader for reader in self._readers if self._is_match(reader, member, declared)
-        )
+    def _unmatch(self, member: ProcessId, declared: Declare) -> tuple[Subscriber, ...]:
+        """Remove a topic from the matches of its readers, and return them."""
+        readers = self._routed(member, declared)
+        for reader in readers:
+            self._matches[reader][member].discard(declared.number)
+        return readers
+
+    def _route(self, member: ProcessId, declared: Declare, readers: tuple[Subscriber, ...]) -> None:
+        """Deliver a topic to these readers, and report a new count to its writer."""
         routes = self.routes.setdefault(declared.domain, {}).setdefault(member, {})
         if readers:
             routes[declared.number] = (declared.name, readers)
@@ -743,12 +866,14 @@ class Matching:
         elif member in self._connected:
             self._send(member, encode(Want(declared.number, len(readers))))
 
-    def _tell_readers(self, domain: str) -> None:
-        for reader in self._readers:
-            if reader.domain_key == domain:
-                reader.matches_changed()
-
     def _tell_all(self, message: Message) -> None:
         data = encode(message)
         for member in sorted(self._connected):
             self._send(member, data)
+
+
+def _without(readers: tuple[Subscriber, ...], reader: Subscriber) -> tuple[Subscriber, ...]:
+    if reader not in readers:
+        return readers
+    at = readers.index(reader)
+    return readers[:at] + readers[at + 1 :]

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.participant.control import Subscribe
-from orderwire.participant.topics import Pattern
+from orderwire.participant.topic_index import PatternIndex
 
 ANY_DOMAIN = "*"
 """Domain key of a subscriber that adopts the order of each writer."""
@@ -40,8 +40,7 @@ class Subscriptions:
     def __init__(self, member: ProcessId) -> None:
         self._member = member
         self._all: dict[int, Subscribe] = {}
-        self._exact: dict[str, list[int]] = {}
-        self._wildcards: dict[int, Pattern] = {}
+        self._index: PatternIndex[Subscribe] = PatternIndex()
 
     def __iter__(self) -> Iterator[Subscribe]:
         return iter(self._all.values())
@@ -53,24 +52,18 @@ class Subscriptions:
             raise RemoteProtocolError(
                 f"member {self._member} has more than {SUBSCRIPTIONS_MAX} readers"
             )
-        if "*" in subscribe.pattern:
-            try:
-                self._wildcards[subscribe.token] = Pattern(subscribe.pattern)
-            except LocalProtocolError as error:
-                raise RemoteProtocolError(str(error)) from None
-        else:
-            self._exact.setdefault(subscribe.pattern, []).append(subscribe.token)
+        try:
+            self._index.add(subscribe.pattern, subscribe)
+        except LocalProtocolError as error:
+            raise RemoteProtocolError(str(error)) from None
         self._all[subscribe.token] = subscribe
 
-    def remove(self, token: int) -> None:
-        """Remove a reader, if it is known."""
-        subscribe = self._all.pop(token, None)
-        if subscribe is not None and self._wildcards.pop(token, None) is None:
-            self._exact[subscribe.pattern].remove(token)
-            if not self._exact[subscribe.pattern]:
-                del self._exact[subscribe.pattern]
+    def remove(self, token: int) -> Subscribe | None:
+        """Remove and return a reader, if it is known."""
+        if (subscribe := self._all.pop(token, None)) is not None:
+            self._index.remove(subscribe.pattern, subscribe)
+        return subscribe
 
-    def of(self, name: str) -> list[Subscribe]:
-        """Return the readers whose pattern matches a topic, whatever their quality of service."""
-        matched = [token for token, pattern in self._wildcards.items() if pattern.matches(name)]
-        return [self._all[token] for token in (*self._exact.get(name, ()), *matched)]
+    def of(self, name: str) -> Iterator[Subscribe]:
+        """Yield the readers whose pattern matches a topic, whatever their quality of service."""
+        return self._index.matching(name)

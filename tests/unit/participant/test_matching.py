@@ -222,7 +222,7 @@ def test_topics_are_limited() -> None:
     [alone] = Network(1).members
     for number in range(TOPICS_MAX):
         alone.declare(f"t/{number}", "fifo")
-    with pytest.raises(LocalProtocolError, match="limit of 1024 topics"):
+    with pytest.raises(LocalProtocolError, match="limit of 16384 topics"):
         alone.declare("one/more", "fifo")
 
 
@@ -287,7 +287,7 @@ def test_members_that_count_differently_are_refused() -> None:
     [
         b"",
         b"\xc1",
-        msgspec.msgpack.encode([9, 1]),
+        msgspec.msgpack.encode([99, 1]),
         encode(State(PROTOCOL_VERSION + 1, "ana\nben", ())),
         encode(Declare(NUMBER_MAX + 1, "a", "fifo")),
         encode(Declare(-1, "a", "fifo")),

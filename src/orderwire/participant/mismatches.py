@@ -1,0 +1,65 @@
+"""Logs writers and readers that share a topic but do not match."""
+
+import logging
+from collections.abc import Sequence
+
+from orderwire.kernel import ProcessId
+from orderwire.participant.control import DURABILITIES, Declare, Subscribe
+from orderwire.participant.subscriptions import ANY_DOMAIN, Subscriptions
+
+_LOG = logging.getLogger(__name__)
+
+LOGGED_MAX = 4_096
+"""Distinct mismatches that one participant logs."""
+
+
+def is_compatible(reader: Subscribe, domain: str, durability: int) -> bool:
+    """Whether an advertised reader accepts a writer with this quality of service."""
+    return reader.domain in (domain, ANY_DOMAIN) and reader.durability <= durability
+
+
+class Mismatches:
+    """Logs each combination of a reader's pattern and the two qualities of service once."""
+
+    def __init__(self, members: Sequence[str]) -> None:
+        self.ignored = {ANY_DOMAIN}
+        """Domains whose advertisements are not those of ordinary readers."""
+        self._members = members
+        self._logged: set[tuple[str, str, int, str, int]] = set()
+
+    def check(
+        self,
+        writer: ProcessId,
+        topic: Declare,
+        member: ProcessId,
+        reader: Subscribe,
+        others: Subscriptions,
+    ) -> None:
+        """Warn about a reader of `member`, unless it or one of the `others` there matches."""
+        offered = topic.domain, topic.durability
+        key = reader.pattern, reader.domain, reader.durability, *offered
+        if (
+            is_compatible(reader, *offered)
+            or reader.domain in self.ignored
+            or key in self._logged
+            or len(self._logged) >= LOGGED_MAX
+            or any(is_compatible(each, *offered) for each in others.of(topic.name))
+        ):
+            return
+        self._logged.add(key)
+        if reader.domain != topic.domain:
+            what, written, read = "order", topic.domain, reader.domain
+        else:
+            what = "durability"
+            written, read = DURABILITIES[topic.durability], DURABILITIES[reader.durability]
+        _LOG.warning(
+            "no match: %s writes %r as %s, but the reader of %r at %s requests %s; give both the "
+            "same %s",
+            self._members[writer],
+            topic.name,
+            written,
+            reader.pattern,
+            self._members[member],
+            read,
+            what,
+        )
