@@ -11,6 +11,7 @@ from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.monitoring.families import Family, Source, counter, gauge
 from orderwire.aio.net.addresses import split_address
+from orderwire.cli.bootstrap_leases import KeptServer, leases_path, read_leases
 from orderwire.cli.bootstrap_state import Keeper, must_recover, runtime_path
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
@@ -100,9 +101,9 @@ def command(
     Participants contact it only to join and to renew their leases, and keep running if it fails.
     Runs until SIGINT or SIGTERM.
 
-    After a restart, the server spends one lease period recovering the ids in use and rejects new
-    participants meanwhile. Without a state file it does the same, unless it listens on loopback or
-    --first is given.
+    A restarted server continues with the leases that it saved next to its state file. If they are
+    missing, or the host has crashed, it first spends one lease period recovering the ids in use.
+    Without a state file it does the same, unless it listens on loopback or --first is given.
     """
     check_listen(listen, is_protected=tls_cert is not None or insecure)
 
@@ -117,10 +118,15 @@ def command(
             insecure=insecure,
         )
         path = state_path or runtime_path(domain, transport.address)
-        kept = Keeper(path, lasting=state_path is not None or split_address(listen)[1] != 0)
+        lasting = state_path is not None or split_address(listen)[1] != 0
+        kept = Keeper(path, lasting=lasting)
         recovering = must_recover(
             kept.before, address=transport.address, listen=listen, first=first
         )
+        leases = None
+        if recovering and kept.before is not None:
+            leases = read_leases(leases_path(path), kept.before.epoch)
+            recovering = leases is None or any(each >= id_space for each in leases)
         epoch, nanoseconds = divmod(time.time_ns(), NS_PER_S)
         if kept.before is not None and kept.before.epoch >= epoch:
             epoch = kept.before.epoch + 1
@@ -129,10 +135,15 @@ def command(
         server = BootstrapServer(
             settings, monotonic_now(), epoch=epoch, counter=nanoseconds, recovering=recovering
         )
+        saving = KeptServer(server, leases_path(path)) if lasting else None
+        if leases and not recovering:
+            server.restore(leases, monotonic_now())
+        if saving is not None:
+            saving.save(monotonic_now())
         if recovering:
             why = "no state file" if kept.before is None else "restarting after a previous server"
             progress(f"{why} ({path}): recovering leases for {lease_s:g} s before issuing ids")
-        host: DiscoveryHost[Any, Any] = DiscoveryHost(server, transport, lambda _: None)
+        host: DiscoveryHost[Any, Any] = DiscoveryHost(saving or server, transport, lambda _: None)
 
         def metrics() -> list[Family]:
             refused = host.malformed.total() + transport.refusals.total()
@@ -156,6 +167,8 @@ def command(
         await stop.wait()
         await host.close()
         held = bool(server.holders()) or server.is_recovering(monotonic_now())
+        if saving is not None:
+            saving.save(monotonic_now(), final=True)
         kept.end(server.epoch, held=held)  # It may have been shown incarnations of a later epoch.
         if as_json:
             emit_json(

@@ -104,6 +104,17 @@ class BootstrapServer:
             self._silent_until = now + wait_ns
         self.requests = 0
         self.renewals = 0
+        self.changed: dict[int, Holder | None] | None = None
+        """Collects the ids whose holder changed, once a host that saves them has set it."""
+
+    def restore(self, holders: dict[int, Holder], now: Instant) -> None:
+        """Give the holders of an earlier server new leases, in the order of issue."""
+        for identity, holder in holders.items():
+            if holder.guid in self._by_guid:
+                self._free(self._by_guid[holder.guid])
+            self._vacate(holder.addr)
+            self._hold(identity, holder, now)
+            self._place = (self._reversed(identity) + 1) % (1 << self._bits)
 
     @property
     def epoch(self) -> int:
@@ -245,6 +256,11 @@ class BootstrapServer:
         self._holders[identity] = holder
         self._by_guid[holder.guid] = identity
         self._by_addr[holder.addr] = identity
+        self._note(identity, holder)
+
+    def _note(self, identity: int, holder: Holder | None) -> None:
+        if self.changed is not None:
+            self.changed[identity] = holder
 
     def _vacate(self, addr: Address, identity: int | None = None) -> None:
         """Free what others hold at this address: one is one participant, the earlier is gone."""
@@ -256,6 +272,8 @@ class BootstrapServer:
         holder = self._holders[identity]
         if self._by_addr.get(holder.addr) == identity:
             del self._by_addr[holder.addr]
+        if holder.addr != addr:
+            self._note(identity, holder)
         holder.addr = addr
         self._extend(identity, holder, now)
         self._by_addr[addr] = identity
@@ -263,6 +281,7 @@ class BootstrapServer:
     def _free(self, identity: int) -> None:
         holder = self._holders.pop(identity)
         del self._leases[identity]
+        self._note(identity, None)
         if self._by_guid.get(holder.guid) == identity:
             del self._by_guid[holder.guid]
         if self._by_addr.get(holder.addr) == identity:

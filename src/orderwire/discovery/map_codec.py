@@ -218,8 +218,8 @@ def decode_delta(data: bytes) -> MapDelta:
 def decode(record: MapRecord) -> Map:
     """Return the MAP with its changes.  Raises RemoteProtocolError."""
     whole = decode_map(record.full)
-    for delta in _changes(record):
-        whole = applied(whole, delta)
+    for data in _changes(record):
+        whole = applied(whole, decode_delta(data))
     return whole
 
 
@@ -239,21 +239,17 @@ def partial(
     if possible(body.table.separator, body.table.levels):
         found = {row.key: row for row in _rows(body.table, wanted)}
     participant, foreign, own_ver = body.participant, body.foreign, body.own_ver
-    for delta in _changes(record):
-        for key in delta.removed:
+    for data in _changes(record):
+        change = _unpack(data, _delta_decoder)
+        _check_foreign(change.foreign)
+        for key in (*_keys(change.removed), *_keys(change.changed)):
             found.pop(key, None)
-        for row in (*delta.changed, *delta.added):
-            found.pop(row.key, None)
-            if wanted(row.topic):
-                found[row.key] = row
-        step = MapDelta(
-            delta.participant,
-            foreign=delta.foreign,
-            foreign_removed=delta.foreign_removed,
-            own_ver=delta.own_ver,
-        )
-        rest = applied(Map(participant, (), foreign, own_ver), step)
-        participant, foreign, own_ver = rest.participant, rest.foreign, rest.own_ver
+        if change.table is not None and possible(change.table.separator, change.table.levels):
+            found.update((row.key, row) for row in _rows(change.table, wanted))
+        participant, own_ver = change.participant or participant, change.own_ver
+        if change.foreign or change.foreign_removed:
+            step = MapDelta(foreign=change.foreign, foreign_removed=change.foreign_removed)
+            foreign = applied(Map(participant, (), foreign), step).foreign
     return Map(participant, tuple(found[key] for key in sorted(found)), foreign, own_ver)
 
 
@@ -262,14 +258,18 @@ def lookup(record: MapRecord, wanted: Callable[[str], bool]) -> list[EndpointDat
     return list(partial(record, wanted).endpoints)
 
 
-def _changes(record: MapRecord) -> Iterator[MapDelta]:
+def _changes(record: MapRecord) -> Sequence[bytes]:
     if len(record.deltas) > CHANGES_MAX:
         raise RemoteProtocolError(f"MAP has {len(record.deltas)} deltas; at most {CHANGES_MAX}")
-    return map(decode_delta, record.deltas)
+    return record.deltas
 
 
 class CompactMaps:
     """What the discovery core asks of MAPs: `commands.MapForm`."""
+
+    def __init__(self, kept_bytes: int = 0) -> None:
+        """Records of up to `kept_bytes` keep their changes, which saves encoding them again."""
+        self._kept_bytes = kept_bytes
 
     def difference(self, old: bytes, new: bytes) -> bytes:
         """Return the change between two MAPs of one's own."""
@@ -277,6 +277,8 @@ class CompactMaps:
 
     def shortened(self, record: MapRecord) -> MapRecord:
         """Return the MAP without changes behind it; what is no MAP, or too long, is empty then."""
+        if record.size_bytes < self._kept_bytes and len(record.deltas) <= DELTAS_MAX:
+            return record
         try:
             return MapRecord(record.ver, encode_map(decode(record)))
         except (LocalProtocolError, RemoteProtocolError):  # Its readers are told; it must not grow.

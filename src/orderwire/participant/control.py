@@ -1,6 +1,6 @@
 """What participants tell each other about topics and readers, over the streams.
 
-On each connection both sides send their whole `State`; later changes follow, singly or batched.  A writer's
+On each connection both sides send their whole `State`; later changes follow in order.  A writer's
 participant declares its topics under small numbers; a reader's participant answers how many of its
 readers want one. Readers are also advertised, before the `State` and as they are created, so that a
 new writer need not wait for that answer.
@@ -99,7 +99,7 @@ class HistoryAck(msgspec.Struct, frozen=True, array_like=True, tag=8):
 class Batch(msgspec.Struct, frozen=True, array_like=True, tag=32):
     """Several encoded messages, none of which is a batch."""
 
-    messages: list[msgspec.Raw]
+    messages: list[bytes]
 
 
 Message: TypeAlias = (
@@ -115,7 +115,7 @@ def encode(message: Message) -> bytes:
     return _encoder.encode(message)
 
 
-def decode(data: bytes | memoryview | msgspec.Raw) -> Message:
+def decode(data: bytes | memoryview) -> Message:
     """Parse what `encode` wrote.  Raises RemoteProtocolError on anything else."""
     message: Message = parsed(_decoder.decode, data, f"control message of {len(data)} bytes")
     if isinstance(message, State):

@@ -350,7 +350,7 @@ class Matching:
         if outlet.held and outlet.unseated:
             reason = "this participant may have restarted within the order's lifetime"
         elif self.interest_only and not outlet.destinations:
-            reason = "with interest_only, readers are discovered after the writer is created"
+            reason = "with interest_only and credentials, readers are connected on demand"
         else:
             return
         self._warned = True
@@ -494,10 +494,9 @@ class Matching:
         return member == self._me or (member in self._known and member in self._connected)
 
     def shares_topics(self, member: ProcessId) -> bool:
-        """Return whether a connected member reads or writes a topic that is matched here."""
-        return self.is_known(member) and (
-            any(count > 0 for count in self._wanted.get(member, {}).values())
-            or any(outlet.is_read_by(member) for outlet in self._numbers.values())
+        """Return whether a member reads or writes a topic that is matched here."""
+        return any(outlet.is_read_by(member) for outlet in self._numbers.values()) or (
+            self.is_known(member) and any(self._wanted.get(member, {}).values())
         )
 
     def subscribers(self, name: str) -> list[tuple[ProcessId, Subscribe]]:

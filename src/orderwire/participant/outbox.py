@@ -16,7 +16,7 @@ BATCH_BYTES_MAX = 64 << 10
 class _Queue(msgspec.Struct):
     count: int = 0
     size: int = 0
-    messages: list[msgspec.Raw] = []
+    messages: list[bytes] = []
 
 
 class Outbox:
@@ -39,7 +39,7 @@ class Outbox:
             return
         if queue.size + len(data) > BATCH_BYTES_MAX:
             self._send_batch(member, queue)
-        queue.messages.append(msgspec.Raw(data))
+        queue.messages.append(data)
         queue.size += len(data)
 
     def discard(self, member: ProcessId) -> None:

@@ -16,6 +16,7 @@ from orderwire import (
     Order,
     Participant,
     Topic,
+    TransientLocal,
 )
 
 pytestmark = pytest.mark.network
@@ -90,6 +91,60 @@ async def test_a_discovered_participant_can_open_write_and_exit(
         assert (await reader.read(WAIT_S)).data == b"once"
 
 
+@pytest.mark.parametrize("interest_only", [False, True])
+@pytest.mark.parametrize("order", [Fifo(), DeltaCausal(lifetime_ms=60_000)], ids=["fifo", "causal"])
+@in_a_loop
+async def test_writing_at_once_after_opening_reaches_running_readers(
+    order: Order, interest_only: bool
+) -> None:
+    async with domain("default") as server:
+        options = {"bootstrap": server, "interest_only": interest_only}
+        async with Participant("ben", **options) as ben, Participant("cat", **options) as cat:
+            readers = [ben.reader("a/t", order=order), cat.reader("a/*", order=order)]
+            async with Participant("dan", **options) as dan:
+                dan.reader("a/t", order=Fifo(domain="other"))
+                for count in range(4):
+                    async with Participant("ana", **options) as ana:
+                        assert ana.writer(Topic("a/t", order)).write(b"%d" % count) is not None
+                        await ana.flush(WAIT_S)
+                    for reader in readers:
+                        assert int((await reader.read(WAIT_S)).data) == count
+
+
+@in_a_loop
+async def test_a_matched_writer_keeps_its_connection_when_the_topics_change() -> None:
+    changes: list[bool] = []
+    async with (
+        domain("default") as server,
+        Participant("ana", bootstrap=server, on_member=lambda _, up: changes.append(up)) as ana,
+        Participant("ben", bootstrap=server) as ben,
+    ):
+        for count in range(20):
+            topic = Topic(f"t/{count}", Fifo())
+            reader, writer = ben.reader(topic), ana.writer(topic)
+            await writer.wait_matched(1, WAIT_S)
+            writer.write(b"x")
+            await reader.read(WAIT_S)
+            reader.close()
+        assert changes == [True]
+
+
+@in_a_loop
+async def test_both_sides_log_each_mismatch_once(caplog: pytest.LogCaptureFixture) -> None:
+    async with group() as (order, ana, ben):
+        for _ in range(2):
+            ana.writer(Topic("t", DeltaCausal(lifetime_ms=100)))
+            ben.reader(Topic("t", DeltaCausal(lifetime_ms=500)))
+            ben.reader(Topic("u", order, durability=TransientLocal()))
+            ana.writer(Topic("u", order))
+            ben.responder("v", lambda request: b"")
+            ben.reader(Topic("w", order))
+            await ana.writer(Topic("w", order)).wait_matched(1, WAIT_S)
+            ana.writer(Topic("v", order))
+    logged = [each for each in caplog.messages if each.startswith("no match")]
+    assert sorted(each.split()[-1] for each in logged) == ["durability"] * 2 + ["order"] * 2
+
+
 @pytest.mark.parametrize(
     ("order", "ids"), [(Fifo(), (5, 5)), (DeltaCausal(lifetime_ms=60_000), (5,))]
 )
@@ -129,7 +184,7 @@ async def test_a_reused_id_does_not_silence_a_causal_writer(
 
 @in_a_loop
 async def test_a_first_write_that_cannot_be_sent_is_reported(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     topic = Topic("t", DeltaCausal(lifetime_ms=600_000))
     async with Participant("ben", wish=1) as ben:
@@ -140,7 +195,8 @@ async def test_a_first_write_that_cannot_be_sent_is_reported(
                 assert (ana.writer(topic).write(b"x") is None) == restarted
                 assert ("may have restarted" in caplog.text) == restarted
             await until(lambda: not ben.peers())
-    async with Participant("cat", interest_only=True) as cat:
+    credentials = Authority(tmp_path, "test").credentials("cat")
+    async with Participant("cat", interest_only=True, credentials=credentials) as cat:
         assert cat.writer(topic).write(b"x") is None
         assert "with interest_only" in caplog.text
 

@@ -5,6 +5,7 @@ be waited for takes a minute here.
 """
 
 import asyncio
+import contextlib
 import json
 import signal
 import socket
@@ -217,6 +218,24 @@ def test_a_server_that_is_killed_and_started_again_gives_no_id_that_is_held(
         assert not third.lines[0]["recovering"]  # All have left.
 
     asyncio.run(work())
+
+
+def test_a_server_that_kept_its_leases_admits_members_at_once(start: Start, tmp_path: Path) -> None:
+    options = ("--state", str(tmp_path / "state"), "--lease", "600")
+    running, server = start_bootstrap(start, *options, "--listen", "127.0.0.1:0")
+
+    async def work(running: Any) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            members = []
+            for how in ("kill", "stop", "kill"):
+                member = Participant(how, domain=DOMAIN, bootstrap=server, wish=0)
+                members.append(await stack.enter_async_context(member))
+                assert len(member.members) == len({each.id for each in members}) == len(members)
+                getattr(running, how)()
+                running, _ = start_bootstrap(start, *options, "--listen", server)
+                assert not running.lines[0]["recovering"]
+
+    asyncio.run(work(running))
 
 
 # -- in this process ------------------------------------------------------------------------

@@ -172,6 +172,7 @@ def test_a_bootstrap_server_is_not_ready_while_it_recovers_leases(tmp_path):
     with first:
         first.stdout.readline()
         first.kill()
+    (tmp_path / "state.leases").unlink()
     with released.serving(*options, "--lease=600") as (server, *_):
         assert get(server["http"], "/readyz") == (503, "recovering leases\n")
         assert documented(Scrape(server["http"]))("bootstrap_ids") == 0

@@ -11,7 +11,7 @@ import logging
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -45,6 +45,7 @@ from orderwire.discovery.interest import InterestNode, Listed, Unreadable
 from orderwire.discovery.map_codec import CompactMaps, encode_map
 from orderwire.discovery.maps import EndpointData, Map, ParticipantData
 from orderwire.discovery.messages import MapRecord
+from orderwire.discovery.summaries import Summary
 from orderwire.kernel import (
     GROUP_SIZE_MAX,
     NS_PER_S,
@@ -59,6 +60,7 @@ from orderwire.participant.discovery.kinds import Kinds
 from orderwire.participant.discovery.peers import (
     DATA,
     OBSERVER,
+    AnnouncedReaders,
     Concern,
     Offers,
     Peer,
@@ -84,9 +86,12 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 LOOK_PAUSES = 4
-"""Looking at MAPs again for our own changes takes no more than a fifth of the time."""
+"""Announcing our changes and matching them with all MAPs takes at most a fifth of the time."""
 CHANGE_PAUSE_S = 0.005
-"""Changes of our endpoints within this time are told as one."""
+"""Shortest time between two announcements of our endpoints."""
+PART_S = 0.5
+"""How long a connection outlasts the last shared topic, since MAPs lag behind the matching."""
+UNFOLDED_BYTES_MAX = 16 << 10
 CONNECT_ALL = ("connect", "all")
 """The MAP property of a member that connects to all others, whatever their topics."""
 
@@ -143,12 +148,20 @@ class Discovering:
         """Members that we were told to share data with."""
         self._connects_all = False
         self._earlier: set[int] | None = None
+        self.list_endpoints: Callable[[], Iterable[EndpointData]] = tuple
+        """Returns what we write and read. Call `offers_changed` when that changes."""
+        self.is_in_use: Callable[[ProcessId], bool] = lambda member: False
+        """Whether a member's connection carries a matched topic."""
         self._endpoints: tuple[EndpointData, ...] = ()
-        self.offers = Offers(())
-        """What we write and read."""
-        self._concern = Concern(self.offers)
-        self._looking: asyncio.TimerHandle | None = None
-        self._look_pause_s = CHANGE_PAUSE_S
+        self._offers = Offers(())
+        self._concern = Concern(self._offers)
+        self._stale = False
+        """Whether the three above are out of date."""
+        self._announce_at = 0.0
+        self._summaries: dict[ProcessId, Summary] = {}
+        self._readers: dict[ProcessId, AnnouncedReaders] = {}
+        self._parting: dict[ProcessId, asyncio.TimerHandle] = {}
+        self._news = asyncio.Event()
         self._address: str | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.malformed = 0
@@ -217,7 +230,7 @@ class Discovering:
                 assert self._core is not None
                 if seeds:
                     await settle_id(self._core)
-            if wait_for_peers:
+            if not settings.observer:
                 await self.await_announcements()
         except TimeoutError:
             await self._abandon()
@@ -259,7 +272,7 @@ class Discovering:
             node = InterestNode(*member, matches=means)
             core = self._core = node.fdp
         else:
-            node = core = self._core = FdpNode(*member, CompactMaps())
+            node = core = self._core = FdpNode(*member, CompactMaps(UNFOLDED_BYTES_MAX))
         self.foreign.call_from(transport.source)
         if settings.zookeeper is not None:
             from orderwire.aio.discovery.zookeeper import ZookeeperBootstrap  # kazoo takes a while
@@ -330,7 +343,7 @@ class Discovering:
         """Do nothing more of our own accord."""
         self.foreign.close()
         self._kinds.close()
-        for timer in (self._looking, self._timer):
+        for timer in (self._timer, *self._parting.values()):
             if timer is not None:
                 timer.cancel()
 
@@ -425,7 +438,14 @@ class Discovering:
     @property
     def endpoints(self) -> tuple[EndpointData, ...]:
         """What we write and read."""
+        self._update_offers()
         return self._endpoints
+
+    @property
+    def offers(self) -> Offers:
+        """The topics that we write and read."""
+        self._update_offers()
+        return self._offers
 
     @property
     def present(self) -> dict[ProcessId, str]:
@@ -450,21 +470,24 @@ class Discovering:
     def tell_address(self, address: Address) -> None:
         """Say at which port our data sockets are: the others may connect from now on."""
         self._address = f"{split_address(self.listens)[0]}:{address[1]}"
-        self._change()
-        for peer in list(self.peers.values()):
-            self._consider(peer)
+        self._consider_all()
 
     def connect_to_all(self) -> None:
         """Connect to every member from now on, also to those that share no topic."""
         self._connects_all = True
-        self.offer(self._endpoints)
+        self._consider_all()
+
+    def _consider_all(self) -> None:
+        self.offers_changed()
+        for peer in list(self.peers.values()):
+            self._consider(peer)
 
     async def await_announcements(self) -> None:
         """Wait, the first time, until the members that are already running are known."""
         assert self._core is not None
         if self._earlier is None:
             self._earlier = set(self._core.roster.ring)
-            await await_announcements(self._core)
+            await await_announcements(self._core, self._news)
 
     def connection_failures(self) -> list[str]:
         """Describe why other participants may be missing."""
@@ -475,18 +498,19 @@ class Discovering:
         assert self._core is not None
         return self._shared.intersection(self._earlier or (), self._core.roster.ring)
 
-    def offer(self, endpoints: Sequence[EndpointData]) -> None:
-        """Say what we write and read, all of it."""
-        self._endpoints = tuple(endpoints)
-        self.offers = Offers(endpoints)
-        self._concern = Concern(self.offers)
-        self.foreign.offer(self.offers)
-        for peer in list(self.peers.values()):
-            self._consider(peer)
-        if self._looking is None:
-            self._looking = self._loop.call_later(self._look_pause_s, self._look_again)
+    def offers_changed(self) -> None:
+        """Announce our endpoints soon, together with the changes that follow until then."""
+        self._stale = True
         if self._timer is None:
-            self._timer = self._loop.call_later(CHANGE_PAUSE_S, self._change)
+            self._timer = self._loop.call_at(self._announce_at, self._announce)
+
+    def _update_offers(self) -> None:
+        if self._stale:
+            self._stale = False
+            self._endpoints = tuple(self.list_endpoints())
+            self._offers = Offers(self._endpoints)
+            self._concern = Concern(self._offers)
+            self.foreign.offer(self._offers)
 
     def _own_map(self) -> bytes:
         addresses = () if self._address is None else ((DATA, self._address),)
@@ -496,18 +520,28 @@ class Discovering:
         data = ParticipantData(self._guid, self._name, addresses, connect + properties + role)
         return encode_map(Map.of(data, self._endpoints))
 
-    def _change(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if self._host is not None and not (self._gone.is_set() or self._fell_out):
-            self._host.submit(Change(map=self._own_map()))
-            if self._recorder is not None:
-                self._recorder.changed(self._host.now)
+    def _announce(self) -> None:
+        """Broadcast our MAP, and read again what matters to it in those of the others."""
+        self._timer = None
+        if self._host is None or self._gone.is_set() or self._fell_out:
+            return
+        began = time.thread_time()
+        self._update_offers()
+        self._host.submit(Change(map=self._own_map()))
+        if self._recorder is not None:
+            self._recorder.changed(self._host.now)
+        for peer in list(self.peers.values()):
+            if peer.record is not None and self._endpoints:
+                self._learn(peer.id, peer.inc, peer.listens, peer.record)
+            else:
+                self._consider(peer)
+        pause_s = max(CHANGE_PAUSE_S, LOOK_PAUSES * (time.thread_time() - began))
+        self._announce_at = self._loop.time() + pause_s
 
     # -- what the others offer --------------------------------------------------------------
 
     def _tell(self, indication: object) -> None:
+        self._news.set()
         if self._recorder is not None:
             assert self._host is not None
             self._record(self._recorder, indication, self._host.now)
@@ -618,6 +652,7 @@ class Discovering:
     def _list(self, listed: Listed) -> None:
         """Take a summary: its endpoints are told when some match."""
         before = self.peers.get(ProcessId(listed.id))
+        self._summaries[ProcessId(listed.id)] = listed.summary
         known = before.map.endpoints if before is not None and before.inc == listed.inc else ()
         try:
             self._take(read_summary(listed, known, self._settings.domain))
@@ -641,27 +676,26 @@ class Discovering:
         self.foreign.tell(peer.id, peer.known.foreign)
         self._consider(peer)
 
-    def refresh(self, member: ProcessId) -> Peer:
-        """Return a member, with the endpoints that match ours even if ours have just changed."""
-        peer = self.peers[member]
-        if self._looking is not None and peer.record is not None:
-            self._learn(peer.id, peer.inc, peer.listens, peer.record)
-        return self.peers[member]
+    def readers_of(self, peer: Peer) -> AnnouncedReaders:
+        """Return a member's readers, also those of topics that we have only just begun to write."""
+        announced = self._summaries.get(peer.id) or peer.record
+        assert announced is not None
+        readers = self._readers.get(peer.id)
+        if readers is None or readers.announced is not announced:
+            readers = self._readers[peer.id] = AnnouncedReaders(announced)
+        return readers
+
+    def share(self, peer: Peer) -> None:
+        """Connect to a member that has a data address."""
+        if peer.id not in self._shared:
+            self._shared.add(peer.id)
+            self._found(peer)
 
     def reconnect(self, member: ProcessId) -> None:
         """Drop the messages queued for a member and start connecting again."""
         self._part(member)
         if member in self.peers:
             self._consider(self.peers[member])
-
-    def _look_again(self) -> None:
-        """Read of all MAPs what matters to our endpoints as they are now."""
-        self._looking = None
-        began = self._loop.time()
-        for peer in list(self.peers.values()):
-            if peer.record is not None:
-                self._learn(peer.id, peer.inc, peer.listens, peer.record)
-        self._look_pause_s = max(CHANGE_PAUSE_S, LOOK_PAUSES * (self._loop.time() - began))
 
     def _unreadable(self, identity: int, inc: int, record: MapRecord) -> None:
         """Count a MAP that could not be read."""
@@ -679,24 +713,38 @@ class Discovering:
 
     def _consider(self, peer: Peer) -> None:
         """Share data with this member, or no longer."""
-        always = self._connects_all or CONNECT_ALL in peer.known.participant.properties
-        wanted = (always and self._address is not None) or peer.offers.meets(self.offers)
-        shares = peer.address is not None and wanted
-        if shares and peer.id not in self._shared:
-            self._shared.add(peer.id)
-            self._found(peer)
-        elif not shares:
+        if peer.address is None or self._address is None:
             self._part(peer.id)
+        elif self._is_wanted(peer):
+            self.share(peer)
+        elif peer.id in self._shared and peer.id not in self._parting:
+            self._parting[peer.id] = self._loop.call_later(PART_S, self._part_if_unused, peer.id)
+
+    def _is_wanted(self, peer: Peer) -> bool:
+        always = self._connects_all or CONNECT_ALL in peer.known.participant.properties
+        return always or peer.offers.meets(self._offers)
+
+    def _part_if_unused(self, member: ProcessId) -> None:
+        del self._parting[member]
+        peer = self.peers[member]
+        if self._timer is not None or self._is_wanted(peer) or self.is_in_use(member):
+            self._consider(peer)
+        else:
+            self._part(member)
 
     def _forget(self, identity: ProcessId, inc: int) -> None:
         self._kinds.gone(identity, inc)
         peer = self.peers.get(identity)
         if peer is not None and peer.inc == inc:
             del self.peers[identity]
+            self._summaries.pop(identity, None)
+            self._readers.pop(identity, None)
             self.foreign.tell(identity, ())
             self._part(identity)
 
     def _part(self, identity: ProcessId) -> None:
+        if (timer := self._parting.pop(identity, None)) is not None:
+            timer.cancel()
         if identity in self._shared:
             self._shared.discard(identity)
             self._lost(identity)

@@ -11,12 +11,10 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.discovery.maps import EndpointKind
 from orderwire.kernel import ProcessId
 from orderwire.participant.discovery.discovering import Discovering
-from orderwire.participant.discovery.peers import Peer, means
+from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.matching import Matching, Outlet
-from orderwire.participant.subscriptions import ANY_DOMAIN
 
 HANDSHAKE_S = 10.0
 """Messages for a member that has not connected by then are dropped and counted."""
@@ -73,10 +71,15 @@ class FirstWrites:
             task.cancel()
 
     def _first_write(self, outlet: Outlet) -> None:
-        for member in list(self._discovering.peers):
-            if not self._matching.is_known(member):
-                peer = self._discovering.refresh(member)
-                if peer.address is not None and _reads(peer, outlet) and self._await(peer):
+        discovering = self._discovering
+        for member, peer in list(discovering.peers.items()):
+            if (
+                not self._matching.is_known(member)
+                and peer.address is not None
+                and discovering.readers_of(peer).may_match(outlet.name, outlet.domain)
+            ):
+                discovering.share(peer)
+                if self._await(peer):
                     outlet.expect(member)
 
     def _await(self, peer: Peer) -> bool:
@@ -121,12 +124,3 @@ class FirstWrites:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-
-def _reads(peer: Peer, outlet: Outlet) -> bool:
-    return any(
-        each.kind is EndpointKind.READER
-        and dict(each.qos).get("order") in (outlet.domain, ANY_DOMAIN)
-        and means(each.topic, outlet.name)
-        for each in peer.known.endpoints
-    )

@@ -3,7 +3,7 @@
 import ipaddress
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
 import msgspec
 
@@ -14,8 +14,10 @@ from orderwire.discovery.interest import Listed
 from orderwire.discovery.map_codec import decode, partial
 from orderwire.discovery.maps import PATTERN_MARK, EndpointData, EndpointKind, Map, ParticipantData
 from orderwire.discovery.messages import MapRecord
-from orderwire.discovery.summaries import Summary, decode_summary
+from orderwire.discovery.summaries import Summary, decode_summary, topic_hash, unpack_hashes
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
+from orderwire.participant.subscriptions import ANY_DOMAIN
+from orderwire.participant.topic_index import NameIndex, PatternIndex
 from orderwire.participant.topics import Pattern
 
 LEVEL = "/"
@@ -33,20 +35,26 @@ class Offers:
         """Refuse what is no pattern, with a LocalProtocolError."""
         self.writes: set[str] = set()
         self.reads: set[str] = set()
-        self.patterns: list[Pattern] = []
+        self.patterns: set[str] = set()
+        self._by_topic: PatternIndex[None] = PatternIndex()
         for each in endpoints:
             if each.kind is EndpointKind.WRITER:
                 self.writes.add(each.topic)
             elif "*" in each.topic:
-                self.patterns.append(Pattern(each.topic))
+                self.patterns.add(each.topic)
+                self._by_topic.add(each.topic, None)
             else:
                 self.reads.add(each.topic)
+
+    def has_pattern_for(self, name: str) -> bool:
+        """Whether a pattern of this member's readers matches a topic."""
+        return any(True for _ in self._by_topic.matching(name))
 
     def wants_of(self, other: "Offers") -> bool:
         """Whether this member reads anything that the other one writes."""
         if not self.reads.isdisjoint(other.writes):
             return True
-        return any(each.matches(name) for each in self.patterns for name in other.writes)
+        return bool(self.patterns) and any(map(self.has_pattern_for, other.writes))
 
     def meets(self, other: "Offers") -> bool:
         """Whether one of the two reads what the other writes."""
@@ -57,7 +65,7 @@ class Offers:
         return sorted(self._read_of(other) | other._read_of(self))
 
     def _read_of(self, other: "Offers") -> set[str]:
-        meant = {name for name in other.writes if any(p.matches(name) for p in self.patterns)}
+        meant = set(filter(self.has_pattern_for, other.writes))
         return meant | (self.reads & other.writes)
 
 
@@ -65,27 +73,62 @@ class Concern:
     """Which topics of another member matter to one with these offers."""
 
     def __init__(self, offers: Offers) -> None:
+        self._offers = offers
         self._names = offers.reads | offers.writes
-        self._writes = offers.writes
-        self._patterns = offers.patterns
+        self._required: dict[str, list[list[str]]] = {}
+        """The literal levels of each name and pattern, by the first of them; `""` for none."""
+        for text in (*self._names, *offers.patterns):
+            levels = [each for each in text.split(LEVEL) if PATTERN_MARK not in each]
+            self._required.setdefault(levels[0] if levels else "", []).append(levels)
+
+    @cached_property
+    def _writes(self) -> NameIndex[None]:
+        index: NameIndex[None] = NameIndex()
+        for name in self._offers.writes:
+            index.add(name, None)
+        return index
 
     def topic(self, topic: str) -> bool:
         """Whether endpoints of this topic, or readers of this pattern, may match ours."""
-        if topic in self._names or any(each.matches(topic) for each in self._patterns):
+        if topic in self._names or (self._offers.patterns and self._offers.has_pattern_for(topic)):
             return True
-        return PATTERN_MARK in topic and any(means(topic, name) for name in self._writes)
+        return PATTERN_MARK in topic and bool(_pattern(topic) and self._writes.matching(topic))
 
     def levels(self, separator: str, levels: list[str]) -> bool:
         """Whether a topic of such levels may be one of these; false only when none can."""
+        joined = "".join(levels)
+        if separator != LEVEL or PATTERN_MARK in joined or LEVEL in joined:
+            return bool(self._required)
         there = set(levels)
-        if separator != LEVEL or any(PATTERN_MARK in each or LEVEL in each for each in levels):
-            return bool(self._names or self._patterns)
-        if any(there.issuperset(name.split(LEVEL)) for name in self._names):
-            return True
         return any(
-            there.issuperset(each for each in pattern.text.split(LEVEL) if PATTERN_MARK not in each)
-            for pattern in self._patterns
+            there.issuperset(required)
+            for first in self._required.keys() & (there | {""})
+            for required in self._required[first]
         )
+
+
+class AnnouncedReaders:
+    """All readers in a member's announcement, whether or not they concern this participant."""
+
+    def __init__(self, announced: MapRecord | Summary) -> None:
+        self.announced = announced
+        self._hashes: frozenset[int] = frozenset()
+        self._domains: PatternIndex[str | None] = PatternIndex()
+        with suppress(RemoteProtocolError, LocalProtocolError):
+            if isinstance(announced, Summary):  # it does not name the orders
+                self._hashes = frozenset(unpack_hashes(announced.hashes))
+                for pattern in announced.patterns:
+                    self._domains.add(pattern, ANY_DOMAIN)
+                return
+            for each in decode(announced).endpoints:
+                if each.kind is EndpointKind.READER:
+                    self._domains.add(each.topic, dict(each.qos).get("order"))
+
+    def may_match(self, name: str, domain: str) -> bool:
+        """Whether one of them may match a writer of this topic and ordering domain."""
+        if self._hashes and topic_hash(EndpointKind.READER, name) in self._hashes:
+            return True
+        return any(each in (domain, ANY_DOMAIN) for each in self._domains.matching(name))
 
 
 class Peer(msgspec.Struct):

@@ -11,7 +11,8 @@ SEED_SETTLE_MAX_S = 5.0
 SEED_LOOK_S = 0.05
 ANNOUNCEMENTS_S = 3.0
 """The longest wait for existing members' announcements. It outlasts rerouting around one."""
-ANNOUNCEMENTS_POLL_S = 0.002
+ANNOUNCEMENTS_POLL_S = 0.05
+"""The core does not report that it suspects a member, which then need not be waited for."""
 
 
 async def settle_id(core: FdpNode) -> None:
@@ -28,12 +29,15 @@ async def settle_id(core: FdpNode) -> None:
             known, quiet_since = heard, now
 
 
-async def await_announcements(core: FdpNode) -> None:
+async def await_announcements(core: FdpNode, news: asyncio.Event) -> None:
     """Wait until the writers and readers of the members listed at joining are known."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + ANNOUNCEMENTS_S
     roster = core.roster
-    missing = set(roster.ring)
+    missing = set(roster.ring) - core.live().keys()
     while missing and loop.time() < deadline:
-        await asyncio.sleep(ANNOUNCEMENTS_POLL_S)
+        news.clear()
+        timer = loop.call_later(ANNOUNCEMENTS_POLL_S, news.set)
+        await news.wait()
+        timer.cancel()
         missing = missing.intersection(roster.ring) - core.live().keys()

@@ -1,0 +1,124 @@
+"""Keeps a bootstrap server's leases in a file, so that a restarted server can issue ids at once.
+
+The file has a header line and then one line per change, written before the response is sent. Lines
+are not synced, so they count only until the host reboots. A clean shutdown syncs the whole table.
+"""
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from orderwire.discovery.bootstrap import BootstrapServer, Holder
+from orderwire.discovery.effects import Address, DiscoveryEffects
+from orderwire.discovery.messages import Count, Id, Message, Text
+from orderwire.kernel import Instant
+from orderwire.kernel.files import write_atomically
+
+_LOG = logging.getLogger(__name__)
+
+VERSION = 1
+CHANGES_MIN = 1_024
+"""The file is rewritten when it has this many more changes than twice the leases."""
+_SYNCED = "synced"
+
+
+class _Header(msgspec.Struct):
+    version: int
+    epoch: int
+    boot: str
+    """The boot of the host during which the file is complete, or `_SYNCED` for any."""
+
+
+_Change = tuple[Id, tuple[Text, Count, Text] | None]
+"""An id and its holder's GUID, incarnation and address, if it has one."""
+
+
+def leases_path(state: Path) -> Path:
+    """Return the lease file that belongs to a state file."""
+    return state.with_name(state.name + ".leases")
+
+
+def _boot() -> str:
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return ""
+
+
+def read_leases(path: Path, epoch: int) -> dict[int, Holder] | None:
+    """Return the leases of the server with this epoch, or `None` unless they are complete."""
+    holders: dict[int, Holder] = {}
+    try:
+        first, *lines = path.read_bytes().splitlines()
+        header = msgspec.json.decode(first, type=_Header)
+        if (header.version, header.epoch) != (VERSION, epoch):
+            return None
+        if not header.boot or header.boot not in (_SYNCED, _boot()):
+            return None
+        for identity, holder in map(msgspec.json.Decoder(_Change).decode, lines):
+            holders.pop(identity, None)
+            if holder is not None:
+                holders[identity] = Holder(*holder, until_ns=0)
+    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+        return None
+    return holders
+
+
+class KeptServer:
+    """A discovery core that runs a server and records its leases."""
+
+    def __init__(self, server: BootstrapServer, path: Path) -> None:
+        self._server = server
+        self._path = path
+        self._epoch = server.epoch
+        self._room = 0
+        """Changes that may be appended before the file is rewritten."""
+        self._failed = False
+        server.changed = {}
+        self.submit, self.wake, self.next_deadline = (
+            server.submit,
+            server.wake,
+            server.next_deadline,
+        )
+
+    def receive(self, source: Address, message: Message, now: Instant) -> DiscoveryEffects:
+        """Pass a message to the server, and record the outcome before it is sent."""
+        effects = self._server.receive(source, message, now)
+        if self._server.changed or not self._room:
+            self.save(now)
+        return effects
+
+    def save(self, now: Instant, *, final: bool = False) -> None:
+        """Bring the file up to date, unless the server is still recovering leases."""
+        server = self._server
+        changed, server.changed = server.changed or {}, {}
+        if server.is_recovering(now):
+            return
+        try:
+            if len(changed) < self._room and not final:
+                with self._path.open("ab") as file:
+                    file.write(_lines(changed))
+                self._room -= len(changed)
+                return
+            holders = server.holders()
+            epoch, boot = (server.epoch, _SYNCED) if final else (self._epoch, _boot())
+            header = msgspec.json.encode(_Header(VERSION, epoch, boot))
+            write_atomically(self._path, header + b"\n" + _lines(dict(holders)), sync=final)
+            self._room = len(holders) + CHANGES_MIN
+        except OSError as error:
+            self._room = 0
+            with suppress(OSError):
+                self._path.unlink()
+            if not self._failed:
+                self._failed = True
+                _LOG.warning(
+                    "cannot save leases, so a restart will have to recover them: %s", error
+                )
+
+
+def _lines(holders: dict[int, Holder | None]) -> bytes:
+    return msgspec.json.Encoder().encode_lines(
+        [(key, each and (each.guid, each.inc, each.addr)) for key, each in holders.items()]
+    )

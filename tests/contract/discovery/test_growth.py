@@ -1,0 +1,107 @@
+"""The work of matching and closing grows in proportion to the number of endpoints."""
+
+import asyncio
+import sys
+from contextlib import contextmanager
+
+import pytest
+from discovered import domain, in_a_loop
+from loopback import free_members
+
+from orderwire import Fifo, Participant, Topic
+from orderwire.participant.matching import Matching
+
+pytestmark = pytest.mark.network
+WAIT_S = 60
+SHAPES = {
+    "topics": ("plant/{}/state", "plant/{}/state"),
+    "readers of one topic": ("plant/state", "plant/state"),
+    "patterns": ("plant/{}/state", "plant/{}/*"),
+    "leading wildcards": ("plant/{}/state", "**/{}/state"),
+}
+
+
+@contextmanager
+def counted_calls(counts):
+    """Append the number of function calls that the block makes."""
+    calls = 0
+
+    def count(frame, event, argument):
+        nonlocal calls
+        calls += event in ("call", "c_call")
+
+    sys.setprofile(count)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+        counts.append(calls)
+
+
+async def work(count, name, pattern):
+    """Return the calls that it takes to match, and to close."""
+    counts = []
+    async with (
+        domain("default") as server,
+        Participant("ana", bootstrap=server) as ana,
+        Participant("ben", bootstrap=server) as ben,
+    ):
+        ben.reader("connects", order=Fifo())
+        await ana.writer(Topic("connects", Fifo())).wait_matched(1, WAIT_S)
+        with counted_calls(counts):
+            writers = [ana.writer(Topic(name.format(n), Fifo())) for n in range(count)]
+            readers = [ben.reader(pattern.format(n), order=Fifo()) for n in range(count)]
+            for each in (*writers, *readers):
+                await each.wait_matched(1, WAIT_S)
+        with counted_calls(counts):
+            await asyncio.gather(ben.close(), ana.close())
+    return counts
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+@in_a_loop
+async def test_ten_times_the_endpoints_take_ten_times_the_work(shape):
+    small, large = await work(40, *SHAPES[shape]), await work(400, *SHAPES[shape])
+    assert all(more < 15 * less for less, more in zip(small, large, strict=True)), (small, large)
+
+
+def test_ten_times_the_members_take_ten_times_the_work():
+    counts = []
+    for members in (20, 200):
+        names = [str(each) for each in range(members)]
+        queue = []
+        group = [
+            Matching(me, names, "", lambda to, data, me=me, q=queue: q.append((me, to, data)))
+            for me in range(members)
+        ]
+        outlets = [group[0].declare(f"t/{n}", "fifo") for n in range(10)]
+        for me in range(1, members):
+            group[me].subscribe("t/*", "fifo")
+        with counted_calls(counts):
+            for me in range(1, members):
+                group[0].connected(me)
+                group[me].connected(0)
+            for source, to, data in queue:
+                group[to].control(source, data)
+            outlets.append(late := group[0].declare("t/late", "fifo"))
+            assert late.destinations.bit_count() == members - 1
+            for me in range(1, members):
+                group[0].forget(me)
+        assert not any(each.destinations for each in outlets)
+    assert counts[1] < 12 * counts[0]
+
+
+@pytest.mark.extended
+@in_a_loop
+async def test_ten_thousand_topics_each_deliver_after_matching():
+    members, topics = free_members("ana", "ben"), [Topic(f"t/{n}", Fifo()) for n in range(10_000)]
+    async with Participant("ana", members=members) as ana:
+        writers = [ana.writer(topic) for topic in topics]
+        async with Participant("ben", members=members) as ben:
+            readers = [ben.reader(topic) for topic in topics]
+            for writer in writers:
+                await writer.wait_matched(1, WAIT_S)
+                writer.write(writer.topic.name.encode())
+                await writer.drain()
+            for topic, reader in zip(topics, readers, strict=True):
+                assert (await reader.read(WAIT_S)).data == topic.name.encode()
