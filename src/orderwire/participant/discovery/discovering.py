@@ -67,6 +67,7 @@ from orderwire.participant.discovery.peers import (
     entrance_text,
     is_observer,
     means,
+    orders_property,
     read_peer,
     read_summary,
 )
@@ -498,6 +499,11 @@ class Discovering:
         assert self._core is not None
         return self._shared.intersection(self._earlier or (), self._core.roster.ring)
 
+    def offer(self, endpoints: Iterable[EndpointData]) -> None:
+        """Announce these as all that we write and read."""
+        self.list_endpoints = lambda: endpoints
+        self.offers_changed()
+
     def offers_changed(self) -> None:
         """Announce our endpoints soon, together with the changes that follow until then."""
         self._stale = True
@@ -517,7 +523,10 @@ class Discovering:
         properties = ((GATEWAY_PROPERTY, "willing"),) if self._settings.gateway else ()
         connect = (CONNECT_ALL,) if self._connects_all else ()
         role = (OBSERVER,) if self._settings.observer else ()
-        data = ParticipantData(self._guid, self._name, addresses, connect + properties + role)
+        orders = (orders_property(self._endpoints),) if self._settings.interest_only else ()
+        data = ParticipantData(
+            self._guid, self._name, addresses, connect + properties + role + orders
+        )
         return encode_map(Map.of(data, self._endpoints))
 
     def _announce(self) -> None:

@@ -1,6 +1,7 @@
 """The participants that discovery finds, and which of their topics concern one another."""
 
 import ipaddress
+import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -26,6 +27,9 @@ DATA = "data"
 """The address in a MAP where a member's data sockets are."""
 OBSERVER = ("role", "observer")
 """The MAP property of a web console, which has no data address and is not listed as a peer."""
+ORDERS = "orders"
+"""The MAP property with a checksum of each order that a member reads, which summaries omit."""
+ORDERS_MAX = 56
 
 
 class Offers:
@@ -107,15 +111,29 @@ class Concern:
         )
 
 
+def orders_property(endpoints: Iterable[EndpointData]) -> tuple[str, str]:
+    """Return the `ORDERS` property of a member with these endpoints."""
+    policies = {each.qos for each in endpoints if each.kind is EndpointKind.READER}
+    checksums = sorted({_checksum(dict(qos).get("order", "")) for qos in policies})
+    return ORDERS, " ".join(checksums[:ORDERS_MAX])
+
+
+def _checksum(domain: str) -> str:
+    return f"{zlib.crc32(domain.encode()):x}"
+
+
 class AnnouncedReaders:
     """All readers in a member's announcement, whether or not they concern this participant."""
 
     def __init__(self, announced: MapRecord | Summary) -> None:
         self.announced = announced
         self._hashes: frozenset[int] = frozenset()
+        self._orders: list[str] = []
         self._domains: PatternIndex[str | None] = PatternIndex()
         with suppress(RemoteProtocolError, LocalProtocolError):
-            if isinstance(announced, Summary):  # it does not name the orders
+            if isinstance(announced, Summary):
+                if announced.participant is not None:
+                    self._orders = (announced.participant.property(ORDERS) or "").split()
                 self._hashes = frozenset(unpack_hashes(announced.hashes))
                 for pattern in announced.patterns:
                     self._domains.add(pattern, ANY_DOMAIN)
@@ -126,8 +144,12 @@ class AnnouncedReaders:
 
     def may_match(self, name: str, domain: str) -> bool:
         """Whether one of them may match a writer of this topic and ordering domain."""
-        if self._hashes and topic_hash(EndpointKind.READER, name) in self._hashes:
-            return True
+        if isinstance(self.announced, Summary):
+            # A member acknowledges messages only in the ordering domains that it uses.
+            if _checksum(domain) not in self._orders and _checksum(ANY_DOMAIN) not in self._orders:
+                return False
+            if topic_hash(EndpointKind.READER, name) in self._hashes:
+                return True
         return any(each in (domain, ANY_DOMAIN) for each in self._domains.matching(name))
 
 
