@@ -51,12 +51,14 @@ class AntiEntropy:
         self._chance = chance
         self._pace = 1.0
         self._turn = 0
+        self._synced_at = 0
         self._met_seed = False
         self._seed_tries = 0
 
     def begin(self, now: Instant) -> None:
         """Start, or start anew once joined: fast, unless answers to the JOIN are outstanding."""
         if self._mechanisms.ae:
+            self._synced_at = now
             self._pace = 1.0 if self._exchange.joining else NEWS_FACTOR
             self._schedule(now)
 
@@ -67,6 +69,12 @@ class AntiEntropy:
 
     def due(self, now: Instant) -> DiscoveryEffects:
         """Compare all headers with one other participant."""
+        settings = self._settings
+        busy, self._exchange.busy = self._exchange.busy, False
+        if busy and settings.sync_when_quiet and now < self._synced_at + settings.sync_min_ns:
+            self._schedule(now)
+            return []
+        self._synced_at = now
         news, self._exchange.news = self._exchange.news, False
         fast = news and not self._exchange.joining
         self._pace = NEWS_FACTOR if fast else min(1.0, 2 * self._pace)

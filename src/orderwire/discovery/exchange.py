@@ -58,6 +58,8 @@ class Exchange:
         """While answers to one's own JOIN are outstanding nothing is asked for. [R15]"""
         self.news = False
         """Something was learnt since anti-entropy looked."""
+        self.busy = False
+        """A broadcast has brought a MAP since then."""
 
     # -- learning ---------------------------------------------------------------------------
 
@@ -86,6 +88,7 @@ class Exchange:
         if not self._roster.put_map(row, record):
             return []
         self.news = True
+        self.busy |= hop > 0
         entry = self._roster.entries[row.id]
         if not entry.lacks_map:
             self._wants.pop(row.id, None)

@@ -114,6 +114,8 @@ class DiscoverySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     """An unanswered request for an id is sent again after this long."""
     gossip_heartbeats: bool = False
     """Heartbeat counters travel with anti-entropy alone; take a `fail_ns` of 9 s."""
+    sync_when_quiet: bool = False
+    """Fast anti-entropy waits until broadcasts pause, since they are still bringing the news."""
     both_ways_bytes_max: int = 1_024
     """BiFDP serves broadcasts up to this size, FDP larger ones; 0 is FDP, -1 is BiFDP always."""
     policy: RangePolicy = RangePolicy.RANK

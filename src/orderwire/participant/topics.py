@@ -143,6 +143,6 @@ def _levels(text: str, what: str) -> list[str]:
             f"{what} {text[:40]!r}… is too long: at most {NAME_BYTES_MAX} bytes in"
             f" {LEVELS_MAX} levels"
         )
-    if not text.isprintable() or any(character.isspace() for character in text):
+    if not text.isprintable() or " " in text:  # the only printable whitespace
         raise LocalProtocolError(f"{what} {text!r} must have no spaces or control characters")
     return levels

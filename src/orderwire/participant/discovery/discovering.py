@@ -540,7 +540,7 @@ class Discovering:
         if self._recorder is not None:
             self._recorder.changed(self._host.now)
         for peer in list(self.peers.values()):
-            if peer.record is not None and self._endpoints:
+            if peer.record is not None and peer.address is not None and self._endpoints:
                 self._learn(peer.id, peer.inc, peer.listens, peer.record)
             else:
                 self._consider(peer)

@@ -14,7 +14,7 @@ GROUP_SIZE = 256
 """Members of a group that finds itself by seeds, at most; a bootstrap server says its own."""
 JOIN_S = 30.0
 """How long joining a domain may take."""
-LIVE_SETTINGS = FEW_MESSAGES
+LIVE_SETTINGS = msgspec.structs.replace(FEW_MESSAGES, sync_when_quiet=True)
 """Few messages when nothing happens: a member that dies is off the list 9 s later, and no longer
 written to as soon as its connection breaks."""
 

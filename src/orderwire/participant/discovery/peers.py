@@ -100,9 +100,11 @@ class Concern:
 
     def levels(self, separator: str, levels: list[str]) -> bool:
         """Whether a topic of such levels may be one of these; false only when none can."""
+        if not self._required:
+            return False
         joined = "".join(levels)
         if separator != LEVEL or PATTERN_MARK in joined or LEVEL in joined:
-            return bool(self._required)
+            return True
         there = set(levels)
         return any(
             there.issuperset(required)
@@ -274,8 +276,11 @@ def entrance_text(bootstrap: str | None, seeds: Sequence[str], zookeeper: str | 
 def address_of(whole: Map) -> Address | None:
     """Return where a member's data sockets are.  Raises RemoteProtocolError."""
     told = dict(whole.participant.addresses).get(DATA)
-    if told is None:
-        return None
+    return None if told is None else _data_address(told)
+
+
+@lru_cache(4_096)
+def _data_address(told: str) -> Address:
     try:
         host, port = split_address(told)
         numeric = str(ipaddress.IPv4Address(host))
