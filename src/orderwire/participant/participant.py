@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -46,6 +46,7 @@ from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members, listed
 from orderwire.participant.metrics import serve_metrics
+from orderwire.participant.outbox import Outbox
 from orderwire.participant.permissions import (
     Permissions,
     require_name,
@@ -248,9 +249,9 @@ class Participant(Finding, Requesting):
         self._zookeeper = zookeeper
         self._zookeeper_access = zookeeper_access
         self._insecure = insecure
-        self._writers: list[Writer] = []
+        self._writers: WeakKeyDictionary[Writer, None] = WeakKeyDictionary()
         self._readers: WeakKeyDictionary[Reader, None] = WeakKeyDictionary()
-        """In order of creation. An open reader is kept alive by its ordering domain."""
+        """In order of creation. An open reader or writer is kept alive by its ordering domain."""
         self._closed = False
         self._lost_id = ""
         self._losing: list[asyncio.Future[None]] = []
@@ -338,16 +339,18 @@ class Participant(Finding, Requesting):
         self, endpoint: Endpoint, origin_ns: int | None, stack: contextlib.AsyncExitStack
     ) -> Matching:
         """Create the components that exchange control messages with peers."""
-        matching = Matching(
-            self.id, self._members.names, self._members.group, endpoint.send_control
-        )
+        outbox = Outbox(endpoint.send_control)
+        stack.callback(outbox.flush)
+        matching = Matching(self.id, self._members.names, self._members.group, outbox.send)
+        matching.on_reset.append(outbox.discard)
+        matching.mismatches.ignored.add(REQUESTS.key)
         self._matching = matching
         matching.connection_failures = self._connection_failures
         if self._credentials is not None:
             permissions = Permissions(self.id, self._identity, endpoint.connections.identities)
             self._permissions = permissions
             matching.may_read, matching.may_write = permissions.may_read, permissions.may_write
-        self._transfers = Transfers(self.id, matching, endpoint.send_control)
+        self._transfers = Transfers(self.id, matching, outbox.send)
         self._connect_by = asyncio.get_running_loop().time() + CONNECT_S
         self._clocks = clocks = Clocks(
             endpoint,
@@ -415,7 +418,9 @@ class Participant(Finding, Requesting):
         if isinstance(discovering := self._members, Discovering):
             assert self._discovery is not None
             matching.on_offers = self._offer
-            matching.interest_only = self._discovery.interest_only
+            discovering.list_endpoints = self._endpoints_offered
+            discovering.is_in_use = matching.shares_topics
+            matching.interest_only = self._discovery.interest_only and self._permissions is not None
             self._first_writes = FirstWrites(
                 discovering, endpoint, matching, self._settle, secured=self._permissions is not None
             )
@@ -499,7 +504,7 @@ class Participant(Finding, Requesting):
                 self.name,
                 linger_s,
             )
-        for writer in self._writers:
+        for writer in list(self._writers):
             writer.close()
         for reader in list(self._readers):
             reader.close()
@@ -540,7 +545,7 @@ class Participant(Finding, Requesting):
             writer = CausalWriter(domain, topic)
         else:
             writer = Writer(domain, topic)
-        self._writers = [each for each in self._writers if not each.closed] + [writer]
+        self._writers[writer] = None
         return writer
 
     def reader(
@@ -604,6 +609,7 @@ class Participant(Finding, Requesting):
         elif wants_history(pattern, durability):
             create = partial(TransientReader, joining=self._is_connecting)
         domain = self._opened_domains().of(asked.order)
+        domain.matching.require_room(asked.pattern.text)
         reader = create(
             domain,
             asked.pattern,
@@ -850,7 +856,7 @@ class Participant(Finding, Requesting):
         if self._endpoint is not None and not self._closed:
             for peer in self._endpoint.peers:
                 self._lost(peer)
-        for writer in self._writers:
+        for writer in list(self._writers):
             writer.lose(why)
         for reader in list(self._readers):
             reader.lose(why)
@@ -863,20 +869,14 @@ class Participant(Finding, Requesting):
 
     def _offer(self) -> None:
         if not self._closed and not self._lost_id:
-            assert self._matching is not None
-            assert self._first_writes is not None
-            offers = self._matching.offers() + self._first_writes.offers()
-            self._domain_of_others().offer(
-                [
-                    EndpointData(
-                        key,
-                        EndpointKind.READER if reads else EndpointKind.WRITER,
-                        name,
-                        qos=(("order", order),),
-                    )
-                    for key, reads, name, order in offers
-                ]
-            )
+            self._domain_of_others().offers_changed()
+
+    def _endpoints_offered(self) -> Iterator[EndpointData]:
+        assert self._matching is not None
+        assert self._first_writes is not None
+        for key, reads, name, order in self._matching.offers() + self._first_writes.offers():
+            kind = EndpointKind.READER if reads else EndpointKind.WRITER
+            yield EndpointData(key, kind, name, qos=(("order", order),))
 
     def _connected(self, peer: ProcessId) -> None:
         assert self._matching is not None

@@ -499,11 +499,6 @@ class Discovering:
         assert self._core is not None
         return self._shared.intersection(self._earlier or (), self._core.roster.ring)
 
-    def offer(self, endpoints: Iterable[EndpointData]) -> None:
-        """Announce these as all that we write and read."""
-        self.list_endpoints = lambda: endpoints
-        self.offers_changed()
-
     def offers_changed(self) -> None:
         """Announce our endpoints soon, together with the changes that follow until then."""
         self._stale = True
