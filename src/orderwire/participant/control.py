@@ -102,8 +102,29 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag=32):
     messages: list[bytes]
 
 
+HISTORY_RANGES_MAX = 1_024
+"""Items of a `HistoryEnds` or `HistoryRequest`."""
+_Sequence = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_BOUNDED = msgspec.Meta(max_length=HISTORY_RANGES_MAX)
+
+
+class HistoryEnds(msgspec.Struct, frozen=True, array_like=True, tag=16):
+    """Per reader token and history id, the sequence number after the last sample written."""
+
+    ends: Annotated[list[tuple[int, int, _Sequence]], _BOUNDED]
+
+
+class HistoryRequest(msgspec.Struct, frozen=True, array_like=True, tag=17):
+    """A reader has missed these ascending, half-open ranges of sequence numbers."""
+
+    token: int
+    history: int
+    ranges: Annotated[list[tuple[_Sequence, _Sequence]], _BOUNDED]
+
+
+HistoryMessage: TypeAlias = HistoryChunk | HistoryAck | HistoryEnds | HistoryRequest
 Message: TypeAlias = (
-    Declare | Withdraw | Want | State | Subscribe | Unsubscribe | HistoryChunk | HistoryAck | Batch
+    Declare | Withdraw | Want | State | Subscribe | Unsubscribe | HistoryMessage | Batch
 )
 
 _encoder = msgspec.msgpack.Encoder()

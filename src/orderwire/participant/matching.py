@@ -32,6 +32,9 @@ from orderwire.participant.control import (
     Declare,
     HistoryAck,
     HistoryChunk,
+    HistoryEnds,
+    HistoryMessage,
+    HistoryRequest,
     Message,
     State,
     Subscribe,
@@ -286,7 +289,7 @@ class Matching:
         """If set, members that adopt any order are sent only this domain's messages."""
         self.on_first_write: Callable[[Outlet], None] | None = None
         self.on_withdrawn: Callable[[Outlet], None] | None = None
-        self.on_history: Callable[[ProcessId, HistoryChunk | HistoryAck], None] | None = None
+        self.on_history: Callable[[ProcessId, HistoryMessage], None] | None = None
         self.on_reset: list[Callable[[ProcessId], None]] = []
         """Called when the connection to a member has ended or is being replaced."""
         self._advertised: dict[Subscriber, Subscribe] = {}
@@ -676,7 +679,7 @@ class Matching:
                     outlet.set_readers(member, message.readers if allowed else 0)
             case Subscribe() | Unsubscribe():
                 self._reader_changed(member, message)
-            case HistoryChunk() | HistoryAck():
+            case HistoryChunk() | HistoryAck() | HistoryEnds() | HistoryRequest():
                 if self.on_history is not None and self.is_known(member):
                     self.on_history(member, message)
             case _:

@@ -120,7 +120,7 @@ class ReaderCounters(msgspec.Struct):
     failed: int = 0
     """Passed to a callback that raised an exception."""
     lost: int = 0
-    """Persistent samples that retention deleted unread, and causes that never reached the log."""
+    """Persistent samples that the log lacks, and `TransientLocal` ones replaced before arriving."""
     out_of_order: int = 0
     """Persistent samples that reached the log so late that an effect was delivered first."""
 

@@ -107,7 +107,8 @@ class PersistentEndpoints:
             self._streams[key] = stream
             self._own.add(stream.id)
             self._appender.open(stream)
-        history = History(stream.id, topic.name, topic.durability.history_depth, persistent=True)
+        depth = topic.durability.history_depth
+        history = History(stream.id, topic.name, depth, persistent=True, first=stream.written + 1)
 
         def keeper_of(outlet: Outlet) -> Keeper:
             if outlet.writers == 1:

@@ -2,7 +2,10 @@
 
 import logging
 import struct
-from collections import OrderedDict
+from bisect import bisect_right
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from operator import itemgetter
 
 import msgspec
 
@@ -18,6 +21,9 @@ PERSISTENT_BYTES_MAX = 16 << 20
 """The limit for a `Persistent` writer, whose keys may all differ."""
 SAMPLE_OVERHEAD_BYTES = 512
 """Charged per sample, so that the limit also bounds the memory of many small ones."""
+
+_LIST_DEPTH_MAX = 64
+"""Up to this depth a key uses a list, which is much smaller than a deque."""
 
 TAG = b"T"
 META = struct.Struct("<cQQ")
@@ -55,29 +61,39 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     live_from: int
     """Samples from this sequence number on reach the reader live."""
     samples: list[Kept]
+    depth: int = 1
+    first: int = 1
+    """Sequence number of the first sample that the history has ever held."""
+    repair: bool = False
+    """Whether it has only samples that the reader has missed and requested."""
 
 
 class History:
     """The last `depth` samples per key, in write order. Samples without a key share one."""
 
-    def __init__(self, identity: int, topic: str, depth: int, *, persistent: bool = False) -> None:
+    def __init__(
+        self, identity: int, topic: str, depth: int, *, persistent: bool = False, first: int = 1
+    ) -> None:
         self.id = identity
         self._bytes_max = PERSISTENT_BYTES_MAX if persistent else HISTORY_BYTES_MAX
         self._warned = False
         self.evicted = 0
         self._topic = topic
-        self.depth = depth
+        self.depth, self.first = depth, first
         self._samples: OrderedDict[int, Kept] = OrderedDict()
-        self._by_key: dict[bytes | None, list[int]] = {}
+        self._by_key: dict[bytes | None, list[int] | deque[int]] = {}
         self._bytes = 0
-        self._end = 0
+        self.end = 0
+        """The sequence number after the newest sample; 0 before the first."""
 
     def add(self, kept: Kept) -> None:
         """Append a sample. The newest one is always kept."""
         self._samples[kept.sequence] = kept
-        self._end = kept.sequence + 1
+        self.end = kept.sequence + 1
         self._bytes += kept.envelope.size + SAMPLE_OVERHEAD_BYTES
-        same_key = self._by_key.setdefault(kept.envelope.key, [])
+        if (same_key := self._by_key.get(kept.envelope.key)) is None:
+            same_key = [] if self.depth <= _LIST_DEPTH_MAX else deque()
+            self._by_key[kept.envelope.key] = same_key
         same_key.append(kept.sequence)
         if len(same_key) > self.depth:
             self._remove_oldest(kept.envelope.key)
@@ -92,7 +108,8 @@ class History:
 
     def _remove_oldest(self, key: bytes | None) -> None:
         same_key = self._by_key[key]
-        self._bytes -= self._samples.pop(same_key.pop(0)).envelope.size + SAMPLE_OVERHEAD_BYTES
+        self._bytes -= self._samples.pop(same_key[0]).envelope.size + SAMPLE_OVERHEAD_BYTES
+        del same_key[0]
         if not same_key:
             del self._by_key[key]
 
@@ -109,7 +126,23 @@ class History:
         for kept in reversed(self._samples.values()):
             # A sample that was never sent may predate the adoption of an earlier group time.
             now = kept.stamp = min(kept.stamp, now) if kept.number < 0 else kept.stamp
-        return Snapshot(self.id, self._topic, self._end, list(self._samples.values()))
+        return Snapshot(
+            self.id, self._topic, self.end, list(self._samples.values()), self.depth, self.first
+        )
+
+    def repair(self, ranges: Sequence[tuple[int, int]]) -> Snapshot:
+        """Return the samples in these ascending ranges of sequence numbers."""
+        samples = self._samples
+        if sum(max(0, end - first) for first, end in ranges) <= len(samples):
+            wanted = [n for first, end in ranges for n in range(first, end) if n in samples]
+        else:
+            wanted = [
+                n
+                for n in samples
+                if (at := bisect_right(ranges, n, key=itemgetter(0))) and n < ranges[at - 1][1]
+            ]
+        kept = [samples[n] for n in wanted]
+        return Snapshot(self.id, self._topic, 0, kept, self.depth, self.first, repair=True)
 
     def clear(self) -> None:
         """Free all samples."""

@@ -28,6 +28,8 @@ class Keeper:
         """Readers that existed before the outlet and have not been served."""
         self._adopters = domain.matching.adopters(outlet.name)
         """Members that are sent every sample live, although their readers are created later."""
+        self._announcing = domain.tells_changes  # total order loses no samples
+        transfers.repairers[history.id] = self._repair
         outlet.on_change = self._serve
         self._serve()
         transfers.start()
@@ -46,11 +48,27 @@ class Keeper:
                 history.add(
                     Kept(*next(numbered), written.number, written.stamp, place, next(ranks))
                 )
+        if self._served and not self._announcing:
+            self._announce_soon()
+
+    def _announce_soon(self) -> None:
+        self._announcing = True
+        self._transfers.announce_soon(self._announcement)
+
+    def _announcement(self) -> tuple[int, int, Iterable[tuple[ProcessId, int]]]:
+        self._announcing = False
+        return self.history.id, self.history.end, self._served
+
+    def _repair(self, member: ProcessId, token: int, ranges: Sequence[tuple[int, int]]) -> None:
+        if (member, token) in self._served:
+            self._transfers.offer(member, token, self.history.repair(ranges), lambda: None)
 
     def release(self) -> None:
         """Discard the history if the outlet's last writer has closed."""
         if not self._outlet.writers and self._outlet.on_change is not None:
             self._outlet.on_change = None
+            self._served.clear()
+            del self._transfers.repairers[self.history.id]
             self._domain.histories.pop(self.history.id).clear()
 
     def _readers(self) -> set[tuple[ProcessId, int]]:
@@ -70,10 +88,13 @@ class Keeper:
         self._adopters = {each for each in self._adopters if self._outlet.destinations >> each & 1}
         reached = matching.reached.get(self._domain.key, ())
         for reader in readers - self._served:
+            history = self.history
             if reader[0] in self._adopters or (reader in self._early and reader[0] in reached):
-                snapshot = Snapshot(self.history.id, self._outlet.name, 0, [])
+                snapshot = Snapshot(
+                    history.id, self._outlet.name, 0, [], history.depth, history.first
+                )
             else:
-                snapshot = self.history.snapshot(self._domain.clock.now())
+                snapshot = history.snapshot(self._domain.clock.now())
             self._early.discard(reader)
             self._served.add(reader)
             self._transfers.offer(*reader, snapshot, partial(self._served.discard, reader))

@@ -1,20 +1,23 @@
-"""A reader that delivers each writer's history before that writer's live samples."""
+"""A reader that delivers each writer's history first, and ends with each key's last value."""
 
 import asyncio
 import heapq
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_S, ProcessId
 from orderwire.participant.control import TRANSIENT_LOCAL
 from orderwire.participant.reader import QUEUE_SAMPLES_MAX, Overflow, Reader
 from orderwire.participant.samples import NO_HEADERS, Headers, MemberChange, Sample
-from orderwire.participant.transient.history import Kept, Snapshot, origin_of
+from orderwire.participant.transient.history import META, TAG, Kept, Snapshot, origin_of
+from orderwire.participant.transient.last_values import LastValues
+from orderwire.participant.transient.progress import Progress
 
 _LOG = logging.getLogger(__name__)
 
@@ -26,16 +29,11 @@ REPLAY_QUEUE_SAMPLES_MAX = 1 << 20
 """Replaces the default queue capacity, which is smaller than a full history."""
 CLOSED_WRITERS_MAX = 4_096
 """Positions of closed writers are forgotten once this many have accumulated."""
-
-
-class _Position(msgspec.Struct):
-    """A reader's progress in one writer's samples."""
-
-    member: ProcessId | None = None
-    live_from: int | None = None
-    """`None` until the history has arrived."""
-    latest: int = -1
-    """Highest sequence number delivered."""
+LOSSY_S = 2.0
+"""Maximum wait for an announced sample once its writer is known to have lost others."""
+RECOVER_MIN_S = 0.001
+RECOVER_MAX_S = 0.05
+"""Interval of the search for queue space and for overdue samples."""
 
 
 def _replay_order(entry: tuple[Kept, Sample]) -> tuple[object, ...]:
@@ -54,7 +52,7 @@ class TransientReader(Reader):
         if self._limit == QUEUE_SAMPLES_MAX:
             self._limit = REPLAY_QUEUE_SAMPLES_MAX
         self._joining = joining
-        self._positions: dict[int, _Position] = {}
+        self._positions: dict[int, Progress] = {}
         self._positions_max = CLOSED_WRITERS_MAX
         self._held: deque[Sample | MemberChange] = deque()
         self._held_bytes = 0
@@ -67,6 +65,17 @@ class TransientReader(Reader):
         """Runs while samples are held back."""
         self._held_at = self._progress_at = 0.0
         self._merge_s = min(MERGE_S, (self._lifetime_ns or float("inf")) / NS_PER_S / 4)
+        self.request: Callable[[ProcessId, int, list[tuple[int, int]]], None] = lambda *_: None
+        """Internal: requests ranges of a member's history."""
+        self._last = LastValues(agreed=self._domain.tells_changes)
+        self._incomplete: dict[int, Progress] = {}
+        """Histories with announced samples that have not arrived."""
+        self._lossy: set[str] = set()
+        self._recovery: asyncio.TimerHandle | None = None
+        self._arrival_s = (
+            (self._lifetime_ns or math.inf) + self._domain.order.epsilon_ns
+        ) / NS_PER_S
+        """How long a sample can be in flight."""
 
     @property
     def holds(self) -> bool:
@@ -75,9 +84,11 @@ class TransientReader(Reader):
 
     async def drain(self) -> None:
         """Wait until every received sample has been consumed, has expired or has been dropped."""
-        while self._timer is not None:
+        while True:
+            await super().drain()
+            if self._timer is None and (self.closed or self._abandoned or not self._last.owed):
+                return
             await asyncio.sleep(0.005)
-        await super().drain()
 
     def close(self) -> None:
         """Unsubscribe. Samples received so far can still be read."""
@@ -103,6 +114,9 @@ class TransientReader(Reader):
                 dropped = self._held.pop() if newest else self._held.popleft()
                 if isinstance(dropped, Sample):
                     self._held_bytes -= len(dropped.data)
+                    self._lossy.add(dropped.source)
+                    if self._domain.tells_changes and (origin := origin_of(dropped.meta)):
+                        self._repair(replace(dropped, replayed=True), *origin)
                 self.counters.delivered += 1
                 self._drop(by_count)
 
@@ -114,35 +128,54 @@ class TransientReader(Reader):
             self._held.append(change)
 
     def add_history(self, member: ProcessId, snapshot: Snapshot) -> None:
-        """Internal: accept a history, except the part that was delivered before an outage."""
-        position = self._position(snapshot.history)
-        now, source = self._clock.now(), self._domain.members[member]
+        """Internal: accept a history or a repair, except the samples that were received before."""
+        history, position = snapshot.history, self._position(snapshot.history)
+        requested, position.requested = position.requested, 0
+        position.depth = max(1, snapshot.depth)
+        if snapshot.repair:
+            for kept in snapshot.samples:
+                self._repair(self._replayed(member, snapshot, kept), history, kept.sequence)
+            self.counters.lost += max(0, requested - len(snapshot.samples))
+            return
+        if position.end == 1:
+            position.end = snapshot.first
+        end = position.end
+        missed = position.settle(snapshot.live_from)
+        lost = sum(b - max(a, end) for a, b in missed if b > end)
         for kept in snapshot.samples:
-            if kept.sequence > position.latest:
-                position.latest = kept.sequence
-                envelope = kept.envelope
-                sample = Sample(
-                    snapshot.topic,
-                    envelope.data,
-                    source,
-                    kept.number,
-                    kept.stamp,
-                    now,
-                    now,
-                    place=kept.place,
-                    key=envelope.key,
-                    headers=Headers(envelope.headers) if envelope.headers else NO_HEADERS,
-                    replayed=True,
+            if kept.sequence >= end:
+                lost -= 1
+                self._replay.setdefault(member, []).append(
+                    (kept, self._replayed(member, snapshot, kept))
                 )
-                self._replay.setdefault(member, []).append((kept, sample))
-                self._replay_bytes += len(envelope.data)
-        position.member, position.live_from = (
-            member,
-            max(snapshot.live_from, position.live_from or 0),
-        )
-        self._due.discard(snapshot.history)
+                self._replay_bytes += len(kept.envelope.data)
+            else:
+                self._repair(self._replayed(member, snapshot, kept), history, kept.sequence)
+        if position.interrupted and lost > 0:
+            self.counters.lost += lost
+            super().missed(self._domain.members[member], lost, 0, 0)
+        position.member, position.interrupted = member, False
+        position.live_from = max(snapshot.live_from, position.live_from or 0)
+        self._due.discard(history)
         if self._replay_bytes > self._bytes_max:
             self._queue_replay()
+
+    def _replayed(self, member: ProcessId, snapshot: Snapshot, kept: Kept) -> Sample:
+        now, envelope = self._clock.now(), kept.envelope
+        return Sample(
+            snapshot.topic,
+            envelope.data,
+            self._domain.members[member],
+            kept.number,
+            kept.stamp,
+            now,
+            now,
+            place=kept.place,
+            key=envelope.key,
+            headers=Headers(envelope.headers) if envelope.headers else NO_HEADERS,
+            replayed=True,
+            meta=META.pack(TAG, snapshot.history, kept.sequence),
+        )
 
     def note_transfer(self, member: ProcessId, *, complete: bool) -> None:
         """Internal: part of a member's histories has arrived."""
@@ -160,15 +193,16 @@ class TransientReader(Reader):
         if not self._domain.tells_changes:  # total-order samples do not use that connection
             for position in self._positions.values():
                 if position.member == member:
+                    position.interrupted |= position.live_from is not None
                     position.live_from = None
 
     def _holds_too_much(self) -> bool:
         count = len(self._held)
         return count > self._limit or (count > 1 and self._held_bytes > self._bytes_max)
 
-    def _position(self, history: int) -> _Position:
+    def _position(self, history: int) -> Progress:
         if (position := self._positions.get(history)) is None:
-            position = self._positions[history] = _Position()
+            position = self._positions[history] = Progress()
         return position
 
     def _hold(self) -> None:
@@ -217,6 +251,8 @@ class TransientReader(Reader):
             else:
                 super().tell_change(item)
         self._held_bytes = 0
+        if self._incomplete:
+            self._recover_soon()
 
     def _queue_replay(self) -> None:
         runs = [sorted(run, key=lambda entry: entry[0].rank) for run in self._replay.values()]
@@ -230,16 +266,125 @@ class TransientReader(Reader):
             self._held_bytes = 0
             for sample in heapq.merge(replay, live, key=stamp):
                 self._pass_on(sample)
-        elif replay:
-            super().put(replay)
+        else:
+            for sample in replay:
+                self._pass_on(sample)
 
     def _pass_on(self, sample: Sample) -> None:
         if origin := origin_of(sample.meta):
             history, sequence = origin
             position = self._position(history)
-            if position.live_from is None:  # its writer closed before it learnt of this reader
-                position.live_from = 0
-            if sequence < position.live_from:
+            if not sample.replayed:
+                if position.live_from is None:  # its writer closed before it learnt of this reader
+                    position.live_from = 0
+                if sequence < position.live_from:
+                    return
+                position.receive(sequence)
+            if not self._last.add(sample, history, sequence, position.depth):
+                if not self._last.is_kept(sample, history, sequence, position.depth):
+                    self.counters.lost += 1  # overtaken by a newer sample of its key
+                    super().missed(sample.source, 1, 0, 0)
                 return
-            position.latest = max(position.latest, sequence)
+            if self._last.owed:
+                self._last.cancel(history, sample.key)
+        dropped = self.counters.dropped
         super().put((sample,))
+        if self._overflow is Overflow.DROP_NEWEST and self.counters.dropped != dropped:
+            self._owe_if_last(sample)
+
+    # Last values that did not reach the application.
+
+    def _is_kept(self, sample: Sample) -> bool:
+        origin = origin_of(sample.meta)
+        position = self._positions.get(origin[0]) if origin else None
+        return origin is not None and self._last.is_kept(
+            sample, *origin, position.depth if position else 1
+        )
+
+    def _has_expired(self, sample: Sample) -> bool:
+        return super()._has_expired(sample) and not self._is_kept(sample)
+
+    def _outlived(self, sample: Sample) -> Sample | None:
+        if self._is_kept(sample):
+            return replace(sample, replayed=True)
+        return super()._outlived(sample)
+
+    def _discard_oldest(self) -> None:
+        oldest = self._queue.popleft()
+        if isinstance(oldest, Sample):
+            self._bytes_in -= len(oldest.data)
+            self._owe_if_last(oldest)
+
+    def _owe_if_last(self, sample: Sample) -> None:
+        if (origin := origin_of(sample.meta)) and self._last.is_kept(sample, *origin, 1):
+            self._last.owe(replace(sample, replayed=True), origin[0])
+            self._recover_soon()
+
+    def _repair(self, sample: Sample, history: int, sequence: int) -> None:
+        if self._last.add(sample, history, sequence, self._position(history).depth):
+            self._last.owe(sample, history)
+            self._recover_soon()
+
+    def announce(self, member: ProcessId, history: int, end: int) -> None:
+        """Internal: a writer has written all samples below `end`."""
+        position = self._position(history)
+        if position.member in (None, member):
+            position.member = member
+            position.announce(self._loop.time(), end)
+            if position.announced:
+                self._incomplete[history] = position
+                self._recover_soon()
+
+    def missed(self, source: str, samples: int, stamp: int, delivered: int) -> None:
+        """Internal: also stop waiting for the other missing samples of this source."""
+        super().missed(source, samples, stamp, delivered)
+        self._lossy.add(source)
+        self._recover_soon()
+
+    def _recover_soon(self, pause_s: float = RECOVER_MIN_S) -> None:
+        if self._recovery is None and not self.closed:
+            self._recovery = self._loop.call_later(pause_s, self._recover, pause_s)
+
+    def _recover(self, pause_s: float) -> None:
+        """Queue the samples owed that fit, and request those that will no longer arrive live."""
+        self._recovery = None
+        if self.closed or self._abandoned:
+            return
+        waiting = self._request_overdue()
+        pause_s = min(2 * pause_s, RECOVER_MAX_S)
+        if self._queue_owed():
+            pause_s = RECOVER_MIN_S
+        if waiting or self._last.owed:
+            self._recover_soon(pause_s)
+
+    def _queue_owed(self) -> bool:
+        before = self.counters.delivered
+        while (
+            self._timer is None
+            and (sample := self._last.first()) is not None
+            and not self._is_full(len(sample.data))
+        ):
+            self._last.remove_first()
+            super().put((sample,))
+        return self.counters.delivered != before
+
+    def _request_overdue(self) -> bool:
+        """Return whether a request may become due later."""
+        now, waiting = self._loop.time(), False
+        for history, position in list(self._incomplete.items()):
+            member = position.member
+            if member is None or not self._domain.matching.is_known(member):
+                del self._incomplete[history]  # the whole history follows when it reconnects
+                continue
+            wait_s = self._arrival_s
+            if self._domain.members[member] in self._lossy:
+                wait_s = min(wait_s, LOSSY_S)
+            ready = position.live_from is not None and self._timer is None
+            if ready and not position.requested and (ranges := position.overdue(now - wait_s)):
+                position.requested = sum(end - first for first, end in ranges)
+                self.request(member, history, ranges)
+            if not position.announced:
+                del self._incomplete[history]
+            else:
+                waiting |= wait_s < math.inf
+        return waiting

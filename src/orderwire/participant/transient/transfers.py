@@ -3,13 +3,22 @@
 import asyncio
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from weakref import WeakValueDictionary
 
 import msgspec
 
 from orderwire.kernel import NS_PER_US, ProcessId, RemoteProtocolError, parsed
-from orderwire.participant.control import HistoryAck, HistoryChunk, encode
+from orderwire.participant.control import (
+    HISTORY_RANGES_MAX,
+    HistoryAck,
+    HistoryChunk,
+    HistoryEnds,
+    HistoryMessage,
+    HistoryRequest,
+    encode,
+)
 from orderwire.participant.matching import Matching
 from orderwire.participant.transient.history import HISTORY_BYTES_MAX, Snapshot
 from orderwire.participant.transient.reader import TransientReader
@@ -17,11 +26,15 @@ from orderwire.participant.transient.reader import TransientReader
 CHUNK_BYTES = 32 << 10
 WINDOW_CHUNKS = 16
 """Unacknowledged chunks per member."""
+ANNOUNCE_S = 0.1
+"""How long after a write its readers learn the end of the history, and so detect a loss."""
 
 _decode = msgspec.msgpack.Decoder(Snapshot).decode
 
 _Offer = tuple[Snapshot, Callable[[], None]]
 """A snapshot, and what to call if its transfer is interrupted."""
+_Announcement = Callable[[], tuple[int, int, Iterable[tuple[ProcessId, int]]]]
+"""Returns a history's id, its end, and the member and token of each of its readers."""
 
 
 class _Outgoing(msgspec.Struct):
@@ -53,6 +66,9 @@ class Transfers:
         self.sequences = itertools.count()
         self.catch_up: Callable[[int], object] = lambda stamp: None
         """Advances the group time, so that a reaction to a history gets a later timestamp."""
+        self.repairers: dict[int, Callable[[ProcessId, int, Sequence[tuple[int, int]]], None]] = {}
+        """Local history → what serves a reader's request for missed samples."""
+        self._announcements: list[_Announcement] = []
         self._me = me
         self._matching = matching
         self._send = send
@@ -66,7 +82,9 @@ class Transfers:
 
     def add_reader(self, reader: TransientReader) -> None:
         """Route histories to a reader that has just been advertised."""
-        self._readers[self._matching.token_of(reader)] = reader
+        token = self._matching.token_of(reader)
+        self._readers[token] = reader
+        reader.request = partial(self._request, token)
         self.start()
 
     def offer(
@@ -78,6 +96,34 @@ class Transfers:
         if not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self.start)
+
+    def announce_soon(self, announcement: _Announcement) -> None:
+        """Include a history in the next announcement."""
+        if not self._announcements:
+            asyncio.get_running_loop().call_later(ANNOUNCE_S, self._announce)
+        self._announcements.append(announcement)
+
+    def _announce(self) -> None:
+        announcements, self._announcements = self._announcements, []
+        ends: dict[ProcessId, list[tuple[int, int, int]]] = {}
+        for announcement in announcements:
+            history, end, readers = announcement()
+            for member, token in readers:
+                ends.setdefault(member, []).append((token, history, end))
+        for member, own in ends.items():
+            for at in range(0, len(own), HISTORY_RANGES_MAX):
+                self._post(member, HistoryEnds(own[at : at + HISTORY_RANGES_MAX]))
+
+    def _request(
+        self, token: int, member: ProcessId, history: int, ranges: list[tuple[int, int]]
+    ) -> None:
+        self._post(member, HistoryRequest(token, history, ranges))
+
+    def _post(self, member: ProcessId, message: HistoryEnds | HistoryRequest) -> None:
+        if member == self._me:
+            self._receive(member, message)
+        elif self._matching.is_known(member):  # otherwise the whole history follows
+            self._send(member, encode(message))
 
     def start(self) -> None:
         """Deliver the queued local histories and start sending the others."""
@@ -111,7 +157,16 @@ class Transfers:
             del self._outgoing[member]
             self._finished.set()
 
-    def _receive(self, member: ProcessId, message: HistoryChunk | HistoryAck) -> None:
+    def _receive(self, member: ProcessId, message: HistoryMessage) -> None:
+        if isinstance(message, HistoryEnds):
+            for token, history, end in message.ends:
+                if (reader := self._readers.get(token)) is not None and not reader.closed:
+                    reader.announce(member, history, end)
+            return
+        if isinstance(message, HistoryRequest):
+            if (repair := self.repairers.get(message.history)) is not None:
+                repair(member, message.token, message.ranges)
+            return
         if isinstance(message, HistoryAck):
             outgoing = self._outgoing.get(member)
             if outgoing is None or not outgoing.in_flight:

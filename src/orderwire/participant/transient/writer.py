@@ -55,7 +55,7 @@ class TransientWriter(Writer):
         self, envelopes: Sequence[Envelope], lifetime_ns: int | None
     ) -> list[tuple[Written, int]]:
         history = self._history
-        sequences = [next(self._transfers.sequences) for _ in envelopes]
+        sequences = range(first := history.end or 1, first + len(envelopes))
         live = [
             Envelope(each.data, each.key, each.headers, META.pack(TAG, history.id, sequence))
             for each, sequence in zip(envelopes, sequences, strict=True)
