@@ -264,6 +264,26 @@ def test_a_burst_is_sent_although_its_thread_never_calls_again(pair):
     assert [int(samples.get(timeout=WAIT_S).data) for _ in range(50)] == list(range(50))
 
 
+def test_the_loop_waits_only_for_a_thread_that_is_working_off_a_large_backlog(pair, monkeypatch):
+    writer, reader = connect(pair, queue_samples_max=3_000)
+    latest = pair[1].reader(NEWS, queue_samples_max=1)
+    writer.wait_matched(2, WAIT_S)
+    pauses = []
+    monkeypatch.setattr(
+        reader._owner.loop, "pause_with", lambda pause: pauses.append(pause.__self__)
+    )
+
+    def send(count):
+        writer.write_many([b"x"] * count)
+        writer.flush(WAIT_S)
+
+    send(2_000)
+    assert pauses == []
+    reader.take(WAIT_S), latest.take(WAIT_S)
+    send(1)
+    assert pauses == [reader._inner]
+
+
 def test_a_script_that_is_interrupted_while_it_writes_loses_nothing():
     script = """
 import signal, sys

@@ -440,25 +440,25 @@ class Domain(TopicDomain):
         else:
             messages = bursts.messages_of(payload, whole.stamp)
             parts = bursts.split(whole, messages, self._lifetime_ns)
-        tracer = self._tracer
+        tracer, missed = self._tracer, 0
         for part, size, samples in parts:
             now = min(self._host.now, part.stamp) if isinstance(part, Sent) else self._host.now
             # A traced timeline never goes back, whatever the loop's readings of the clock did.
             self._traced_at = now = max(now, self._traced_at)
             number, stamp, control = part.number, part.stamp, part.control_bytes
             if isinstance(part, Discarded):
-                self._discarded(part, samples, now)
+                self._discarded(part, now)
+                missed += 0 if part.reason is DiscardReason.DUPLICATE else samples
             elif tracer is not None and isinstance(part, Delivered):
                 tracer.deliver(now, part.source, number, stamp, part.arrived, control, size)
             elif tracer is not None and isinstance(part, Sent):
                 own_ns = self._writing_lifetime_ns
                 tracer.send(now, number, stamp, part.destinations, control, size, own_ns)
+        if missed and not isinstance(whole, Sent):
+            self._missed(whole.source, missed, self._senders.former(whole.source, whole.arrived))
 
-    def _discarded(self, discarded: Discarded, samples: int, now: int) -> None:
+    def _discarded(self, discarded: Discarded, now: int) -> None:
         counters = self._counters
-        if discarded.reason is not DiscardReason.DUPLICATE:
-            former = self._senders.former(discarded.source, discarded.arrived)
-            self._missed(discarded.source, samples, former)
         match discarded.reason:
             case DiscardReason.LATE | DiscardReason.EXPIRED:
                 counters.late += 1

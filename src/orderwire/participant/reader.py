@@ -42,8 +42,10 @@ Counting samples would not do: a flood brings more of them in one turn than any 
 """
 FULL_TURN_S = 0.05
 """The same while the queue is more than half full: what comes meanwhile waits in the kernel."""
-PROGRESS_S = 0.001
+PROGRESS_S = 0.002
 """A blocking participant waits for a thread with such a queue if it takes a sample this often."""
+BACKLOG_SAMPLES, BACKLOG_BYTES = 1_024, 16 << 20
+"""It does not wait for a queue below both sizes, whose owner wants only the latest samples."""
 
 EXPIRY_PAUSE_S = 0.05
 """How often those who wait for an empty queue look whether something in it has expired."""
@@ -143,6 +145,8 @@ class Reader(ReaderBase):
         self._shared = loop if isinstance(loop, SharedLoop) else None
         self._pumping = False
         self._task: asyncio.Task[None] | None = None
+        self._progress = 0
+        """`handed_over` when the loop last waited for the consumer."""
         self._in_thread = in_thread
         self._thread: Thread | None = None
         self._awaits = callback is not None and _is_coroutine_function(callback)
@@ -443,7 +447,8 @@ class Reader(ReaderBase):
     @property
     def crowded(self) -> bool:
         """Internal: whether the queue is more than half full."""
-        return 2 * len(self._queue) > self._limit
+        queued_bytes = self._bytes_in - self._bytes_out
+        return 2 * len(self._queue) > self._limit or 2 * queued_bytes > self._bytes_max
 
     def _notify(self) -> None:
         if self._needs_sweep:
@@ -456,7 +461,7 @@ class Reader(ReaderBase):
         if self._in_thread and self._thread is None:
             self._start_thread()
         self._wake()
-        if self._shared is not None and self.crowded and not self._persistent:
+        if self._shared is not None and self._has_backlog() and not self._persistent:
             self._shared.pause_with(self._wait_for_consumer)
 
     def missed(self, source: str, samples: int, stamp: int, delivered: int) -> None:
@@ -601,11 +606,17 @@ class Reader(ReaderBase):
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
+    def _has_backlog(self) -> bool:
+        large = (
+            len(self._queue) > BACKLOG_SAMPLES or self._bytes_in - self._bytes_out > BACKLOG_BYTES
+        )
+        return large and self.crowded and self._progress != self.counters.handed_over
+
     def _wait_for_consumer(self) -> None:
         """Leave input in the socket, where it slows writers down, while a thread catches up."""
-        until, taken = time.monotonic() + FULL_TURN_S, -1
-        while self.crowded and taken != self.counters.handed_over and time.monotonic() < until:
-            taken = self.counters.handed_over
+        until = time.monotonic() + FULL_TURN_S
+        while self._has_backlog() and time.monotonic() < until:
+            self._progress = self.counters.handed_over
             time.sleep(PROGRESS_S)
 
     def _tell_idle(self) -> None:
