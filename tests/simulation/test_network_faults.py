@@ -361,6 +361,44 @@ def test_a_reader_learns_the_whole_gap_of_an_outage(order, size, burst, fault, c
     assert "not reach" not in caplog.text
 
 
+@pytest.mark.parametrize("size", [64, 5_000, 100_000])
+@pytest.mark.parametrize(
+    ("fault", "value", "recovers"),
+    [("down", True, True), ("down", True, False), ("stalled", True, True), ("loss", 0.9, True)],
+)
+def test_flush_counts_the_samples_that_expired_in_flight(fault, value, recovers, size):
+    link = Link()
+
+    async def scenario(ana, ben):
+        writer, samples = await connect(Topic("t", DeltaCausal(lifetime_ms=50)), ana, ben)
+        await publish(writer, range(21), size, 200, 4)
+        assert await writer.flush() == {}
+        setattr(link, fault, value)
+        await publish(writer, range(21, 61), size, 200, 4)
+        if recovers:
+            setattr(link, fault, 0)
+            await publish(writer, range(61, 81), size, 200, 4)
+        missed = await writer.flush()
+        assert missed.get("ben", 0) == ana.counters.written - len(samples)
+        assert missed or (fault, size) == ("loss", 100_000)  # TCP repairs those
+        assert await writer.flush() == {}
+
+    simulate(scenario, {"ana": Link(), "ben": link})
+
+
+def test_flush_does_not_count_samples_that_were_acknowledged_late():
+    link = Link()
+
+    async def scenario(ana, ben):
+        writer, samples = await connect(Topic("t", DeltaCausal(lifetime_ms=50)), ana, ben)
+        link.loss = 1
+        await publish(writer, range(40), 64, 200, 4)
+        link.loss = 0
+        assert (await writer.flush(), len(samples)) == ({}, 40)
+
+    simulate(scenario, {"ana": link, "ben": Link()})
+
+
 def test_lost_bursts_are_counted_in_samples():
     link, random = Link(loss=0.3, delay_ms=2), Random(1)
 

@@ -329,9 +329,7 @@ class Domain(TopicDomain):
     @property
     def unacknowledged(self) -> str:
         """Describe what `sent` waits for."""
-        lanes = self.channel._lanes.items()
-        waiting = [peer for peer, lane in lanes if lane.outbound.backlog or lane.outbound.unsettled]
-        names = ", ".join(self.members[peer] for peer in waiting)
+        names = ", ".join(self.members[peer] for peer in self.channel.busy_peers)
         return f"{super().unacknowledged} by {names}" if names else super().unacknowledged
 
     def take_losses(self) -> Losses:

@@ -15,6 +15,10 @@ def fuzz(name, options):
 
     with atheris.instrument_imports(include=["orderwire"]):
         target = load(name)
+    from orderwire._compiled import why_interpreted
+
+    if options.compiled and why_interpreted():
+        sys.exit(f"--compiled is impossible: {why_interpreted()}")
     logging.disable()
     corpus = options.output / name
     corpus.mkdir(parents=True, exist_ok=True)
@@ -37,6 +41,11 @@ def main():
     parser.add_argument("--runs", type=int, default=1_000_000)
     parser.add_argument("--memory-mib", type=int, default=512)
     parser.add_argument("--output", type=Path, default=Path("runs/fuzz"))
+    parser.add_argument(
+        "--compiled",
+        action="store_true",
+        help="run the C extensions; they give no coverage, so reuse an interpreted run's --output",
+    )
     parser.add_argument("--child", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if unknown := set(options.targets) - set(TARGETS):
@@ -45,7 +54,7 @@ def main():
         fuzz(options.child, options)
     options.output.mkdir(parents=True, exist_ok=True)
     failed = False
-    environment = {"ORDERWIRE_INTERPRETED": "1"} | os.environ  # extensions give no coverage
+    environment = os.environ | {"ORDERWIRE_INTERPRETED": "" if options.compiled else "1"}
     for name in options.targets:
         log = options.output / f"{name}.log"
         command = [sys.executable, "-m", "fuzzing", *sys.argv[1:], f"--child={name}"]

@@ -10,12 +10,11 @@ from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.frames import COUNT_MAX, LENGTH_BYTES, Range, Way
 from orderwire.aio.pubsub.link import Counters, Lane, Link
-from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX, Packet
-from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered
+from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX
+from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered, Packet
 from orderwire.aio.pubsub.streaming import PDU_BYTES_MAX
 from orderwire.kernel import (
     BufferFullError,
-    Destinations,
     Instant,
     LocalProtocolError,
     MessageTooLargeError,
@@ -95,6 +94,7 @@ class Channel:
         self._counted = False
         """Whether a PDU has held several samples. Multicasts cannot carry those counts."""
         self._endpoint = endpoint
+        self._now = endpoint.clock.now
         self._lanes: dict[ProcessId, Lane] = {}
         self._group: list[bytes] = []
         self._group_bytes = 0
@@ -182,7 +182,9 @@ class Channel:
         """
         lifetime_ns = lifetime_ns or self.lifetime_ns
         least = 0
-        for peer in members_of(Destinations(destinations)):
+        while destinations:
+            peer = ProcessId(destinations.bit_length() - 1)
+            destinations ^= 1 << peer
             lane = self._lanes.get(peer)
             if lane is not None:
                 size = self._burst_bytes(lane, lifetime_ns or NEVER)
@@ -191,9 +193,8 @@ class Channel:
 
     def _burst_bytes(self, lane: Lane, lifetime_ns: int) -> int:
         out, rtt_ns = lane.outbound, lane.link.trip.rtt_ns
-        count = 1
+        count, content = 1, out.fit - segments.EXTRA_BYTES
         if lifetime_ns >= rtt_ns + REPAIRS_MIN * (rtt_ns + out.heartbeat_pause_ns):
-            content = out.fit - segments.EXTRA_BYTES
             datagram = content + segments.HEADER_BYTES + self._endpoint.overhead_bytes
             count = min(SEGMENTS_MAX, min(SEGMENTED_BYTES_MAX, out.flow.burst_bytes()) // datagram)
         return count * content if count > 1 else out.fit - LENGTH_BYTES
@@ -207,6 +208,19 @@ class Channel:
     def peers(self) -> list[ProcessId]:
         """All members that were ever there, ascending."""
         return sorted(self._lanes)
+
+    @property
+    def busy_peers(self) -> list[ProcessId]:
+        """The members for which `drain(empty=True)` waits."""
+        return [
+            peer
+            for peer, lane in self._lanes.items()
+            if self._group
+            or lane.outbound.open
+            or lane.outbound.queue
+            or lane.outbound.stream.queued
+            or lane.outbound.unsettled
+        ]
 
     def counters(self, peer: ProcessId) -> Counters:
         """Return what was counted about this peer."""
@@ -223,8 +237,9 @@ class Channel:
         deadline: Instant | None = None,
         via: Via = Via.DATAGRAM,
         samples: int = 1,
+        at_once: bool = False,
     ) -> None:
-        """Send one PDU of `samples` samples; it goes out when the loop turns, packed with others.
+        """Send one PDU of `samples` samples, `at_once` or packed with others when the loop turns.
 
         Its deadline is the channel's lifetime from now, or the given one if that is earlier; then
         it is packed with others that have one of their own.
@@ -237,40 +252,24 @@ class Channel:
             self._seal_group()
         out = lane.outbound
         size = len(data) + LENGTH_BYTES
-        if via is not Via.DATAGRAM or size > out.fit:
+        if via is not _DATAGRAM or size > out.fit:
             self._send_alone(lane, data, deadline, via, samples)
             return
         if deadline is not out.deadline:
             self._open_until(lane, deadline)
-        opened = out.open
-        if not opened:
-            self._endpoint.schedule(lane)
-        elif out.open_bytes + size > out.fit or len(opened) == COUNT_MAX:
+        if out.open and (out.open_bytes + size > out.fit or len(out.open) == COUNT_MAX):
             self.seal(lane)
             self._check_waiting(lane)
-            opened, out.deadline = out.open, deadline
-            self._endpoint.schedule(lane)
-        opened.append(data)
+            out.deadline = deadline
+        out.open.append(data)
         out.open_bytes += size
         if samples > 1:
             out.open_surplus += samples - 1
             self._counted = True
-
-    def send_now(
-        self, to: ProcessId, data: bytes, deadline: Instant | None, via: Via, samples: int
-    ) -> None:
-        """Like `send`, but do not wait for other PDUs to share the datagram."""
-        lane = self._lanes.get(to) or self._lane(to)
-        link, now = lane.link, self._endpoint.clock.now()
-        plain = deadline is None and via is _DATAGRAM and not self._group
-        if not (plain and link.send_direct(lane, data, samples, now)):
-            self.send(to, data, deadline, via, samples)
-            self.seal(lane)
-            now = self._endpoint.clock.now()
-            link.pump(lane, now)
-        elif samples > 1:
-            self._counted = True
-        self._endpoint.watch(link, now)
+        if at_once:
+            self._transmit(lane)
+        elif len(out.open) == 1:
+            self._endpoint.schedule(lane)
 
     def broadcast(
         self,
@@ -309,12 +308,9 @@ class Channel:
     def flush(self) -> None:
         """Send the PDUs given so far now, instead of in the next event-loop iteration."""
         self.flush_group()
-        now = self._endpoint.clock.now()
         for lane in self._lanes.values():
             if lane.outbound.open or lane.outbound.queue:
-                self.seal(lane)
-                lane.link.pump(lane, now)
-                self._endpoint.watch(lane.link, now)
+                self._transmit(lane)
 
     async def drain(
         self, *, empty: bool = False, waits: Callable[[], bool] | None = None, held: int = 0
@@ -334,7 +330,7 @@ class Channel:
                 self.slow |= 1 << peer
             if empty and out.steady_pause_ns:
                 out.end_steady()
-                lane.link.wake_at = now = self._endpoint.clock.now()
+                lane.link.wake_at = now = self._now()
                 self._endpoint.watch(lane.link, now)
         if not empty and not self.full:
             return
@@ -374,18 +370,30 @@ class Channel:
     def seal(self, lane: Lane) -> None:
         """Pack the open PDUs into a datagram that waits for its turn."""
         out = lane.outbound
+        if out.open:
+            now = self._now()
+            self._pack(lane, now)
+            if out.queue_bytes >= BURST_BYTES and not out.flow.blocked:
+                lane.link.pump(lane, now)
+
+    def _transmit(self, lane: Lane) -> None:
+        now = self._now()
+        if lane.outbound.open:
+            self._pack(lane, now)
+        lane.link.pump(lane, now)
+        self._endpoint.watch(lane.link, now)
+
+    def _pack(self, lane: Lane, now: Instant) -> None:
+        out = lane.outbound
         pdus = out.open
-        if not pdus:
-            return
-        endpoint = self._endpoint
         first = out.next_number
-        told = self._deadline()
+        told = self._deadline(now)
         deadline = told if out.deadline is None else min(told, out.deadline)
         # What is told bounds the copies before these as well, which may live longer.
         way, body, samples = lane.way, b"", len(pdus) + out.open_surplus
         if len(pdus) == 1:
             body = pdus[0]
-            data = frames.single_header(way, first, told, len(body), out.surplus, samples, False)
+            data = frames.single_header(way, first, told, len(body), out.surplus, samples)
         else:
             data = frames.data_datagram(way, first, told, pdus, out.surplus, out.open_surplus)
         out.next_number = first + len(pdus)
@@ -397,8 +405,6 @@ class Channel:
         out.surplus += out.open_surplus
         out.open_surplus = 0
         self._enqueue(lane, packet)
-        if out.queue_bytes >= BURST_BYTES and not out.flow.blocked:
-            lane.link.pump(lane, endpoint.clock.now())
 
     def flush_group(self) -> None:
         """Send the open multicast."""
@@ -466,8 +472,8 @@ class Channel:
             )
         return lane
 
-    def _deadline(self) -> int:
-        return 0 if self.lifetime_ns is None else self._endpoint.clock.now() + self.lifetime_ns
+    def _deadline(self, now: Instant) -> int:
+        return 0 if self.lifetime_ns is None else now + self.lifetime_ns
 
     def _own(self, deadline: Instant) -> Instant:
         if self.lifetime_ns is None:
@@ -487,18 +493,13 @@ class Channel:
             out.deadline = max(out.deadline, deadline)
 
     def _is_busy(self) -> bool:
-        return bool(self._group) or any(
-            out.open or out.queue or out.stream.queued or out.unsettled
-            for out in (lane.outbound for lane in self._lanes.values())
-        )
+        return bool(self.busy_peers)
 
     def _enqueue(self, lane: Lane, packet: Packet) -> None:
         out = lane.outbound
         out.enqueue(packet)
         if packet.streamed or packet.segments > 1:
-            now = self._endpoint.clock.now()
-            lane.link.pump(lane, now)
-            self._endpoint.watch(lane.link, now)
+            self._transmit(lane)
         if out.queue_bytes + out.large_bytes > FULL_BYTES and out.backlog > FULL_BYTES:
             self.full = True
             self.slow |= 1 << lane.link.peer
@@ -540,7 +541,7 @@ class Channel:
         out = lane.outbound
         count = self._segments_of(lane, len(data)) if via is _DATAGRAM else 0
         first = out.next_number
-        told = self._deadline()
+        told = self._deadline(self._now())
         until = told if deadline is None else min(told, self._own(deadline))
         flags = frames.LONG | frames.COUNTED
         head = frames.data_head(lane.way, first, told, 1, flags, out.surplus, samples - 1)
@@ -557,9 +558,9 @@ class Channel:
 
     def _seal_group(self) -> None:
         endpoint = self._endpoint
-        pdus, deadline = self._group, self._deadline()
+        now = self._now()
+        pdus, deadline = self._group, self._deadline(now)
         self._group, self._group_bytes = [], 0
-        now = endpoint.clock.now()
         lanes = list(self._lanes.values())
         together = endpoint.multicasts and all(
             lane.link.has_room()

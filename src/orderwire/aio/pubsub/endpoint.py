@@ -93,7 +93,6 @@ class Endpoint:
             merged=self._merged,
         )
         self.shorten_drain = self._udp.shorten_drain
-        self.postpone_input = self._udp.postpone
         self.call_soon = self._udp.call_soon
         """Schedules an application callback for a message that has just been received."""
         self._group: DatagramSocket | None = None

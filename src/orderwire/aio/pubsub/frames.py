@@ -17,7 +17,8 @@ Another incarnation of either drops it: copies are numbered from 0 between each 
                first u64); in the head `first` is n and `target` 0.
     REPORT     what the reporter knows of the other's copies: all below `first` are settled; of
                those below `last` only the ranges are missing.  Behind the head: window u64,
-               count times (first u64, last u64, n u8, `Range.asked` in n bytes).
+               samples received u64, count times (first u64, last u64, n u8, `Range.asked` in n
+               bytes).
     GONE       count ranges (first u64, last u64, 0 u8) that will never come (again).
     PING, PONG `first` is the pinger's monotonic clock.  Any incarnation answers.
     PROBE      tests the path with a datagram of `last` bytes; PROBED returns `first` and `last`.
@@ -71,7 +72,7 @@ _SESSION = struct.Struct("<Q")
 _SINGLE = struct.Struct(f"{HEAD.format}H")
 _SINGLE_COUNTED = struct.Struct(f"{HEAD.format}QIH")
 _TARGET_AT = 16
-_REPORT = struct.Struct("<Q")
+_REPORT = struct.Struct("<QQ")
 _RANGE = struct.Struct("<QQB")
 _ENTRY = struct.Struct("<HQQ")
 _LENGTHS: dict[int, struct.Struct] = {}
@@ -137,15 +138,14 @@ def data_datagram(
 
 
 def single_header(
-    way: Way, first: int, deadline: int, size: int, before: int, samples: int, poll: bool
+    way: Way, first: int, deadline: int, size: int, before: int, samples: int
 ) -> bytes:
     """Return the bytes before the only PDU, of `size` bytes, in a `data_datagram`."""
     source, session, target, channel = way
-    flags = POLL if poll else 0
     if before or samples > 1:
-        head = (DATA, flags | COUNTED, source, channel, 1, session, target, first, deadline)
+        head = (DATA, COUNTED, source, channel, 1, session, target, first, deadline)
         return _SINGLE_COUNTED.pack(*head, before, samples - 1, size)
-    return _SINGLE.pack(DATA, flags, source, channel, 1, session, target, first, deadline, size)
+    return _SINGLE.pack(DATA, 0, source, channel, 1, session, target, first, deadline, size)
 
 
 def data_head(
@@ -161,7 +161,7 @@ def data_head(
     source, session, target, channel = way
     if before or surplus:
         flags |= COUNTED
-    head = HEAD.pack(Kind.DATA, flags, source, channel, count, session, target, first, deadline)
+    head = HEAD.pack(DATA, flags, source, channel, count, session, target, first, deadline)
     return head + COUNTS.pack(before, surplus) if flags & COUNTED else head
 
 
@@ -302,6 +302,8 @@ class Report(NamedTuple):
     window: int
     """Bytes the reporter can buffer from this sender."""
     missing: list[Range]
+    received: int = 0
+    """Samples that have come in time, in all copies so far."""
 
 
 def report_datagram(way: Way, report: Report) -> bytes:
@@ -318,7 +320,7 @@ def report_datagram(way: Way, report: Report) -> bytes:
     source, session, target, channel = way
     kind, count, settled = Kind.REPORT, len(ranges), report.settled
     head = HEAD.pack(kind, 0, source, channel, count, session, target, settled, seen)
-    return b"".join((head, _REPORT.pack(report.window), *ranges))
+    return b"".join((head, _REPORT.pack(report.window, report.received), *ranges))
 
 
 def _pack_range(each: Range) -> bytes:
@@ -330,13 +332,13 @@ def parse_report(data: memoryview, count: int, settled: int, seen: int) -> Repor
     """Parse what follows the head of a REPORT.  Raises RemoteProtocolError."""
     at = HEAD_BYTES + _REPORT.size
     ranges = _parse_ranges(data, at, count)
-    (window,) = _REPORT.unpack_from(data, HEAD_BYTES)
+    window, received = _REPORT.unpack_from(data, HEAD_BYTES)
     below = settled
     for each in ranges:
         if not below <= each.first <= each.last < seen:
             raise RemoteProtocolError(f"missing range {each} is outside {below} to {seen - 1}")
         below = each.last + 1
-    return Report(settled, seen, window, ranges)
+    return Report(settled, seen, window, ranges, received)
 
 
 def gone_datagram(way: Way, ranges: list[Range]) -> bytes:

@@ -75,7 +75,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         self._lost = lost
         self._restarted = restarted
         self._record = record
-        self._pending: deque[tuple[Effects, Instant | None, int]] = deque()
+        self._pending: deque[tuple[Effects, Instant | None, int, bool]] = deque()
         self._applying = False
         self._loop = asyncio.get_running_loop()
         self._timer = DeadlineTimer(core.next_deadline, clock.now, self._wake)
@@ -90,7 +90,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         """PDUs dropped as a peer's fault, by source."""
         if isinstance(core, Noticing):
             channel.notice_with(lambda data: codec.encode(core.loss_notice(codec.decode(data))))
-        channel.attach(self._on_pdu, self._on_lost, self._timer.rearm, self._on_restarted)
+        channel.attach(self._on_pdu, self._on_lost, self._rearm, self._on_restarted)
 
     def submit(
         self,
@@ -104,7 +104,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
     ) -> None:
         """Give the core a command that holds `samples` messages, by default at the present instant.
 
-        `at_once`: its PDUs are sent during the call, in datagrams of their own.
+        `at_once`: its PDUs are sent during the call, and no loop callback is scheduled for them.
         `lifetime_ns`: for so long what it sends is worth repairing, if less than the channel's.
         Raises LocalProtocolError, also when the channel keeps messages until they have come and is
         full: await `channel.drain()` before the next one.  What was `begun` goes on all the same.
@@ -126,7 +126,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         if lifetime_ns is not None:
             until = Instant(now + lifetime_ns - self._clock.adjustment_ns)
         self._apply(self._core.submit(command, now), until, samples, at_once)
-        self._timer.rearm()
+        self._rearm()
 
     def clock_stepped(self, by_ns: int) -> None:
         """Follow a forward step of the clock.
@@ -149,6 +149,10 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         self._closed = True
         self._timer.close()
         self._channel.detach()
+
+    def _rearm(self) -> None:
+        if self._core.next_deadline() is not None:
+            self._timer.rearm()
 
     def _on_pdu(self, source: ProcessId, data: memoryview, arrived: Instant) -> None:
         self._before_input()
@@ -205,7 +209,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         """
         pending = self._pending
         if self._applying:
-            pending.append((effects, until, samples))
+            pending.append((effects, until, samples, at_once))
             return
         self._applying = True
         channel = self._channel
@@ -217,8 +221,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
                     if isinstance(effect, Send):
                         if effect.pdu is not encoded_pdu:  # one PDU may go to many
                             encoded_pdu, encoded = effect.pdu, self._codec.encode(effect.pdu)
-                        send = channel.send_now if at_once else channel.send
-                        send(effect.to, encoded, until, effect.via, samples)
+                        channel.send(effect.to, encoded, until, effect.via, samples, at_once)
                     elif isinstance(effect, Indicate):
                         try:
                             self._tell(effect.indication)
@@ -232,7 +235,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
                         assert_never(effect)
                 if not pending:
                     return
-                effects, until, samples = pending.popleft()
+                effects, until, samples, at_once = pending.popleft()
         finally:
             self._applying = False
 

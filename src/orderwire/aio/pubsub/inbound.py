@@ -101,6 +101,7 @@ class Inbound:
         "gaps",
         "given_up",
         "notices",
+        "received",
         "reordered_at",
         "surplus",
         "surplus_lost",
@@ -126,6 +127,8 @@ class Inbound:
         """Samples minus PDUs, over all copies below `expected`."""
         self.surplus_lost = 0
         """The same over lost copies, until the link has counted them."""
+        self.received = 0
+        """Samples that came before their deadline."""
         self.unreported_bytes = 0
         self.unreported_datagrams = 0
 

@@ -16,7 +16,8 @@ from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
 from orderwire.aio.pubsub.inbound import Inbound
-from orderwire.aio.pubsub.outbound import HEARTBEAT_PAUSE_MAX_NS, LOSSY_NS, Outbound, Packet
+from orderwire.aio.pubsub.outbound import HEARTBEAT_PAUSE_MAX_NS, LOSSY_NS, Outbound
+from orderwire.aio.pubsub.packet import Packet
 from orderwire.aio.pubsub.roundtrip import RoundTrip
 from orderwire.aio.pubsub.segments import Run
 from orderwire.aio.pubsub.streaming import QUEUED_MAX, Reassembly
@@ -78,6 +79,8 @@ class Counters(msgspec.Struct):
     """Heartbeats sent, in datagrams."""
     lost_samples: int = 0
     """`lost` in samples, the unit of `retransmitted`, `dropped` and `unconfirmed` too."""
+    missed: int = 0
+    """Samples that the peer did not receive in time, or never acknowledged, for any reason."""
 
 
 class Receiver(Protocol):
@@ -186,6 +189,8 @@ class Lane:
 
     def count(self) -> None:
         """Bring the counters up to what the sending half has counted."""
+        self.outbound.count_missed()
+        self.counters.missed = self.outbound.missed
         self.counters.dropped = self.outbound.dropped
         self.counters.unconfirmed = self.outbound.unconfirmed
 
@@ -328,49 +333,8 @@ class Link:
             else:
                 self._wire.datagrams(self.peer, batch)
         if self.wake_at == NEVER and out.settled < out.unsent:
-            self.wake_at = now + max(out.heartbeat_pause_ns, 2 * self.trip.rtt_ns)
-
-    def send_direct(self, lane: Lane, pdu: bytes, samples: int, now: Instant) -> bool:
-        """Send one PDU without queueing it. Return False if it needs the care of `pump`."""
-        out = lane.outbound
-        flow, first = out.flow, out.next_number
-        if (
-            out.open
-            or out.queue
-            or out.stream.queued
-            or not self.peer_session
-            or len(pdu) + frames.LENGTH_BYTES > out.fit
-            or flow.blocked
-            or out.flight_bytes >= flow.window
-            or self.flight_cost >= self.window
-            or self.flight_cost >= self._peer_window
-            or first - out.settled > lane.lead_max
-            or now < flow.send_at
-            or (now < out.lossy_until and _nearly_expired(out, now + 2 * self.trip.fastest_ns))
-            or (now < lane.repairing_until and not out.steady_pause_ns)
-        ):
-            return False
-        deadline = 0 if out.lifetime_ns is None else now + out.lifetime_ns
-        size = frames.HEAD_BYTES + len(pdu)
-        poll = flow.sent(size, first + 1, out.flight_bytes + size, now) or self._fills_window(size)
-        head = frames.single_header(lane.way, first, deadline, len(pdu), out.surplus, samples, poll)
-        self._wire.datagrams(self.peer, [head + pdu])
-        packet = Packet(first, first, deadline, head, False, pdu)
-        packet.samples = samples
-        out.next_number = out.unsent = first + 1
-        out.surplus = out.surplus_sent = out.surplus + samples - 1
-        out.last_deadline = flow.newest = deadline
-        out.in_flight(packet, now)
-        self.flight_cost += packet.cost
-        if lane.notice_credit < NOTICE_BYTES_MAX:
-            lane.notice_credit += size >> 3
-        if now < lane.repairing_until:
-            self.tails.add(lane.channel)
-        if self.wake_at == NEVER:
-            self.wake_at = now + max(
-                out.heartbeat_pause_ns, out.steady_pause_ns, 2 * self.trip.rtt_ns
-            )
-        return True
+            pause_ns = 0 if queue else out.steady_pause_ns
+            self.wake_at = now + max(pause_ns, out.heartbeat_pause_ns, 2 * self.trip.rtt_ns)
 
     def _prefers_stream(self, out: Outbound, packet: Packet, now: Instant) -> bool:
         """Whether segments would flood a slow path. TCP sends them at the path's pace."""
@@ -592,6 +556,8 @@ class Link:
         inbound.unreported_bytes += size
         inbound.unreported_datagrams += 1
         counters.received += len(pdus)
+        if not deadline or arrived <= deadline:
+            inbound.received += len(pdus) + surplus
         lane.receiver.take(self.peer, pdus, arrived)
 
     def _noticed(
@@ -637,7 +603,7 @@ class Link:
         """Take a REPORT."""
         if report.missing:
             lane.outbound.lossy_until = now + LOSSY_NS
-        self._peer_window = max(WINDOW_BYTES_MIN, report.window)
+        self._peer_window = max(WINDOW_BYTES_MIN, min(WINDOW_BYTES_MAX, report.window))
         freed, again, gone = lane.outbound.take_report(report, now, self.trip.fastest_ns)
         self.flight_cost -= freed
         self._grow(freed)
@@ -771,7 +737,8 @@ class Link:
 
     def _report_datagram(self, lane: Lane, missing: list[Range]) -> bytes:
         inbound = lane.inbound
-        report = Report(inbound.settled, inbound.expected, self._receive_window, missing)
+        window = self._receive_window
+        report = Report(inbound.settled, inbound.expected, window, missing, inbound.received)
         return frames.report_datagram(lane.way, report)
 
     def farewell(self) -> None:
@@ -853,11 +820,6 @@ class Link:
                 if at is not None and (due is None or at < due):
                     due = at
         return due
-
-
-def _nearly_expired(out: Outbound, soon: int) -> bool:
-    """Whether the next datagram may need to carry a notice of the previous one."""
-    return bool(out.flight) and 0 < out.flight[-1].deadline < soon
 
 
 def _expiry(out: Outbound, now: Instant) -> int | None:

@@ -58,7 +58,9 @@ class Outbound:
     __slots__ = (
         "_data_at",
         "_interval_ns",
+        "_received",
         "_steady_max_ns",
+        "_unreceived",
         "deadline",
         "dropped",
         "expired_heartbeats",
@@ -74,6 +76,7 @@ class Outbound:
         "last_sent_at",
         "lifetime_ns",
         "lossy_until",
+        "missed",
         "next_number",
         "open",
         "open_bytes",
@@ -130,6 +133,9 @@ class Outbound:
         """Samples that expired or were dropped before they were sent at all."""
         self.unconfirmed = 0
         """Samples that were under way when the peer was given up."""
+        self.missed = 0
+        """Samples that did not reach the peer in time, or that it never acknowledged."""
+        self._received = self._unreceived = 0
         self.heartbeats = 0
         self.expired_heartbeats = 0
         self.last_sent_at = 0
@@ -328,7 +334,15 @@ class Outbound:
         self.flight.clear()
         self.flight_cost = self.flight_bytes = 0
         self.expired_heartbeats = HEARTBEATS_AFTER_EXPIRY_MAX + 1
+        self.count_missed()
         return freed
+
+    def count_missed(self) -> None:
+        """Update `missed`, unless a report on some sample is still expected."""
+        if not self.flight and not self.unsettled:
+            unreceived = self.unsent + self.surplus_sent - self._received
+            self.missed += max(0, unreceived - self._unreceived)
+            self._unreceived = unreceived
 
     def renewed(self) -> "Outbound":
         """Return the sending half for a new incarnation of the peer; this one was abandoned."""
@@ -336,6 +350,7 @@ class Outbound:
         fresh = Outbound(self.lifetime_ns)
         fresh.resize(self.fit)
         fresh.dropped, fresh.unconfirmed = self.dropped, self.unconfirmed
+        fresh.missed = self.missed
         return fresh
 
     def resume(self) -> None:
@@ -352,6 +367,7 @@ class Outbound:
         """
         self.settled = max(self.settled, min(report.settled, self.unsent))
         seen = min(report.seen, self.unsent)
+        self._received = max(self._received, min(report.received, self.unsent + self.surplus_sent))
         self.flow.acknowledged(seen, now)
         missing = report.missing
         # A retransmission needs as long as other datagrams to pass the bottleneck's queue.
@@ -381,6 +397,7 @@ class Outbound:
                 again.append((packet, asked))
         flight.extendleft(reversed(kept))
         self.flight_cost -= freed
+        self.count_missed()
         return freed, again, self._gone(missing, kept)
 
     def _keep_segments(self, packet: Packet, count: int) -> int:
@@ -453,6 +470,7 @@ class Outbound:
         self.heartbeats += 1
         if not self.flight:
             self.expired_heartbeats += 1
+            self.count_missed()
 
 
 def _asked(missing: list[Range], at: int, packet: Packet) -> int:

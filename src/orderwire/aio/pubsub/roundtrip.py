@@ -38,6 +38,7 @@ class RoundTrip:
         "_samples",
         "_silence_ns",
         "_since",
+        "due_at",
         "fastest_ns",
         "rtt_ns",
         "unanswered",
@@ -50,17 +51,17 @@ class RoundTrip:
         """Shortest of the last: what can still be in time is judged by it."""
         self.unanswered = 0
         """Pings sent since the peer was last heard; who hears it sets 0."""
+        self.due_at = FIRST_PING_PAUSE_NS
+        """When the next ping is due, if there is traffic."""
         self._silence_ns = silence_ns
         self._pause_ns = min(PING_PAUSE_NS, silence_ns // SILENT_PINGS)
         self._pinged_at = 0
         self._since = 0
         self._samples: deque[int] = deque(maxlen=RTT_SAMPLES)
 
-    @property
-    def due_at(self) -> int:
-        """When the next ping is due, if there is traffic."""
+    def _schedule(self) -> None:
         is_known = len(self._samples) >= FIRST_SAMPLES
-        return self._pinged_at + (self._pause_ns if is_known else FIRST_PING_PAUSE_NS)
+        self.due_at = self._pinged_at + (self._pause_ns if is_known else FIRST_PING_PAUSE_NS)
 
     def pinged(self, now: Instant) -> None:
         """Note that a ping is sent."""
@@ -68,6 +69,7 @@ class RoundTrip:
             self._since = now
         self.unanswered += 1
         self._pinged_at = now
+        self._schedule()
 
     def measured(self, sample_ns: int) -> None:
         """Take how long a ping and its answer took."""
@@ -75,6 +77,7 @@ class RoundTrip:
             return
         sample_ns = max(RTT_MIN_NS, sample_ns)
         self._samples.append(sample_ns)
+        self._schedule()
         self.fastest_ns = min(self._samples)
         if len(self._samples) <= FIRST_SAMPLES:
             self.rtt_ns = self.fastest_ns

@@ -19,7 +19,7 @@ SEGMENTS_MAX = 255
 _SHAPE = struct.Struct("<IB")
 _SHAPE_AT = HEAD_BYTES + COUNTS.size
 _INDEX_AT = _SHAPE_AT + _SHAPE.size
-HEADER_BYTES = _INDEX_AT + 1
+HEADER_BYTES = _HEADER_BYTES = _INDEX_AT + 1
 EXTRA_BYTES = HEADER_BYTES - _SHAPE_AT
 """By how much a segment's header is longer than that of a DATA datagram."""
 
@@ -48,22 +48,25 @@ class Run:
         if min(end - at, stride) <= HEADER_BYTES:
             raise RemoteProtocolError(f"segment of {min(end - at, stride)} bytes has no content")
         self.before, self.surplus = COUNTS.unpack_from(buffer, at + HEAD_BYTES)
-        size, count = _SHAPE.unpack_from(buffer, at + _SHAPE_AT)
+        self.size, self.count = _SHAPE.unpack_from(buffer, at + _SHAPE_AT)
+        self._read(buffer, at, end, stride)
+
+    def _read(self, buffer: bytes | bytearray, at: int, end: int, stride: int) -> None:
+        size, count = self.size, self.count
         index = buffer[at + _INDEX_AT]
         step = (size + count - 1) // max(1, count)
         if index >= count or size > LARGE_BYTES or step * (count - 1) >= size:
             raise RemoteProtocolError(f"segment {index} of {count}, of a PDU of {size} bytes")
-        self.size, self.count = size, count
         self.first: int = index
         shared = buffer[at : at + _INDEX_AT]
         parts: list[bytes | bytearray] = []
         while index < count:
-            stop = at + HEADER_BYTES + min(step, size - index * step)
+            stop = at + _HEADER_BYTES + min(step, size - index * step)
             if stop > min(end, at + stride):
                 break
             if buffer[at + _INDEX_AT] != index or not buffer.startswith(shared, at):
                 break
-            parts.append(buffer[at + HEADER_BYTES : stop])
+            parts.append(buffer[at + _HEADER_BYTES : stop])
             at += stride
             index += 1
         if not parts:

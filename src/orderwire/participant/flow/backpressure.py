@@ -111,8 +111,7 @@ class Backpressure:
                 for outlet in state.absent_from:
                     self._count_absence(state, outlet)
         for member in self._channel.peers:
-            link = self._channel.counters(member)
-            total = link.dropped + link.unconfirmed
+            total = self._channel.counters(member).missed
             if new := total - self._link_losses.get(member, 0):
                 self._link_losses[member] = total
                 state = self._members.get(member)
