@@ -212,6 +212,10 @@ def test_recovery():
     assert len(list(checker.unconnected(checker.History(story.events)))) == 5
     story.write("a2 b2").read(BOTH, "a2 b2").add("reply", "ana")
     assert list(checker.unconnected(checker.History(story.events))) == []
+    story.add("ended", id="dora")
+    assert list(checker.unconnected(checker.History(story.events))) == [
+        "dora has not been replaced"
+    ]
 
 
 def test_an_unexpected_exception():

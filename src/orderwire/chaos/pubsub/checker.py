@@ -304,6 +304,12 @@ def unconnected(history: History) -> Iterator[str]:
                 for topic in writer["topics"]:
                     if (writer["id"], topic) not in fresh:
                         yield f"{reader['id']} receives nothing from {writer['id']} on {topic}"
+    for endpoints in (history.readers, history.writers):
+        latest = {(each["process"], each["channel"]): each for each in endpoints.values()}
+        for each in latest.values():
+            running = each["durability"] == "volatile" and each["process"] not in history.gone
+            if running and each["id"] in history.ended:
+                yield f"{each['id']} has not been replaced"
     served = {each["process"] for each in history.of["reply"] if each["at"] > healed_at}
     for process in sorted({each["process"] for each in history.of["request"]} - history.gone):
         if process not in served:

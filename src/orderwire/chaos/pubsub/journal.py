@@ -3,6 +3,7 @@
 import json
 import os
 import time
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -12,16 +13,14 @@ class Journal:
 
     def __init__(self, folder: Path, process: str) -> None:
         self.process = process
-        self._path = folder / f"{process}.jsonl"
+        path = folder / f"{process}.jsonl"
+        self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        weakref.finalize(self, os.close, self._file).atexit = False
 
     def record(self, kind: str, **fields: Any) -> None:
         """Append one event. Any thread may call this."""
         event = {"kind": kind, "at": time.monotonic(), "process": self.process, **fields}
-        file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        try:
-            os.write(file, json.dumps(event).encode() + b"\n")
-        finally:
-            os.close(file)
+        os.write(self._file, json.dumps(event).encode() + b"\n")
 
 
 class Journals:

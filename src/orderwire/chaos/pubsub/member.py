@@ -34,13 +34,13 @@ EXIT_REJOIN = 3
 """The participant could not join or was excluded from discovery, so it needs a restart."""
 REFUSED_BYTES = 600_000
 LIFETIME_MS = 500
-_WRITE_PAUSE_S = 0.4
+_WRITE_PAUSE_S = 0.5
 _CALL_TIMEOUT_S = 1.0
 _REPLY_SHARE = 0.04
 """Share of the received samples that trigger a write at once, which builds causal chains."""
 _SAMPLES_PER_KEY = 4
 _SIZES = {0: 80, 1_000: 12, 5_000: 5, 30_000: 2, 100_000: 1}
-_BURSTS = {1: 60, 2: 25, 4: 13, 30: 2}
+_BURSTS = {1: 60, 2: 25, 4: 14, 30: 1}
 _TOTAL_BYTES_MAX = 40_000
 """Larger persistent samples may be replayed out of order around a view change."""
 
@@ -201,7 +201,7 @@ class _Flow:
 
     async def keep_flushing(self) -> None:
         while True:
-            await asyncio.sleep(self._rng.uniform(0.3, 1.0))
+            await asyncio.sleep(self._rng.uniform(0.5, 1.5))
             async with self._writing:
                 source, seq = self.source, self.source.seq
             try:

@@ -167,12 +167,15 @@ async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
 
 async def _exercise(members: Members) -> list[Violation]:
     async def wait(problems: Callable[[], list[str]]) -> list[Violation]:
+        texts: list[str] = []
+
         def solved() -> bool:
             members.revive()
-            return not problems()
+            texts[:] = problems()
+            return not texts
 
         await until(solved, SETTLE_S, _POLL_S)
-        return [Violation("recovery", text) for text in problems()]
+        return [Violation("recovery", text) for text in texts]
 
     def unmatched() -> list[str]:
         for name in MEMBERS:
