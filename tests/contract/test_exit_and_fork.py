@@ -1,5 +1,6 @@
 """What a process that forks, exits or is interrupted does with its open participants."""
 
+import signal
 import subprocess
 import sys
 
@@ -30,6 +31,31 @@ def python(code):
     return done
 
 
+def test_a_child_releases_descriptors_and_leaves_its_parent_working():
+    python("""
+def descriptors():
+    links = {}
+    for name in os.listdir("/proc/self/fd"):
+        if os.path.exists(path := f"/proc/self/fd/{name}"):
+            links[name] = os.readlink(path)
+    return set(links.values()) - {os.devnull}
+
+own = socket.socket()
+before = descriptors()
+domain = f"fork-{os.getpid()}"
+with ow.sync.Participant("ana", domain=domain) as ana:
+    with ow.sync.Participant("ben", domain=domain) as ben:
+        reader, writer = ben.reader(NEWS), ana.writer(NEWS)
+        writer.wait_matched()
+        if os.fork() == 0:
+            assert descriptors() == before, descriptors() ^ before
+            sys.exit(0)
+        assert os.wait()[1] == 0
+        writer.write(b"still here")
+        assert reader.take(60).data == b"still here"
+""")
+
+
 def test_a_worker_flushes_what_its_threads_write_after_it_returned():
     members = free_members("ana", "ben")
     with Participant("ben", members=members) as ben:
@@ -56,3 +82,34 @@ async def main():
 asyncio.run(main())
 """)
     assert "ana was not closed, and its last messages may be lost" in done.stderr
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "start",
+    [
+        "ana.reader(NEWS, callback=stuck); ana.writer(NEWS).write(b''); time.sleep(600)",
+        "ana.responder('job', stuck); ana.request('job', timeout_s=600)",
+    ],
+    ids=["callback", "handler"],
+)
+def test_ctrl_c_ends_a_program_whose_callback_sleeps(start):
+    code = f"""
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)
+
+def stuck(sample):
+    print("stuck", flush=True)
+    time.sleep(600)
+
+with ow.sync.Participant("ana", members=ALONE) as ana:
+    {start}
+"""
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command(code), **pipes) as program:
+        try:
+            assert program.stdout.readline() == "stuck\n"
+            program.send_signal(signal.SIGINT)
+            assert "KeyboardInterrupt" in program.communicate(timeout=WAIT_S)[1]
+        finally:
+            program.kill()
