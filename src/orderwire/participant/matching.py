@@ -129,8 +129,6 @@ class Outlet(OutletState):
         """Readers at all members."""
         self.prefix = encode_varint(number << 1)
         """What a message to this topic begins with."""
-        self.batch_prefix = encode_varint(number << 1 | 1)
-        """The same when it holds several data."""
         self._readers: dict[ProcessId, int] = {}
         """By member; 0 if it is only expected."""
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -186,7 +184,6 @@ class Outlet(OutletState):
         self.unseated = self.destinations.bit_count() < len(self._readers)
         named = name_prefix(self.name, self.durability) if self.expected else b""
         self.prefix = named + encode_varint(self.number << 1)
-        self.batch_prefix = named + encode_varint(self.number << 1 | 1)
         if self.on_change is not None:
             self.on_change()
         for count, waiter in self._waiters:
@@ -541,7 +538,7 @@ class Matching:
             return name, (inbox,)
         declared = Declare(0, name, domain, durability)
         readers = tuple(
-            each for each in self._candidates(name) if self._is_match(each, member, declared)
+            each for each in self.local_readers(name) if self._is_match(each, member, declared)
         )
         return (name, readers) if readers else None
 
@@ -770,7 +767,7 @@ class Matching:
         before = self._unmatch(member, declared)  # it is declared again after a reconnection
         readers = tuple(
             each
-            for each in self._candidates(declared.name)
+            for each in self.local_readers(declared.name)
             if self._accepts(each, member, declared)
         )
         for reader in readers:
@@ -811,7 +808,7 @@ class Matching:
 
     # Matching.
 
-    def _candidates(self, name: str) -> list[Subscriber]:
+    def local_readers(self, name: str) -> list[Subscriber]:
         """Return the readers whose pattern matches a topic, in order of creation."""
         return sorted(self._readers_by_topic.matching(name), key=self._readers.__getitem__)
 

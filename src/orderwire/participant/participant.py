@@ -476,6 +476,10 @@ class Participant(Finding, Requesting):
 
     async def _flush_at_exit(self) -> None:
         # A full close needs worker threads, which an exiting interpreter no longer provides.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LINGER_S):
+                for reader in list(self._readers):
+                    await reader.stopped()
         try:
             await self.flush(LINGER_S)
         except (TimeoutError, LocalProtocolError) as error:

@@ -164,7 +164,7 @@ class Reader(ReaderBase):
     @property
     def matched(self) -> int:
         """Number of matched (member, topic) pairs, including this participant's own topics."""
-        return len(self._domain.matching.matches_of(self))
+        return self._domain.matching.count_matches(self)
 
     @property
     def incompatible(self) -> list[str]:

@@ -108,6 +108,8 @@ class Pattern:
 
     def matches(self, name: str) -> bool:
         """Whether this topic name is meant.  Linear in practice, never exponential."""
+        if name == self.text:
+            return True
         pattern, levels = self._levels, name.split("/")
         at = seen = 0
         star, retry = -1, 0

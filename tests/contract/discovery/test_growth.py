@@ -6,9 +6,10 @@ from contextlib import contextmanager
 
 import pytest
 from discovered import domain, in_a_loop
+from every_order import group
 from loopback import free_members
 
-from orderwire import Fifo, Participant, Topic
+from orderwire import Fifo, Participant, Topic, TransientLocal
 from orderwire.participant.matching import Matching
 
 pytestmark = pytest.mark.network
@@ -65,28 +66,65 @@ async def test_ten_times_the_endpoints_take_ten_times_the_work(shape):
     assert all(more < 15 * less for less, more in zip(small, large, strict=True)), (small, large)
 
 
+async def topics_of_one_reader(count, ana, ben):
+    reader = ben.reader("t/*", order=Fifo(), durability=TransientLocal())
+    for n in range(count):
+        ana.writer(Topic(f"t/{n}", Fifo(), durability=TransientLocal())).write(b"x")
+    await reader.wait_matched(count, WAIT_S)
+
+
+async def keys_of_a_history(count, ana, ben):
+    writer = ana.writer(Topic("t", Fifo(), durability=TransientLocal()))
+    for key in range(count):
+        writer.write(b"x", key=str(key))
+    reader = ben.reader(writer.topic)
+    for _ in range(count):
+        await reader.read(WAIT_S)
+
+
+async def pending_requests(count, ana, ben):
+    async def echo(request):
+        return request.data
+
+    ben.responder("echo", echo)
+    await ana.wait_responders("echo", 1, WAIT_S)
+    await asyncio.gather(*(ana.request("echo", timeout_s=WAIT_S) for _ in range(count)))
+
+
+@pytest.mark.parametrize("use", [topics_of_one_reader, keys_of_a_history, pending_requests])
+@in_a_loop
+async def test_other_work_grows_linearly(use):
+    counts = []
+    for count in (50, 500):
+        async with group() as (_, ana, ben):
+            await ana.matching.wait_known(lambda: [ben.id], WAIT_S)
+            with counted_calls(counts):
+                await use(count, ana, ben)
+    assert counts[1] < 15 * counts[0]
+
+
 def test_ten_times_the_members_take_ten_times_the_work():
     counts = []
     for members in (20, 200):
         names = [str(each) for each in range(members)]
         queue = []
-        group = [
+        matchings = [
             Matching(me, names, "", lambda to, data, me=me, q=queue: q.append((me, to, data)))
             for me in range(members)
         ]
-        outlets = [group[0].declare(f"t/{n}", "fifo") for n in range(10)]
+        outlets = [matchings[0].declare(f"t/{n}", "fifo") for n in range(10)]
         for me in range(1, members):
-            group[me].subscribe("t/*", "fifo")
+            matchings[me].subscribe("t/*", "fifo")
         with counted_calls(counts):
             for me in range(1, members):
-                group[0].connected(me)
-                group[me].connected(0)
+                matchings[0].connected(me)
+                matchings[me].connected(0)
             for source, to, data in queue:
-                group[to].control(source, data)
-            outlets.append(late := group[0].declare("t/late", "fifo"))
+                matchings[to].control(source, data)
+            outlets.append(late := matchings[0].declare("t/late", "fifo"))
             assert late.destinations.bit_count() == members - 1
             for me in range(1, members):
-                group[0].forget(me)
+                matchings[0].forget(me)
         assert not any(each.destinations for each in outlets)
     assert counts[1] < 12 * counts[0]
 

@@ -23,7 +23,7 @@ from orderwire.participant.control import (
     decode,
     encode,
 )
-from orderwire.participant.matching import RETIRED_MAX, Matching, Outlet
+from orderwire.participant.matching import Matching, Outlet
 from orderwire.participant.members import Members
 from orderwire.participant.topics import Pattern
 from orderwire.trace import BackgroundSink, MemorySink
@@ -167,18 +167,19 @@ def test_after_a_broken_stream_all_wants_of_topics_with_seats_are_told() -> None
         assert outlet.destinations == 0
 
 
-def test_the_readers_of_withdrawn_topics_are_kept_for_a_while() -> None:
+def test_the_readers_of_withdrawn_topics_are_kept_for_a_while(monkeypatch) -> None:
+    monkeypatch.setattr("orderwire.participant.matching.RETIRED_MAX", 100)
     network = Network(2)
     ana, ben = network.members
     network.connect(0, 1)
     first, second = Wanting("**"), Wanting("t/1")
     ben.add_reader(first)
     ben.add_reader(second)
-    for number in range(RETIRED_MAX + 1):
+    for number in range(101):
         ana.withdraw(ana.declare(f"t/{number}", "fifo"))
         network.settle()
     routes = ben.routes["fifo"][ProcessId(0)]
-    assert sorted(routes) == list(range(1, RETIRED_MAX + 1))
+    assert sorted(routes) == list(range(1, 101))
     assert routes[1] == ("t/1", (first, second))
     ben.remove_reader(first)
     assert routes == {1: ("t/1", (second,))}
