@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from protocol_harness.two_links import End, Network, meet, pair
 
-from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind
+from orderwire.aio.pubsub.frames import HEAD, Kind, parse_report
 from orderwire.aio.pubsub.link import SILENCE_NS, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN
 from orderwire.aio.pubsub.outbound import HEARTBEATS_AFTER_EXPIRY_MAX
 from orderwire.kernel import Instant, ms, us
@@ -198,9 +198,8 @@ def test_nothing_is_asked_for_or_sent_again_after_its_deadline(lifetime_ms: int)
                 assert at <= last, "sent again after its deadline"
             seen.add(first)
         elif source == 1 and kind_of(data) == Kind.REPORT:
-            asked = any(
-                data[HEAD_BYTES + 8 + 17 * index + 16] for index in range(HEAD.unpack_from(data)[4])
-            )
+            report = parse_report(memoryview(data), HEAD.unpack_from(data)[4], first, last)
+            asked = any(each.asked for each in report.missing)
             assert not asked or at + 2 * DELAY <= latest, "asked for what cannot be in time"
     # A round trip takes 2 ms: with less to live nothing can be repaired, so nothing is tried.
     assert (repairs > 0) is (lifetime_ms == 10)
