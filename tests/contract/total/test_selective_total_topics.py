@@ -268,3 +268,46 @@ async def test_participants_of_another_domain_get_nothing() -> None:
         assert written.members == 1
         assert (await reader.read(60)).data == b"ours"
         assert stranger.read_nowait() is None
+
+
+@in_a_loop
+async def test_consecutive_writes_share_messages_and_keep_their_numbers_and_order() -> None:
+    async with fixed("ana", "ben") as (order, ana, ben):
+        reader, own = ben.reader("*", order=order), ana.reader("b", order=order)
+        writers = [ana.writer(Topic(name, order)) for name in "ab"]
+        for count, writer in enumerate(writers, 1):
+            await writer.wait_matched(count, 60)
+        expected = []
+        for index in range(3_000):
+            writer = writers[index // 100 % 2]
+            data = b"%d" % index + bytes({500: 9_000, 900: 100_000}.get(index, 0))
+            extras = {"key": b"k", "headers": {"h": b"%d" % index}} if index % 3 else {}
+            if index % 700:
+                written = writer.write(data, **extras)
+            else:
+                (written,) = writer.write_many([data], **extras)
+            fields = extras.get("key"), extras.get("headers", {})
+            expected.append((writer.topic.name, data, written.number, written.stamp, *fields))
+        assert ana._domains[order.key]._group.waiting < 100
+        await ana.flush(60)
+        for each, topics in ((reader, "ab"), (own, "b")):
+            wanted = [sample for sample in expected if sample[0] in topics]
+            samples = [await each.read(60) for _ in wanted]
+            assert [
+                (s.topic, s.data, s.number, s.stamp, s.key, dict(s.headers)) for s in samples
+            ] == wanted
+        assert len({sample[2] for sample in expected}) == 3_000
+        assert (ana.counters.written, ben.counters.delivered) == (3_000, 3_000)
+
+
+@in_a_loop
+async def test_a_write_after_drain_is_accepted() -> None:
+    async with fixed("ana", "ben") as (order, ana, ben):
+        ben.reader("t", order=order, callback=lambda _: None)
+        writer = ana.writer(Topic("t", order))
+        await writer.wait_matched(1, 60)
+        for _ in range(3_000):  # three times the send buffer
+            writer.write(bytes(4_000))
+            await writer.drain()
+        await writer.flush(60)
+        await until(lambda: ben.counters.delivered == 3_000)

@@ -12,7 +12,6 @@ from orderwire import Fifo, Participant, Topic
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.pubsub.stream import Hello
 from orderwire.aio.pubsub.version import LEGACY_REFUSAL, WIRE_VERSION, Offer
-from orderwire.participant.total.payload import Greeting, digest, wire_version
 
 pytestmark = pytest.mark.network
 
@@ -85,8 +84,3 @@ async def test_a_listener_of_release_0_1_0_is_recognised(caplog):
     async with server, Participant("ana", members=members):
         assert LEGACY_REFUSAL in await responses.get()
     assert "member ben is refused: it uses wire version 2 (Orderwire 0.1.0)" in caplog.text
-
-
-@pytest.mark.parametrize("version", [2, 3, 4])
-def test_a_total_order_greeting_carries_the_version(version):
-    assert wire_version(Greeting(0, "ana", digest("order", "members", version))) == version

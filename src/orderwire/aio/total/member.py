@@ -115,9 +115,10 @@ class TotalMember:
         """Where it is recorded what this member does."""
         self._loop = asyncio.get_running_loop()
         self._timer = DeadlineTimer(core.next_deadline, self.now, self._settle)
-        self._queue: deque[tuple[int, bytes]] = deque()
+        self._queue: deque[tuple[int, bytes, int]] = deque()
+        """Destinations, payload and number."""
         self._queue_bytes = 0
-        self._number = 0
+        self.next_number = 0
         self._room = asyncio.Event()
         self._room.set()
         self._settling = self._turn = self._closed = False
@@ -150,15 +151,27 @@ class TotalMember:
         """Whether writers are to wait."""
         return not self._room.is_set()
 
+    def can_spare(self, size: int) -> bool:
+        """Whether a message of this size would leave room for another."""
+        limits = self.limits
+        return (
+            not (self._closed or self.is_full)
+            and len(self._queue) + 1 < limits.queue_messages_max
+            and self._queue_bytes + size < limits.queue_bytes_max
+        )
+
     async def room(self) -> None:
         """Wait until there is room for another message."""
         await self._room.wait()
 
-    def write(self, payload: bytes, destinations: int, *, begun: bool = False) -> int:
+    def write(
+        self, payload: bytes, destinations: int, *, begun: bool = False, numbers: int = 1
+    ) -> int:
         """Take a message to these, or EVERYBODY; return its number.  Raises LocalProtocolError.
 
         Without destinations, as all have departed, it has a number and goes nowhere.
-        A part of a write that has `begun` is taken even if the queue is full.
+        A part of a write that has `begun` is taken even if the queue is full. A payload that holds
+        several messages of the layer above takes as many `numbers`.
         """
         if self._closed:
             raise ClosedError("this member has left its group")
@@ -176,9 +189,9 @@ class TotalMember:
                 f"send buffer full ({len(queue)} messages, {self._queue_bytes} bytes); await "
                 "wait_room() and retry"
             )
-        number = self._number
-        self._number = number + 1
-        queue.append((destinations, payload))
+        number = self.next_number
+        self.next_number = number + numbers
+        queue.append((destinations, payload, number))
         self._queue_bytes += size
         if len(queue) >= limits.queue_messages_max or self._queue_bytes >= limits.queue_bytes_max:
             self._room.clear()
@@ -272,14 +285,14 @@ class TotalMember:
         """Make packs of what waits, as long as the window takes them."""
         core, limits = self.core, self.limits
         queue = self._queue  # No view is installed while the core takes a message.
-        first = self._number - len(queue)
         while queue and core.may_send():
-            asked, payload = queue.popleft()
+            asked, payload, first = queue.popleft()
             size = len(payload)
             pack = [payload]
             while (
                 queue
                 and queue[0][0] == asked
+                and queue[0][2] == first + len(pack)
                 and size + len(queue[0][1]) <= limits.pack_bytes
                 and len(pack) < PACK_MESSAGES_MAX
             ):
@@ -298,9 +311,11 @@ class TotalMember:
             if self.trace is not None:
                 self.trace.sent(first, [*map(len, pack)], mask, now)
             self._apply(effects)
-            first += len(pack)
         core.await_window(bool(queue), self.now())
-        if not self._room.is_set() and len(queue) * 2 <= limits.queue_messages_max:
+        if (
+            len(queue) * 2 <= limits.queue_messages_max
+            and self._queue_bytes * 2 <= limits.queue_bytes_max
+        ):
             self._room.set()
 
     def _apply(self, effects: Effects) -> None:
@@ -340,8 +355,8 @@ class TotalMember:
         departed = sum(1 << process for process in installed.departed)
         if departed:
             self._queue = deque(
-                (mask if mask == EVERYBODY else mask & ~departed, payload)
-                for mask, payload in self._queue
+                (mask if mask == EVERYBODY else mask & ~departed, payload, number)
+                for mask, payload, number in self._queue
             )
 
 

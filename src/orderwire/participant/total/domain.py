@@ -16,7 +16,6 @@ import msgspec
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.pubsub.version import WIRE_VERSION, refusal
 from orderwire.aio.total.member import EVERYBODY, TotalMessage
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.kernel import (
@@ -32,8 +31,10 @@ from orderwire.kernel import (
     RemoteProtocolError,
     members_of,
 )
+from orderwire.ordering.pdu import Delivered
 from orderwire.ordering.total.pdu import Member
-from orderwire.participant.bursts.receiving import samples_of
+from orderwire.participant.bursts.receiving import Delivery, samples_of
+from orderwire.participant.bursts.sending import count_written
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE, Subscribe
 from orderwire.participant.envelopes import Envelope, pack_envelopes
 from orderwire.participant.matching import Matching, Outlet
@@ -42,19 +43,21 @@ from orderwire.participant.persistent.agreed import HANDOVER_TOPIC, AgreedOrder
 from orderwire.participant.persistent.meta import decode_meta
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.reader import TURN_S, Reader
-from orderwire.participant.samples import Counters, MemberChange, Written, add_rejected
+from orderwire.participant.samples import Counters, MemberChange, Sample, Written, add_rejected
 from orderwire.participant.topic_domain import TopicDomain
+from orderwire.participant.total.bursts import OpenBurst
 from orderwire.participant.total.fragments import Defragmenter, fragment_count, fragments
 from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.interests import Interests
 from orderwire.participant.total.payload import (
+    BURST,
     Greeting,
     decode,
+    decode_burst,
     digest,
     encode_greeting,
     encode_stamp,
     head,
-    wire_version,
 )
 from orderwire.participant.total.seats import Seats
 from orderwire.participant.total.settings import TotalGroupSettings
@@ -69,7 +72,7 @@ _LOG = logging.getLogger(__name__)
 
 HOLD_PAUSE_S = 0.002
 """How often it is looked whether a full reader has room again."""
-BATCH_BYTES = 4_096
+BATCH_BYTES = 16_000
 """Several data travel in messages of this size at most."""
 ROUTES_MAX = 4_096
 """Topics whose readers are remembered."""
@@ -153,6 +156,9 @@ class TotalDomain(TopicDomain):
         self._backlog: list[bytes] = []
         self._backlog_bytes = self._backlog_parts = 0
         self._defragmenter = Defragmenter()
+        self._burst = OpenBurst()
+        self._full: set[Reader] = set()
+        """The readers that applied backpressure when they were last given samples."""
         self._loop = asyncio.get_running_loop()
         matching.seat(self.key, frozenset())
         self._running = self._loop.create_task(self._run())
@@ -231,8 +237,9 @@ class TotalDomain(TopicDomain):
                 for each in self._view
             ):
                 self.agreed.finish_joining(group.me)
-            while any(reader.holds for reader in self.readers):
+            while self._full:
                 await asyncio.sleep(HOLD_PAUSE_S)
+                self._full = {each for each in self._full if each.holds}
             if self._loop.time() > turn_ends:
                 await asyncio.sleep(0)
                 turn_ends = self._loop.time() + TURN_S
@@ -289,6 +296,7 @@ class TotalDomain(TopicDomain):
         opened = tuple(each for each in changes.values() if each is not None)
         closed = tuple(token for token, each in changes.items() if each is None)
         greeting = Greeting(self._me, self._place.name, self._digest, opened, closed)
+        self._burst.seal()
         with contextlib.suppress(MembershipLostError, ClosedError):
             if members := self._seats.greeted_among(group.view.members):
                 group.write_parts(fragments(encode_greeting(greeting)), members)
@@ -321,9 +329,10 @@ class TotalDomain(TopicDomain):
         handover: list[bytes],
     ) -> None:
         """Say to these who we are; only then they are written to."""
+        self._burst.seal()
         try:
             for payload in handover:
-                await group.write(payload, joined)
+                group.write_parts([payload], joined)
             group.write_parts(fragments(self._own_greeting()), [each.process for each in members])
         except LocalProtocolError:
             return  # We are out.
@@ -370,6 +379,15 @@ class TotalDomain(TopicDomain):
         if to is None:
             return []
         group, mask = to
+        first = envelopes[0]
+        # A trace records the group's messages, so traced writes stay apart.
+        if group is not None and len(envelopes) == 1 and first.meta is None and not self._trace:
+            written = self._burst.add(group, mask, outlet.name, first, self.clock.now())
+            if written is not None:
+                outlet.samples += 1
+                count_written(self._counters, 1, written.members, len(first.data))
+                return [(written, 1)]
+        self._burst.seal()
         messages = pack_envelopes(envelopes, BATCH_BYTES)
         self._require_room(group, outlet, len(messages), sum(len(each[0]) for each in messages))
         outlet.samples += len(envelopes)
@@ -453,10 +471,7 @@ class TotalDomain(TopicDomain):
             self._backlog_parts += fragment_count(payload)
             number = self._backlog_parts  # the greeting will be message 0
         copies = len(self._view) if mask == EVERYBODY else mask.bit_count()
-        counters = self._counters
-        counters.written += 1
-        counters.copies += copies
-        counters.payload_bytes += data_bytes
+        count_written(self._counters, 1, copies, data_bytes)
         return Written(number, stamp, copies)
 
     async def drain(self, outlet: Outlet | None = None) -> None:
@@ -478,6 +493,7 @@ class TotalDomain(TopicDomain):
         if self.lost:
             raise MembershipLostError(self.lost)
         if self._group is not None:
+            self._burst.seal()
             try:
                 await self._group.sent()
             except MembershipLostError:
@@ -499,6 +515,7 @@ class TotalDomain(TopicDomain):
     def forget_reader(self, reader: Reader) -> None:
         """This reader was closed."""
         self._routes.clear()
+        self._full.discard(reader)
         super().forget_reader(reader)
         if (subscribe := self._announced.pop(reader, None)) is not None:
             self._unannounced[subscribe.token] = None
@@ -509,6 +526,9 @@ class TotalDomain(TopicDomain):
         try:
             payload = self._defragmenter.add(source, message.payload)
             if payload is None:
+                return
+            if payload.startswith(BURST):
+                self._take_burst(message, source == group.me, *decode_burst(payload))
                 return
             said = decode(payload)
         except RemoteProtocolError:
@@ -542,10 +562,36 @@ class TotalDomain(TopicDomain):
         meta = samples[0].meta
         offered = VOLATILE if meta is None else TRANSIENT_LOCAL if meta[:1] == TAG else PERSISTENT
         for reader in readers:
-            if reader.durability == PERSISTENT and not self.agreed.complete:
-                continue  # the causes are not known yet, so it gets these from the log
-            if reader.durability <= offered or self.matching.accepts_volatile:
-                reader.put(samples)
+            self._put(reader, samples, offered)
+
+    def _take_burst(self, message: TotalMessage, own: bool, stamp: Instant, burst: bytes) -> None:
+        """Deliver the writes of an `OpenBurst`.  Raises RemoteProtocolError."""
+        source, counters = message.source, self._counters
+        seat = self._seats.at(source)
+
+        def route(_: int, topic: str, *__: int) -> tuple[str, Sequence[Reader]] | None:
+            if seat is None:
+                return None
+            if not allows(self._identities[source].publish, topic):
+                counters.malformed += 1
+                return None
+            return topic, self._readers_of(topic, own)
+
+        now = Instant(max(self.clock.now(), stamp))
+        whole = Delivered(source, message.number, stamp, now, burst, message.destinations, 0)
+        delivery = Delivery(whole, seat.name if seat else "", now, None, 0, lambda _: None, route)
+        counters.delivered += delivery.delivered
+        counters.unclaimed += delivery.unclaimed
+        for reader, samples in delivery.samples.items():
+            self._put(reader, samples, VOLATILE)
+
+    def _put(self, reader: Reader, samples: Sequence[Sample], offered: int) -> None:
+        if reader.durability == PERSISTENT and not self.agreed.complete:
+            return  # the causes are not known yet, so it gets these from the log
+        if reader.durability <= offered or self.matching.accepts_volatile:
+            reader.put(samples)
+            if reader.holds:
+                self._full.add(reader)
 
     def _count_durable(self, envelopes: Sequence[Envelope]) -> bool:
         """Give durable samples their position in the local histories; return whether they are."""
@@ -576,9 +622,6 @@ class TotalDomain(TopicDomain):
         if greeting.group != self._digest:
             if source not in self._strangers:
                 self._strangers.add(source)
-                if wire_version(greeting) != WIRE_VERSION:
-                    _LOG.error("%s", refusal(repr(greeting.name), wire_version(greeting)))
-                    return
                 _LOG.error(
                     "ignoring %r in group %r: it belongs to another set of participants or uses "
                     "another order. Give unrelated groups different names",
@@ -627,6 +670,7 @@ class TotalDomain(TopicDomain):
     async def close(self, linger_s: float) -> None:
         """Leave the group when all that was written has come, after so long at most."""
         self._leaving = True
+        self._burst.seal()
         if self._backlog:
             self.lost = f"{self._place.name!r} closed before it joined group {self.order.group!r}"
             self._drop_backlog()

@@ -393,6 +393,15 @@ class TotalGroup:
         return self._member.waiting
 
     @property
+    def next_number(self) -> int:
+        """Internal: the sequence number of this member's next message."""
+        return self._member.next_number
+
+    def can_spare(self, size: int) -> bool:
+        """Internal: whether a message of this size would leave space in the send buffer."""
+        return self._member.can_spare(size)
+
+    @property
     def room(self) -> int:
         """Free message slots in the send buffer. Large messages may reach its byte limit first."""
         limits = self._member.limits
@@ -447,12 +456,14 @@ class TotalGroup:
             payload = bytes(payload)
         return self._member.write(payload, self._mask(destinations))
 
-    def write_parts(self, parts: Iterable[bytes], destinations: Iterable[int] | int | None) -> int:
+    def write_parts(
+        self, parts: Iterable[bytes], destinations: Iterable[int] | int | None, numbers: int = 1
+    ) -> int:
         """Internal: queue messages regardless of buffer space; return the last one's number."""
         self._check()
         mask = self._mask(destinations)
         for part in parts:
-            number = self._member.write(part, mask, begun=True)
+            number = self._member.write(part, mask, begun=True, numbers=numbers)
         return number
 
     async def wait_room(self) -> None:

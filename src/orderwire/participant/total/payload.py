@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from orderwire.aio.pubsub.version import LEGACY_VERSION, WIRE_VERSION
 from orderwire.kernel import (
     Instant,
     MessageTooLargeError,
@@ -33,6 +32,9 @@ from orderwire.participant.topics import NAME_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 47_000
 """Largest data of one message: its datagram is not larger than UDP allows."""
+
+BURST = b"\x05**"
+"""The head of several writes (see `bursts`): that of an invalid topic name."""
 
 _STAMP = struct.Struct("<q")
 
@@ -64,15 +66,9 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Greeting)
 
 
-def digest(order: str, participants: str, version: int = WIRE_VERSION) -> bytes:
+def digest(order: str, participants: str) -> bytes:
     """Return what greets with the same are told apart from others by."""
-    hashed = blake2b(f"{order}\n{participants}".encode(), digest_size=8).digest()
-    return hashed if version == LEGACY_VERSION else hashed + bytes((version,))
-
-
-def wire_version(greeting: Greeting) -> int:
-    """Return the wire version of the member that sent a greeting."""
-    return greeting.group[8] if len(greeting.group) > 8 else LEGACY_VERSION
+    return blake2b(f"{order}\n{participants}".encode(), digest_size=8).digest()
 
 
 def encode_greeting(greeting: Greeting) -> bytes:
@@ -90,6 +86,13 @@ def head(topic: str, *, several: bool) -> bytes:
 def encode_stamp(stamp: Instant) -> bytes:
     """Return the instant's bytes, which stand behind the head."""
     return _STAMP.pack(stamp)
+
+
+def decode_burst(payload: bytes) -> tuple[Instant, bytes]:
+    """Return the timestamp and the burst that follow `BURST`.  Raises RemoteProtocolError."""
+    if len(payload) < len(BURST) + _STAMP.size:
+        raise RemoteProtocolError(f"truncated burst of {len(payload)} bytes")
+    return _STAMP.unpack_from(payload, len(BURST))[0], payload[len(BURST) + _STAMP.size :]
 
 
 def require_size(data_bytes: int) -> None:
