@@ -37,6 +37,8 @@ class Batch:
         self._next = 1
         self._pdus: list[bytes] = []
         self._bytes = 0
+        self.overflowing = False
+        """While `send` runs: whether another datagram will follow."""
         self._last: list[bytes] = []
         """What the last datagram carried for the first time, if it is to be repeated."""
         self.last_datagram = b""
@@ -54,7 +56,9 @@ class Batch:
         """Put a PDU behind the others; what does not fit with it is sent."""
         size = len(pdu)
         if self._pdus and (self._bytes + size > self._limit or len(self._pdus) >= BATCH_PDUS_MAX):
+            self.overflowing = True
             self.flush()
+            self.overflowing = False
         self._pdus.append(pdu)
         self._bytes += size
         self._next += 1

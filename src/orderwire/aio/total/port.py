@@ -116,7 +116,7 @@ class _Connection:
         self.keys: set[Hashable] = set()
 
     def _send(self, datagram: bytes) -> None:
-        self.endpoint.pdus.send(RELAY_ID, datagram)
+        self.endpoint.pdus.send(RELAY_ID, datagram, at_once=not self.up.overflowing)
         if self.up.last_datagram:
             self.repeater.sent()
 
@@ -271,7 +271,6 @@ class ChannelPort:
         """Send what waits."""
         if (connection := self._connection) is not None:
             connection.up.flush()
-            connection.endpoint.pdus.flush()
 
     def close(self) -> None:
         """Send what waits and close the sockets; `closed` waits for that."""

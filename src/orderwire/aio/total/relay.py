@@ -423,7 +423,6 @@ class ChannelRelay:
 
     def _flush(self) -> None:
         self._batch.flush()
-        self._endpoint.pdus.flush()
 
     def _send_all(self, datagram: bytes) -> None:
         self.counters["datagrams"] += 1
@@ -438,9 +437,11 @@ class ChannelRelay:
         multicasts = self.settings.multicast is not None and not self.present & ~whole
         if multicasts and channel.peers == sorted(members):  # a broadcast also goes to former peers
             channel.broadcast(datagram)
+            channel.flush()
         else:
             for peer in members:
-                channel.send(peer, datagram if whole >> peer & 1 else _cut(datagram, pdus, peer))
+                data = datagram if whole >> peer & 1 else _cut(datagram, pdus, peer)
+                channel.send(peer, data, at_once=not self._batch.overflowing)
         if self.settings.repeats and self._batch.last_datagram:
             self._repeater.sent()
 

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
@@ -642,7 +642,10 @@ class TotalDomain(TopicDomain):
     def _readers_of(self, topic: str, own: bool) -> tuple[Reader, ...]:
         readers = self._routes.get((topic, own))
         if readers is None:
-            readers = tuple(each for each in self.readers if each.wants(topic, own=own))
+            local = cast(list[Reader], self.matching.local_readers(topic))
+            readers = tuple(
+                each for each in local if each in self.readers and each.wants(topic, own=own)
+            )
             if not self.matching.may_read(self._me, topic):
                 readers = ()
             if len(self._routes) >= ROUTES_MAX:
