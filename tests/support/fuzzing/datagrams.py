@@ -28,7 +28,7 @@ class Offline(Endpoint):
     def __init__(self, link):
         self.me, self.session = 0, WAY.target
         self._by_address, self._channels = {"peer": link}, {0: Ignoring()}
-        self._touched, self._paths = {}, {}
+        self._touched, self._paths, self.connections = {}, {}, Ignoring()
 
 
 def seeds():

@@ -1,7 +1,6 @@
 """The streams between one member and the others: who is who, dialling, control messages."""
 
 import asyncio
-import contextlib
 import errno
 import logging
 from collections import deque
@@ -105,6 +104,7 @@ class Connections:
         self._anonymous: dict[Stream, asyncio.TimerHandle] = {}
         self._waiting: dict[ProcessId, deque[bytes]] = {}
         self._dialling: dict[ProcessId, asyncio.Task[None]] = {}
+        self._redials: dict[ProcessId, asyncio.TimerHandle] = {}
         self._refused: dict[ProcessId, int] = {}
         """How often in a row a member has closed before it said hello: it may not know us yet."""
         self._keyed: dict[Address, ProcessId] = {}
@@ -197,27 +197,31 @@ class Connections:
             return stream
         return TlsLayer(stream, self.credentials, server=dialled is None)
 
-    def _dial(self, peer: ProcessId) -> None:
+    def dial_now(self, peer: ProcessId) -> None:
+        """End the pause before the next attempt, because this member runs and knows us."""
+        if peer in self._redials and peer not in self._dialling and peer not in self.incompatible:
+            self._dial(peer)
+
+    def _dial(self, peer: ProcessId, attempt: int = 0) -> None:
+        if (timer := self._redials.pop(peer, None)) is not None:
+            timer.cancel()
         known = peer in self._addresses
         if self._me < peer and known and peer not in self._dialling and not self._closing:
-            self._dialling[peer] = self._loop.create_task(self._connect(peer))
+            self._dialling[peer] = self._loop.create_task(self._connect(peer, attempt))
 
-    async def _connect(self, peer: ProcessId) -> None:
+    def _dial_later(self, peer: ProcessId, pause_s: float, attempt: int = 0) -> None:
+        if peer not in self._redials:
+            self._redials[peer] = self._loop.call_later(pause_s, self._dial, peer, attempt)
+
+    async def _connect(self, peer: ProcessId, attempt: int) -> None:
         host, port = self._addresses[peer]
-        attempt = 0
         try:
-            while True:
-                with contextlib.suppress(OSError, TimeoutError):
-                    async with asyncio.timeout(_CONNECT_WAIT_S):
-                        await self._loop.create_connection(
-                            partial(self.protocol, peer),
-                            host,
-                            port,
-                            local_addr=self._local,
-                        )
-                    return
-                await asyncio.sleep(_pause_s(attempt))
-                attempt += 1
+            async with asyncio.timeout(_CONNECT_WAIT_S):
+                await self._loop.create_connection(
+                    partial(self.protocol, peer), host, port, local_addr=self._local
+                )
+        except (OSError, TimeoutError):
+            self._dial_later(peer, _pause_s(attempt), attempt + 1)
         finally:
             if self._dialling.get(peer) is asyncio.current_task():
                 del self._dialling[peer]
@@ -373,7 +377,7 @@ class Connections:
                 refused = self._refused.get(peer, 0)
                 self._refused[peer] = refused + 1
                 pause_s = 0 if self._probes_legacy(peer) else _pause_s(refused)
-                self._loop.call_later(pause_s, self._dial, peer)
+                self._dial_later(peer, pause_s)
             return
         peer = ProcessId(stream.peer)
         if stream.failed is not None:

@@ -539,6 +539,7 @@ class Endpoint:
             return
         if kind == Kind.PING:
             link.answer(first)
+            self.connections.dial_now(link.peer)
             return
         if kind == Kind.PONG:
             link.pong(first)

@@ -362,6 +362,26 @@ def test_a_member_that_leaves_and_returns_is_met_afresh(loop: str) -> None:
     run(test(), loop)
 
 
+@pytest.mark.parametrize("listens", [True, False])
+def test_a_ping_ends_the_pause_before_the_next_dial(listens, monkeypatch) -> None:
+    monkeypatch.setattr("orderwire.aio.pubsub.connections._CONNECT_PAUSES_S", (3_600,))
+
+    async def test() -> None:
+        two = await Endpoint.open(B, {B: ("127.0.0.1", 0)})
+        if not listens:
+            await two.close()
+        one = await Endpoint.open(A, {A: ("127.0.0.1", 0), B: two.address})
+        await until(lambda: B in one.connections._redials, "the first attempt has failed")
+        if not listens:
+            two = await Endpoint.open(B, {B: two.address})
+        await two.add_peer(A, one.address)
+        await until(lambda: one.is_connected(B), "they have met")
+        await one.close()
+        await two.close()
+
+    run(test())
+
+
 def test_a_channel_that_opens_late_gets_what_was_kept_for_it() -> None:
     async def test() -> None:
         async with endpoints(2) as (one, two):
