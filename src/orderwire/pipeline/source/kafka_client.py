@@ -138,18 +138,24 @@ class KafkaClient:
 
     def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
         """Return the ids of the topics that exist and have one."""
-        if not (names := list(topics)):
-            return {}
-        self._admin = admin = self._admin or AdminClient({"log_level": 0, **self._given})
-        futures = admin.describe_topics(TopicCollection(names), request_timeout=REQUEST_SECONDS_MAX)
-        found = {}
-        for topic, future in futures.items():
-            try:
-                found[topic] = spelled_id(str(future.result().topic_id))
-            except KafkaException as error:
-                failure = metadata_error(topic, self._servers, error.args[0])
-                if not isinstance(failure, UnknownTopicError):
-                    raise failure from None
+        left, found = list(topics), {}
+        deadline = time.monotonic() + REQUEST_SECONDS_MAX
+        while left:
+            self._admin = admin = self._admin or AdminClient({"log_level": 0, **self._given})
+            request, left = TopicCollection(left), []
+            futures = admin.describe_topics(request, request_timeout=REQUEST_SECONDS_MAX)
+            for topic, future in futures.items():
+                try:
+                    found[topic] = spelled_id(str(future.result().topic_id))
+                except KafkaException as error:
+                    failure = metadata_error(topic, self._servers, error.args[0])
+                    if isinstance(failure, UnknownTopicError):
+                        continue
+                    if isinstance(failure, TopicAccessError) or time.monotonic() >= deadline:
+                        raise failure from None
+                    left.append(topic)  # a broker has failed, or a leader is being elected
+            if left:
+                time.sleep(MOVED_PAUSE_SECONDS)
         return {topic: spelled for topic, spelled in found.items() if spelled}
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
