@@ -59,6 +59,8 @@ SESSION_NS = 4 * NS_PER_S
 """A process that is silent for so long is no member any more."""
 LEAVE_S = 2.0
 """Timeout for recording a clean leave. Without the record, the member counts as failed."""
+NEEDED_SESSIONS = 15
+"""An unresponsive member that a majority needs is awaited for this many session timeouts."""
 _EXPELLED: Epoch = (1 << 62, 0)
 """Recorded as an expelled member's last epoch, so that it counts as failed for a majority."""
 _FAILED = (ZookeeperUnavailable, ZookeeperRefused, ZnodeFailure)
@@ -159,6 +161,7 @@ class GroupViews(_Registered):
         self._state = ZnodeFolder(self.scope, f"{self.path}/state", self._changed)
         self._proposing: asyncio.Task[None] | None = None
         self._expelling: set[Member] = set()
+        self._awaited: set[Member] = set()
 
     async def enter(self) -> Member:
         """Enter this process under the lowest id that is free; return id and incarnation.
@@ -239,17 +242,31 @@ class GroupViews(_Registered):
         """
         if silent_ns < self._grace_s * NS_PER_S or not self.scope.usable:
             return
-        entrant = self.alive().get(ProcessId(process))
-        if entrant is not None and entrant.member in set(self.view.members) - self._expelling:
+        others = {key: e for key, e in self.alive().items() if e.member not in self._expelling}
+        entrant = others.pop(ProcessId(process), None)
+        if entrant is None or entrant.member not in self.view.members:
+            return
+        patience_s = NEEDED_SESSIONS * self._grace_s
+        needed = without_majority(self.view, others, self._left()) is not None
+        if not needed or silent_ns >= patience_s * NS_PER_S:
             self._expelling.add(entrant.member)
-            self.scope.spawn(self._expel(entrant.member))
+            self.scope.spawn(self._expel(entrant.member, silent_ns))
+        elif entrant.member not in self._awaited:
+            self._awaited.add(entrant.member)
+            _LOG.warning(
+                "member %d of group %r is unresponsive and blocks the group, which has no majority "
+                "without it; waiting up to %g s",
+                process,
+                self._group,
+                patience_s,
+            )
 
-    async def _expel(self, member: Member) -> None:
+    async def _expel(self, member: Member, silent_ns: int) -> None:
         _LOG.warning(
-            "removing member %d from group %r: it has not responded for %g s",
+            "removing member %d from group %r: it has not responded for %.1f s",
             member.process,
             self._group,
-            self._grace_s,
+            silent_ns / NS_PER_S,
         )
         try:
             await self._record_leaver(member, _EXPELLED)
@@ -349,6 +366,8 @@ class GroupViews(_Registered):
                 return
             if view.number > self.view.number:
                 self.view = view
+                self._expelling.intersection_update(view.members)
+                self._awaited.clear()
                 self._told(view)
         if not self.scope.live:
             return
