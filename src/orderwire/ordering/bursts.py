@@ -1,36 +1,40 @@
-"""Bursts: consecutive messages of one sender to the same destinations, ordered as one PDU.
+"""Bursts: consecutive messages of one sender, ordered as one PDU.
 
 Every payload of a participant is a burst, and a lone message is a burst of one. Integers are
 varints.
 
     table size      in bytes
     age             nanoseconds from the first message's timestamp to the PDU's
-    table           per sample: flags; nanoseconds since the previous message, unless the sample is
-                    the first or has the flag SHARED; the size of each field that it has
+    table           per sample: flags; if flagged, how many messages were left out before it;
+                    nanoseconds since the previous message, unless the sample is the first or has
+                    the flag SHARED; the size of each field that it has
     fields          per sample: topic, key, headers and metadata where flagged, then the data
 
 A sample without a topic has that of the previous one. A SHARED sample belongs to the previous
-sample's message, and has its number and timestamp.
+sample's message, and has its number and timestamp. If the messages have different destinations, the
+PDU is addressed to all of them, and each member's copy leaves out the messages for the others.
 
 The PDU has the number of the first message, and the timestamp of the last one rounded up to a
 tick. Messages written within one tick are a nanosecond apart, so timestamps stay unique without
 running ahead of the clock. The core must get no other input while a burst is being built.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
-from orderwire.kernel import Instant, RemoteProtocolError
+from orderwire.kernel import Destinations, Instant, ProcessId, RemoteProtocolError, members_of
 from orderwire.ordering.pdu import Delivered, Discarded, DiscardReason, Sent
 
 BURST_SAMPLES_MAX = _SAMPLES_MAX = 4_096
 
-_TOPIC, _KEY, _HEADERS, _META, _SHARED = 1, 2, 4, 8, 16
+_TOPIC, _KEY, _HEADERS, _META, _SHARED, _SKIPS = 1, 2, 4, 8, 16, 32
 _RESERVED_BYTES = 28
 """Upper bound of the table size, the age and one table entry."""
 _FRONT_BYTES = 1 << 17
 """The table lies within this many bytes."""
 
 Indication = Sent | Delivered | Discarded
+Message = tuple[int, int, list[bytes]]
+"""Its index in the burst, its timestamp, and the data of its samples."""
 
 
 class BurstBuilder:
@@ -45,7 +49,7 @@ class BurstBuilder:
         self.stamp = 0
         """Timestamp of the latest message; after `finish`, that of the PDU."""
         self._tick_ns = tick_ns
-        self._first_stamp = self._room = 0
+        self._first_stamp = self._room = self._bytes_max = 0
         self._topic = b""
         self._table = bytearray()
         self._parts: list[bytes] = []
@@ -55,8 +59,14 @@ class BurstBuilder:
         self.first_number = number
         self.stamp = self._first_stamp = stamp
         self.count = self.samples = self.data_bytes = 0
-        self._room = bytes_max - _RESERVED_BYTES
+        self._bytes_max, self._room = bytes_max, bytes_max - _RESERVED_BYTES
         self._topic, self._table, self._parts = b"", bytearray(), [b""]
+
+    def limit(self, bytes_max: int) -> None:
+        """Lower the size that `start` allowed."""
+        if bytes_max < self._bytes_max:
+            self._room -= self._bytes_max - bytes_max
+            self._bytes_max = bytes_max
 
     def fits(self, samples: int, size: int) -> bool:
         """Whether there is room for more samples whose fields have `size` bytes in total."""
@@ -73,8 +83,30 @@ class BurstBuilder:
         shared: bool,
     ) -> None:
         """Add a sample: as a new message, or to the latest one if it is `shared`."""
-        flags = _SHARED if shared else 0
-        if topic is not self._topic:
+        step = max(1, now - now % self._tick_ns - self.stamp)
+        self._add(topic, data, key, headers, meta, step, 0, shared)
+
+    def copy(self, cursor: "BurstCursor") -> None:
+        """Add the current sample of another burst, with its number and timestamp."""
+        if not self.samples:
+            self.start(0, cursor.stamp, 0)
+        step, skipped = cursor.stamp - self.stamp, max(0, cursor.index - self.count)
+        key, headers, meta = cursor.key, cursor.headers, cursor.meta
+        self._add(cursor.topic, cursor.data(), key, headers, meta, step, skipped, cursor.place > 0)
+
+    def _add(
+        self,
+        topic: bytes,
+        data: bytes,
+        key: bytes | None,
+        headers: bytes | None,
+        meta: bytes | None,
+        step: int,
+        skipped: int,
+        shared: bool,
+    ) -> None:
+        flags = _SHARED if shared else _SKIPS if skipped else 0
+        if topic != self._topic:
             flags |= _TOPIC
         if key is not None:
             flags |= _KEY
@@ -84,12 +116,13 @@ class BurstBuilder:
             flags |= _META
         _put_varint(self._table, flags)
         if not shared:
-            if self.count:
-                step = max(1, now - now % self._tick_ns - self.stamp)
+            if skipped:
+                _put_varint(self._table, skipped)
+            if self.samples:
                 _put_varint(self._table, step)
                 self.stamp += step
-            self.count += 1
-        if topic is not self._topic:
+            self.count += skipped + 1
+        if flags & _TOPIC:
             self._topic = topic
             self._add_field(topic)
         if key is not None:
@@ -111,9 +144,13 @@ class BurstBuilder:
         """End the burst and return its parts. Submit them at the `now` of the last `add`."""
         if self.count > 1:
             self.stamp += (self._tick_ns - self.stamp % self._tick_ns) % self._tick_ns
+        return self.finish_at(self.stamp)
+
+    def finish_at(self, stamp: int) -> list[bytes]:
+        """`finish` for a PDU whose timestamp is given."""
         header = bytearray()
         _put_varint(header, len(self._table))
-        _put_varint(header, self.stamp - self._first_stamp)
+        _put_varint(header, stamp - self._first_stamp)
         parts, self._parts = self._parts, []
         parts[0] = bytes(header + self._table)
         self.count = self.samples = 0
@@ -152,13 +189,17 @@ class BurstCursor:
                 raise RemoteProtocolError(f"burst has trailing bytes after offset {self._end}")
             return False
         flags = self._varint()
-        if flags >= 2 * _SHARED or (flags & _SHARED and not self.samples):
+        if flags >= _SKIPS + _SHARED or (flags & _SHARED and not self.samples):
             raise RemoteProtocolError(f"sample {self.samples} of a burst has flags {flags:#x}")
         if self.samples == _SAMPLES_MAX:
             raise RemoteProtocolError(f"burst has more than {BURST_SAMPLES_MAX} samples")
         if flags & _SHARED:
             self.place += 1
         else:
+            if flags & _SKIPS:
+                self.index += self._varint()
+                if self.index >= _SAMPLES_MAX:
+                    raise RemoteProtocolError(f"burst leaves out {self.index} messages")
             if self.samples:
                 step = self._varint()
                 self.stamp += step
@@ -204,29 +245,54 @@ class BurstCursor:
         raise RemoteProtocolError(f"burst has an invalid integer before offset {self._entry}")
 
 
-def messages_of(payload: bytes, stamp: int) -> list[tuple[int, list[bytes]]]:
-    """Return each message's timestamp and its samples' data. Raises RemoteProtocolError."""
+def divide(
+    payload: bytes, stamp: int, audiences: Sequence[Destinations], members: Destinations
+) -> dict[ProcessId, tuple[bytes, int]]:
+    """Return each member's copy and its sample count, given the destinations of each sample."""
+    builders_of: dict[int, list[BurstBuilder]] = {each: [] for each in audiences}
+    groups: dict[tuple[int, ...], list[ProcessId]] = {}
+    for member in members_of(members):
+        received = tuple([each for each in builders_of if each >> member & 1])
+        groups.setdefault(received, []).append(member)
+    builders = {received: BurstBuilder(1) for received in groups}
+    for received, builder in builders.items():
+        for each in received:
+            builders_of[each].append(builder)
     cursor = BurstCursor(payload, stamp)
-    messages: list[tuple[int, list[bytes]]] = []
+    for each in audiences:
+        cursor.advance()
+        for builder in builders_of[each]:
+            builder.copy(cursor)
+    copies: dict[ProcessId, tuple[bytes, int]] = {}
+    for received, builder in builders.items():
+        samples = builder.samples
+        copies |= dict.fromkeys(groups[received], (b"".join(builder.finish_at(stamp)), samples))
+    return copies
+
+
+def messages_of(payload: bytes, stamp: int) -> list[Message]:
+    """Return the messages of a burst. Raises RemoteProtocolError."""
+    cursor = BurstCursor(payload, stamp)
+    messages: list[Message] = []
     while cursor.advance():
         if not cursor.place:
-            messages.append((cursor.stamp, []))
-        messages[-1][1].append(cursor.data())
+            messages.append((cursor.index, cursor.stamp, []))
+        messages[-1][2].append(cursor.data())
     return messages
 
 
 def split(
-    whole: Indication, messages: Iterable[tuple[int, list[bytes]]], lifetime_ns: int | None
+    whole: Indication, messages: Iterable[Message], lifetime_ns: int | None
 ) -> list[tuple[Indication, int, int]]:
     """Turn a burst's indication into one per message, each with its data bytes and sample count.
 
     The first message accounts for the control bytes. A message that arrived after its own deadline
     is late even if the burst was not.
     """
-    number, control = whole.number, whole.control_bytes
+    control = whole.control_bytes
     parts: list[tuple[Indication, int, int]] = []
-    for time, samples in messages:
-        stamp, data = Instant(time), b"".join(samples)
+    for index, time, samples in messages:
+        number, stamp, data = whole.number + index, Instant(time), b"".join(samples)
         part: Indication
         if isinstance(whole, Sent):
             part = Sent(number, stamp, whole.destinations, control)
@@ -239,7 +305,7 @@ def split(
                 source, number, stamp, arrived, data, whole.destinations, control, own_ns
             )
         parts.append((part, len(data), len(samples)))
-        number, control = number + 1, 0
+        control = 0
     return parts
 
 

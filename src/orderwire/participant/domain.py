@@ -39,7 +39,7 @@ from orderwire.ordering.pdu import (
 )
 from orderwire.ordering.recovery import Recovering, create_core
 from orderwire.participant.bursts.receiving import Delivery, route_of, samples_of
-from orderwire.participant.bursts.sending import Coalescer, count_written
+from orderwire.participant.bursts.sending import Coalescer
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.envelopes import Envelope
@@ -136,6 +136,7 @@ class Domain(TopicDomain):
             self._lifetime_ns,
             me,
         )
+        self._bursts.mixes = True
         self._host: Host[OrderingCommand, Any, OrderingIndication] = Host(
             core,
             entry.codec(me, settings),
@@ -173,6 +174,7 @@ class Domain(TopicDomain):
         )
         self._start_trace = partial(Tracer, f"{run}/{self.order.label}", self._me, sink, settings)
         self._tracer = self._start_trace(self.clock.now())
+        self._bursts.mixes = False  # the audit expects a message to wait only for its own causes
         self._traced_at = max(self._traced_at, self.clock.now())
 
     @property
@@ -266,6 +268,9 @@ class Domain(TopicDomain):
             command = Multicast(payload, destinations, lifetime_ns)
         else:
             command = Burst(payload, destinations, messages, times[1])
+        copies = None
+        if (audiences := self._bursts.audiences) is not None:
+            copies = bursts.divide(payload, times[1], audiences, destinations)
         self._writing, self._writing_lifetime_ns = payload, lifetime_ns
         try:
             self._host.submit(
@@ -275,11 +280,15 @@ class Domain(TopicDomain):
                 now=times[0],
                 samples=samples,
                 at_once=at_once,
+                copies=copies,
             )
         finally:
             sent, self._sent, self._writing = self._sent, None, b""
         assert sent is not None, "the core did not say what it sent"
-        count_written(self._counters, messages, destinations.bit_count(), data_bytes)
+        counters = self._counters
+        counters.written += messages
+        counters.copies += self._bursts.copies
+        counters.payload_bytes += data_bytes
         return sent
 
     def failed(self, destinations: Destinations, samples: int, error: Exception) -> None:

@@ -89,6 +89,46 @@ async def test_results_samples_and_counters_are_per_message(order, topics):
         assert 0 < ana.counters.control_bytes < 4_000  # a PDU's header alone takes ten bytes
 
 
+@pytest.mark.parametrize(
+    "order", [Unordered(), Fifo(), CAUSAL, Published(algorithm="jang-delta")], ids=repr
+)
+@on_loop
+async def test_topics_with_different_readers_share_a_burst(order, monkeypatch):
+    monkeypatch.setattr("orderwire.participant.bursts.sending.SPAN_NS_MAX", 3 * 10**9)
+    monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
+    rng, names = random.Random(4), ("ana", "ben", "carl")
+    audiences = ["b", "c", "bc", "a", "ac"]
+    async with group(*names, impairment=Impairment(seed=2, loss_ratio=0.1)) as members:
+        ana, expected = members[0], {name: [] for name in names}
+        readers = {each.name: [each.reader(f"{each.name[0]}/*", order=order)] for each in members}
+        readers["carl"].append(members[2].reader("*/c", order=order))
+        writers = [ana.writer(Topic(f"{each[0]}/{each[1:] or 'x'}", order)) for each in audiences]
+        for writer, audience in zip(writers, audiences, strict=True):
+            await writer.wait_matched(len(audience))
+        copies = 0
+        for count in range(1_000):
+            at, data = rng.randrange(len(writers)), b"%d" % count
+            batch = [data] * rng.choice((1, 1, 1, 3))
+            writer = writers[at]
+            (written,) = writer.write_many(batch) if batch[1:] else [writer.write(data, key=data)]
+            copies += written.members
+            for name in names:
+                if name[0] in audiences[at]:
+                    expected[name] += [
+                        (written.number, written.stamp, data, n) for n in range(len(batch))
+                    ]
+        assert await ana.flush(30) == {}
+        assert (ana.counters.written, ana.counters.copies) == (1_000, copies)
+        assert ana.counters.control_bytes < 3_000  # a PDU's header alone takes ten bytes
+        for member in members:
+            samples = [s for each in readers[member.name] for s in iter(each.read_nowait, None)]
+            assert (
+                sorted((s.number, s.stamp, s.data, s.place) for s in samples)
+                == expected[member.name]
+            )
+            assert member.counters.unclaimed == 0
+
+
 @on_loop
 async def test_a_lone_message_is_sent_before_write_returns():
     async with pair() as (ana, writer, reader):

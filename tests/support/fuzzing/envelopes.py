@@ -21,7 +21,7 @@ def burst(data):
 
     samples = Delivery(whole, "ana", STAMP, None, 0, route, route).samples["reader"]
     messages = bursts.messages_of(memoryview(data), STAMP)
-    expected = [(stamp, each) for stamp, batch in messages for each in batch]
+    expected = [(stamp, each) for _, stamp, batch in messages for each in batch]
     assert [(sample.stamp, sample.data) for sample in samples] == expected
     bursts.split(whole, messages, 1_000)
 
@@ -50,7 +50,9 @@ def seeds():
     builder.add(b"\2", b"a", None, None, None, STAMP, False)
     builder.add(b"\x82\1", b"", b"key", headers, None, STAMP + 5_000, False)
     builder.add(name_prefix("a/b", 0) + b"\4", b"bc", None, None, b"meta", STAMP + 5_000, True)
-    yield b"\0" + b"".join(builder.finish())
+    whole = b"".join(builder.finish())
+    yield b"\0" + whole
+    yield b"\0" + bursts.divide(whole, builder.stamp, [1, 2, 2], 3)[1][0]
     yield b"\1" + wrapped
     yield b"\2" + payload.encode_greeting(payload.Greeting(1, "ana", bytes(9)))
     yield b"\2" + payload.head("a/b", several=True) + payload.encode_stamp(STAMP) + wrapped

@@ -2,8 +2,10 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Generic, TypeVar, assert_never, cast
+
+from msgspec.structs import replace
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.timer import DeadlineTimer
@@ -101,10 +103,12 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         now: Instant | None = None,
         samples: int = 1,
         at_once: bool = False,
+        copies: Mapping[ProcessId, tuple[bytes, int]] | None = None,
     ) -> None:
         """Give the core a command that holds `samples` messages, by default at the present instant.
 
         `at_once`: its PDUs are sent during the call, and no loop callback is scheduled for them.
+        `copies`: by destination, the payload and sample count that replace the command's.
         `lifetime_ns`: for so long what it sends is worth repairing, if less than the channel's.
         Raises LocalProtocolError, also when the channel keeps messages until they have come and is
         full: await `channel.drain()` before the next one.  What was `begun` goes on all the same.
@@ -125,7 +129,17 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         until = None
         if lifetime_ns is not None:
             until = Instant(now + lifetime_ns - self._clock.adjustment_ns)
-        self._apply(self._core.submit(command, now), until, samples, at_once)
+        effects = self._core.submit(command, now)
+        if copies is None:
+            self._apply(effects, until, samples, at_once)
+        else:
+            whole = cast(Any, command).payload
+            for effect in effects:
+                count = 1
+                if isinstance(effect, Send) and getattr(effect.pdu, "payload", None) is whole:
+                    payload, count = copies[effect.to]
+                    effect = replace(effect, pdu=replace(effect.pdu, payload=payload))
+                self._apply([effect], until, count, at_once)
         self._rearm()
 
     def clock_stepped(self, by_ns: int) -> None:

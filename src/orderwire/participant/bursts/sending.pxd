@@ -11,9 +11,12 @@ cdef class OutletState:
 @cython.final
 cdef class Coalescer:
     cdef object _carrier, _channel, _upcoming, _clock, _monotonic_ns, _me_bit, _loop, _shared
-    cdef object _destinations, _copies
+    cdef object _members, _destinations
+    cdef public bint mixes
+    cdef readonly list audiences
+    cdef readonly int64_t copies
     cdef BurstBuilder _builder
-    cdef int64_t _span_ns, _origin_ns, _written_at, _closes_at, _lone_at, _flush_at
+    cdef int64_t _fan_out, _span_ns, _origin_ns, _written_at, _closes_at, _lone_at, _flush_at
     cdef bint _local, _scheduled, _answering, _lone, _active
 
     @cython.locals(now=int64_t)
@@ -27,8 +30,13 @@ cdef class Coalescer:
     @cython.locals(elapsed=int64_t)
     cdef int64_t _now(self) except? -1
 
-    @cython.locals(now=int64_t, same=bint)
+    @cython.locals(now=int64_t, joins=bint)
     cdef _make_room(self, destinations, int64_t samples, int64_t size, lifetime_ns)
+
+    cdef _address(self, destinations)
+
+    @cython.locals(_=Py_ssize_t)
+    cdef _count(self, Py_ssize_t samples)
 
     cdef _end_message(self, lifetime_ns, bint full)
     cdef _submit(self, lifetime_ns, bint at_once)

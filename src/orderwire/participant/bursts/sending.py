@@ -64,7 +64,8 @@ class Coalescer:
     """Collects the consecutive writes of one ordering domain.
 
     The first write after a pause or a delivery is sent at once. Otherwise a burst is sealed when it
-    is full or old, the destinations change, the core gets input, or the writer pauses.
+    is full or old, the core gets input, or the writer pauses; and unless `mixes` is set, when the
+    destinations change.
 
     Args:
         carrier: Sends the bursts.
@@ -91,10 +92,18 @@ class Coalescer:
         self._loop = loop = asyncio.get_running_loop()
         self._shared = loop if isinstance(loop, SharedLoop) else None
         self._builder = BurstBuilder(TICK_NS)
+        self.mixes = False
+        """Whether one burst may hold messages with different destinations."""
+        self.audiences: list[Destinations] | None = None
+        """The destinations of each sample of the current burst, if they differ."""
+        self.copies = 0
+        """Its messages, counted once per destination."""
+        self._members = Destinations(0)
+        """All its destinations."""
         self._destinations = Destinations(0)
-        self._copies = 0
+        """Those of the latest message, which the next two attributes describe."""
+        self._fan_out = 0
         self._local = False
-        """Whether the open burst has readers in this participant."""
         self._origin_ns = self._written_at = self._closes_at = 0
         self._lone_at = self._flush_at = 0
         """On the monotonic clock, unlike the times above."""
@@ -112,20 +121,24 @@ class Coalescer:
         builder = self._builder
         if (
             not builder.samples
-            or self._local
-            or outlet.destinations != self._destinations
             or not builder.fits(1, _size(outlet.prefix, data, key, headers, meta))
             or self._channel.full
         ):
             return None
+        destinations = outlet.destinations
+        if destinations != self._destinations:
+            if not (self.mixes and destinations and destinations & self._members == destinations):
+                return None
+            self._address(destinations)
         now = self._now()
-        if now > self._closes_at:
+        if self._local or now > self._closes_at:
             return None
         builder.add(outlet.prefix, data, key, headers, meta, now, False)
+        self._count(1)
         outlet.samples += 1
         self._written_at = now
         stamp: Any = builder.stamp
-        return Written(builder.first_number + builder.count - 1, stamp, self._copies)
+        return Written(builder.first_number + builder.count - 1, stamp, self._fan_out)
 
     def write(
         self,
@@ -147,6 +160,7 @@ class Coalescer:
             destinations, 1, _size(outlet.prefix, data, key, headers, meta), lifetime_ns
         )
         self._builder.add(outlet.prefix, data, key, headers, meta, self._written_at, False)
+        self._count(1)
         written = self._end_message(lifetime_ns, False)
         if self._local:
             own = Envelope(data, key, None if headers is None else decode_headers(headers), meta)
@@ -178,6 +192,7 @@ class Coalescer:
                     break
                 builder.add(topic, data, key, headers, meta, self._written_at, at > first)
                 at += 1
+            self._count(at - first)
             written = self._end_message(lifetime_ns, at < len(fields))
             sent.append((written, at - first))
             if self._local:
@@ -188,6 +203,19 @@ class Coalescer:
         elapsed = self._monotonic_ns()
         return self._origin_ns + elapsed
 
+    def _address(self, destinations: Destinations) -> None:
+        """Set the destinations of the next message."""
+        if self.audiences is None and self._builder.samples and destinations != self._destinations:
+            self.audiences = [self._destinations] * self._builder.samples
+        self._destinations, self._fan_out = destinations, destinations.bit_count()
+        self._local = self._upcoming is not None and destinations & self._me_bit != 0
+
+    def _count(self, samples: int) -> None:
+        self.copies += self._fan_out
+        if self.audiences is not None:
+            for _ in range(samples):
+                self.audiences.append(self._destinations)
+
     def _make_room(
         self, destinations: Destinations, samples: int, size: int, lifetime_ns: int | None
     ) -> None:
@@ -195,13 +223,17 @@ class Coalescer:
         builder = self._builder
         if builder.samples:
             now = self._now()
-            same = destinations == self._destinations
-            if same and now <= self._closes_at and builder.fits(samples, size):
+            joins = self.mixes or destinations == self._destinations
+            if joins and (others := Destinations(destinations & ~self._members)):
+                builder.limit(self._carrier.burst_bytes(others, lifetime_ns))
+            if joins and now <= self._closes_at and builder.fits(samples, size):
+                self._members = Destinations(self._members | destinations)
+                self._address(destinations)
                 self._written_at = now
                 return
             self._active = True
-            self._seal(same)
-            if not same and now - self._origin_ns > self._flush_at:  # the loop may not turn soon
+            self._seal(joins)
+            if not joins and now - self._origin_ns > self._flush_at:  # the loop may not turn soon
                 self._flush_at = now - self._origin_ns + self._span_ns
                 self._channel.flush()
         self._origin_ns = self._clock.origin_ns
@@ -211,9 +243,9 @@ class Coalescer:
             self._answering or now - self._origin_ns >= self._lone_at
         )
         self._answering = False
-        self._destinations, self._copies = destinations, destinations.bit_count()
+        self._members, self.audiences, self.copies = destinations, None, 0
+        self._address(destinations)
         number, stamp = (0, 0) if self._upcoming is None else self._upcoming(Instant(now))
-        self._local = self._upcoming is not None and destinations & self._me_bit != 0
         builder.start(number, stamp, self._carrier.burst_bytes(destinations, lifetime_ns))
 
     def _end_message(self, lifetime_ns: int | None, full: bool) -> Written:
@@ -223,7 +255,7 @@ class Coalescer:
             sent = self._submit(lifetime_ns, self._lone or full)
             self._lone = False
             self._lone_at = self._monotonic_ns() + LONE_AFTER_NS
-            return Written(sent.number, sent.stamp, self._copies)
+            return Written(sent.number, sent.stamp, self._fan_out)
         if not self._scheduled:
             self._scheduled = True
             self._flush_at = self._closes_at - self._origin_ns
@@ -234,21 +266,21 @@ class Coalescer:
             else:
                 self._loop.call_soon(self._watch_loop, -1)
         stamp: Any = builder.stamp
-        return Written(builder.first_number + builder.count - 1, stamp, self._copies)
+        return Written(builder.first_number + builder.count - 1, stamp, self._fan_out)
 
     def _submit(self, lifetime_ns: int | None, at_once: bool) -> Sent:
         builder = self._builder
         counts = builder.count, builder.samples, builder.data_bytes
         parts = builder.finish()
         times: Any = self._written_at, builder.stamp
-        return self._carrier.submit(parts, self._destinations, counts, times, lifetime_ns, at_once)
+        return self._carrier.submit(parts, self._members, counts, times, lifetime_ns, at_once)
 
     def _seal(self, at_once: bool) -> None:
         if samples := self._builder.samples:
             try:
                 self._submit(None, at_once)
             except Exception as error:
-                self._carrier.failed(self._destinations, samples, error)
+                self._carrier.failed(self._members, samples, error)
 
     def seal(self) -> None:
         """Submit the open burst, if any."""
@@ -292,7 +324,9 @@ class Coalescer:
     def count_open(self, counters: Counters) -> None:
         """Add the messages that have not been submitted yet."""
         if self._builder.samples:
-            count_written(counters, self._builder.count, self._copies, self._builder.data_bytes)
+            counters.written += self._builder.count
+            counters.copies += self.copies
+            counters.payload_bytes += self._builder.data_bytes
 
 
 def count_written(counters: Counters, messages: int, copies: int, data_bytes: int) -> None:

@@ -27,7 +27,7 @@ from orderwire.kernel import (
     read_inputs,
 )
 from orderwire.kernel.inputs import BURSTS_VERSION
-from orderwire.ordering.bursts import messages_of, split
+from orderwire.ordering.bursts import Message, messages_of, split
 from orderwire.ordering.catalog import algorithm as catalog_entry
 from orderwire.ordering.pdu import Delivered, Discarded, OrderingCommand, OrderingIndication
 from orderwire.ordering.recovery import create_core
@@ -97,7 +97,7 @@ class Replayed(msgspec.Struct, frozen=True, kw_only=True):
         return dict(Counter(type(indication).__name__ for _, indication in self.indications))
 
 
-def _messages_v2(payload: bytes, stamp: int) -> list[tuple[int, list[bytes]]]:
+def _messages_v2(payload: bytes, stamp: int) -> list[Message]:
     """Return the messages of a burst of release 0.2.0, or none for another payload."""
     if payload[:2] != b"\x80\x00":
         return []
@@ -107,7 +107,7 @@ def _messages_v2(payload: bytes, stamp: int) -> list[tuple[int, list[bytes]]]:
         data = struct.unpack("".join(f"{size}s" for _, size in table), payload[8 + 6 * count :])
     except struct.error as error:
         raise RemoteProtocolError(f"invalid burst: {error}") from None
-    return [(stamp - age + offset, [each]) for (offset, _), each in zip(table, data, strict=True)]
+    return [(index, stamp - age + table[index][0], [each]) for index, each in enumerate(data)]
 
 
 def replay_inputs(lines: Iterable[bytes]) -> Replayed:
