@@ -1,6 +1,7 @@
 """Each rule of the publish/subscribe checker rejects a broken history and accepts its repair."""
 
 import ast
+import copy
 import itertools
 import sys
 from pathlib import Path
@@ -17,7 +18,6 @@ class Story:
 
     def __init__(self, order="fifo", durability="volatile", late=False):
         self.events = []
-        self._times = itertools.count()
         channel = {"channel": "c", "order": order, "durability": durability, "domain": "d"}
         for name in ("carl", "dora"):
             self.add("reader", name, id=name, late=late, **channel)
@@ -26,7 +26,7 @@ class Story:
             self.add("matched", name, id=name)
 
     def add(self, kind, process="run", **fields):
-        self.events.append({"kind": kind, "at": next(self._times), "process": process, **fields})
+        self.events.append({"kind": kind, "at": len(self.events), "process": process, **fields})
         return self
 
     def write(self, samples, *, key=None, clock=None, flushed=True):
@@ -164,6 +164,13 @@ def test_a_stale_last_value():
     story.read(BOTH, "a1 a3").drop("carl", "expired", 1).drop("dora", "lost", 1)
     assert story.broken == {"last-value"}
     assert story.read(BOTH, "a2", replayed=True).broken == set()
+
+
+def test_only_a_later_value_of_another_writer_replaces_a_missed_one():
+    story = Story("fifo", "transient").write("a1", key="x").write("a2", key="y")
+    story.write("b1", key="x")
+    assert copy.deepcopy(story).read(BOTH, "a2 b1").broken == set()
+    assert story.read(BOTH, "a1 a2").broken == {"last-value"}
 
 
 def test_an_older_value_must_not_replace_the_last():

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple, TypeAlias
 Event: TypeAlias = dict[str, Any]
 SampleId: TypeAlias = tuple[str, int]
 
-START_SLACK_S = 2.0
-"""How long after its deadline a handler may start: scheduling, and the error of group time."""
+CLOCK_SLACK_S = 2.0
+"""How far recorded times may differ from group time, through scheduling and clock steps."""
 _WRITER_REASONS = ("unsent", "unconfirmed")
 _CAUSAL_ORDERS = ("causal", "published", "total")
 _SHOWN_MAX = 6
@@ -231,11 +231,19 @@ def _silent_loss(history: History) -> Iterator[str]:
                 break
 
 
+def _replaces(one: Event, other: Event) -> bool:
+    """Whether a write by another writer may be the later one in group time."""
+    return bool(one["writer"] != other["writer"] and one["at"] > other["at"] - CLOCK_SLACK_S)
+
+
 def _last_value(history: History) -> Iterator[str]:
     for reader in history.open_readers("transient"):
         values: dict[tuple[str, str, str], int] = {}
+        by_key: defaultdict[tuple[str, str], list[Event]] = defaultdict(list)
         for each in history.deliveries[reader["id"]]:
-            place = each["writer"], each["topic"], history.writes[_id(each)]["key"]
+            write = history.writes[_id(each)]
+            by_key[write["topic"], write["key"]].append(write)
+            place = write["writer"], write["topic"], write["key"]
             if reader["order"] != "unordered" or each["seq"] > values.get(place, 0):
                 values[place] = each["seq"]
         stale = [
@@ -244,6 +252,7 @@ def _last_value(history: History) -> Iterator[str]:
             if history.is_open(writer)
             for key, last in {each["key"]: each for each in writes}.items()
             if values.get((writer["id"], last["topic"], key)) != last["seq"]
+            and not any(_replaces(each, last) for each in by_key[last["topic"], key])
         ]
         if stale:
             yield f"{reader['id']} did not end with the last values {_named(stale)}"
@@ -282,7 +291,7 @@ def _request(history: History) -> Iterator[str]:
             yield f"{each['process']} handled {each['id']}, which was never requested"
         elif handled.setdefault(each["id"], each) is not each:
             yield f"request {each['id']} ran twice"
-        elif (late_s := each["at"] - deadlines[each["id"]]) > START_SLACK_S:
+        elif (late_s := each["at"] - deadlines[each["id"]]) > CLOCK_SLACK_S:
             yield f"{each['process']} started request {each['id']} {late_s:.1f} s after its timeout"
     for each in history.of["reply"]:
         responder = handled.get(each["id"], {}).get("name")

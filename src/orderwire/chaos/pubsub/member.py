@@ -186,7 +186,8 @@ class _Flow:
         for part in [sizes] if batched else [[size] for size in sizes]:
             topic, first = only or rng.choice(channel.topics), source.seq + 1
             keyed = channel.durability == "transient" or rng.random() < 0.3
-            key = b"k%d" % (first // _SAMPLES_PER_KEY) if keyed else None
+            owner = source.id if topic == channel.topics[0] else "shared"
+            key = f"{owner}:{first // _SAMPLES_PER_KEY}".encode() if keyed else None
             headers = {"first": b"%d" % first} if rng.random() < 0.2 else None
             payloads = [source.sample(topic, size, key, headers) for size in part]
             options = {"timeout_s": _CALL_TIMEOUT_S} if self._member.blocking else {}
