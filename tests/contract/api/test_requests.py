@@ -163,6 +163,23 @@ def test_a_request_that_expired_while_its_responder_was_stalled_is_not_started(k
     assert ran == [b"in time"]
 
 
+def test_a_request_that_expired_while_its_own_participant_was_stalled_is_not_sent() -> None:
+    members, ran, stalled = free_members("ana", "ben"), [], threading.Event()
+    with (
+        sync.Participant("ana", members=members) as ana,
+        sync.Participant("ben", members=members) as ben,
+    ):
+        ben.responder("move", lambda request: ran.append(request.data))
+        ana.wait_responders("move", 1, WAIT_S)
+        ana.request("move", b"first", timeout_s=WAIT_S)
+        ana._owner.post(lambda: (stalled.set(), time.sleep(1)))
+        stalled.wait()
+        with pytest.raises(TimeoutError):
+            ana.request("move", b"late", timeout_s=0.2)
+        ana.request("move", b"last", timeout_s=WAIT_S)
+    assert ran == [b"first", b"last"]
+
+
 @in_a_loop
 async def test_a_request_that_expired_in_transit_or_in_the_queue_is_not_started() -> None:
     class Delay:

@@ -56,7 +56,7 @@ class Request:
         (self.envelope,) = wrap([to_bytes(requests, data, "request")], key, headers)
         self.to_all = to_all
         self.deadline: float | None = None
-        """In the event loop's time; set when the request reaches the loop."""
+        """In the event loop's time; set when the request is made."""
         self.calls: list[_Call] = []
         self.unanswered = 0
         self.finished: Callable[[], object] = int

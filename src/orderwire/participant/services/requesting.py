@@ -111,12 +111,13 @@ class Requesting(ABC):
         owner.require_guest()
         loop, exchange, finished = cast(SharedLoop, owner.loop), self._exchange, threading.Lock()
         finished.acquire()
+        request.deadline = deadline = loop.time() + request.timeout_s  # the loop may be busy
         try:
             if exchange is None or not loop.visit(exchange.start, request, finished.release):
                 owner.run(lambda: self._opened_exchange().run(request))
             else:
                 loop.send_held()
-                finished.acquire(timeout=min(request.timeout_s, threading.TIMEOUT_MAX))
+                finished.acquire(timeout=min(max(deadline - loop.time(), 0), threading.TIMEOUT_MAX))
         finally:
             if exchange is not None and request.unanswered:
                 loop.visit(exchange.caller.abandon, request)
