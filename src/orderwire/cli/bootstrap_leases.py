@@ -13,7 +13,7 @@ import msgspec
 from orderwire.discovery.bootstrap import BootstrapServer, Holder
 from orderwire.discovery.effects import Address, DiscoveryEffects
 from orderwire.discovery.messages import Count, Id, Message, Text
-from orderwire.kernel import Instant
+from orderwire.kernel import Instant, RemoteProtocolError, parsed
 from orderwire.kernel.files import write_atomically
 
 _LOG = logging.getLogger(__name__)
@@ -52,16 +52,18 @@ def read_leases(path: Path, epoch: int) -> dict[int, Holder] | None:
     holders: dict[int, Holder] = {}
     try:
         first, *lines = path.read_bytes().splitlines()
-        header = msgspec.json.decode(first, type=_Header)
+        header = parsed(msgspec.json.Decoder(_Header).decode, first, "lease file")
         if (header.version, header.epoch) != (VERSION, epoch):
             return None
         if not header.boot or header.boot not in (_SYNCED, _boot()):
             return None
-        for identity, holder in map(msgspec.json.Decoder(_Change).decode, lines):
+        decode = msgspec.json.Decoder(_Change).decode
+        for line in lines:
+            identity, holder = parsed(decode, line, "lease")
             holders.pop(identity, None)
             if holder is not None:
                 holders[identity] = Holder(*holder, until_ns=0)
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except (OSError, ValueError, RemoteProtocolError):
         return None
     return holders
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from orderwire.cli.bootstrap_leases import read_leases
 from orderwire.cli.bootstrap_state import Keeper, State, must_recover, runtime_path
 from orderwire.kernel import LocalProtocolError
 
@@ -70,3 +71,20 @@ def test_a_folder_that_another_may_have_made_is_not_used(
     (tmp_path / "orderwire").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(LocalProtocolError, match="--state"):
         runtime_path("a", HERE)
+
+
+LEASES = b"""{"version":1,"epoch":7,"boot":"synced"}
+[0,["ana",5,"127.0.0.1:1"]]
+[128,["ben",6,"127.0.0.1:2"]]
+[0,null]
+"""
+
+
+def test_leases_count_only_if_the_file_is_known_to_be_complete(tmp_path: Path) -> None:
+    (path := tmp_path / "leases").write_bytes(LEASES)
+    assert {key: each.guid for key, each in read_leases(path, 7).items()} == {128: "ben"}
+    assert read_leases(path, 8) is None
+    other_boot, newer = LEASES.replace(b"synced", b"earlier"), LEASES.replace(b":1,", b":2,")
+    for data in (b"", LEASES[:-3], LEASES + b"\xff", other_boot, newer):
+        path.write_bytes(data)
+        assert read_leases(path, 7) is None
