@@ -73,6 +73,8 @@ async def test_a_member_that_discovery_has_dropped_misses_nothing(order):
         writer, reader = ana.writer(Topic("t/old", order)), ben.reader("t/*", order=order)
         other = carl.reader("u", order=order)
         await writer.wait_matched(1, 60)
+        writer.write(b"before")
+        assert (await reader.read(60)).data == b"before"
         ana._lost(ben.id)  # what discovery calls after a cut between these two
         await until(lambda: "ana" not in ben.connected)
         assert writer.write(b"old topic").members == 1
