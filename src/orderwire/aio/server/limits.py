@@ -11,12 +11,12 @@ class BrokerLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     request_bytes_max: int = 100 << 20
     """Longest request frame."""
-    connections_max: int = 5_000
+    connections_max: int = 20_000
     """Open connections."""
-    connections_per_address_max: int = 1_000
+    connections_per_address_max: int = 10_000
     """Open connections from one address."""
-    receive_bytes_max: int = 1 << 30
-    """All receive buffers together."""
+    receive_bytes_max: int = 2 << 30
+    """All receive buffers together. An idle connection has 64 KiB."""
     pipelined_max: int = 1_000
     """Requests of one connection that wait for their replies."""
     backlog_bytes_max: int = 4 << 20

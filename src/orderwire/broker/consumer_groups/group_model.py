@@ -24,9 +24,9 @@ class GroupSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Longest session timeout a member may ask for."""
     new_member_timeout_ns: int = 300 * NS_PER_S
     """A member in its first join is not expired earlier than this."""
-    group_members_max: int = 1_000
+    group_members_max: int = 10_000
     """Members of one group, those still waiting to come back with their id included."""
-    groups_max: int = 10_000
+    groups_max: int = 250_000
     """Groups of one coordinator: a standalone broker, or a partition of the offsets topic."""
     offsets_retention_ns: int = 7 * 86_400 * NS_PER_S
     """How long an empty group keeps its offsets."""
