@@ -1,6 +1,6 @@
 """The group coordinators of one broker: one for each partition of `__consumer_offsets` it leads."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from functools import cached_property
 from random import Random
 from typing import Protocol, TypeAlias
@@ -79,6 +79,7 @@ class Shard(StateShard):
         self._groups = GroupCoordinator(settings, chance, broker.topics)
         self._respond = respond
         self._expected: dict[int, Request] = {}
+        self._deleted_while_loading: list[Topic] = []
 
     @property
     def groups(self) -> GroupCoordinator:
@@ -131,9 +132,25 @@ class Shard(StateShard):
         """Apply one record of the log."""
         self._groups.replay(decode_record(record), now)
 
+    def prepare(self, now: Instant) -> Generator[None, Instant, None]:
+        """Restart the sessions, because members could not send heartbeats during the replay."""
+        for step, group_ids in enumerate(self._groups.steps(of_members=True)):
+            if step:
+                now = yield
+            self._groups.restart_sessions(group_ids, now)
+
+    def topic_deleted(self, topic: Topic, now: Instant) -> None:
+        """Delete a topic's offsets, now or after the replay."""
+        if self.loaded:
+            self.apply(self._groups.topic_deleted(topic, now), now)
+        else:
+            self._deleted_while_loading.append(topic)
+
     def start(self, now: Instant) -> None:
         """Begin to expire offsets, and add topic ids to those of earlier releases."""
         self._groups.start(now)
+        for topic in self._deleted_while_loading:
+            self.topic_deleted(topic, now)
         replicas = self._broker.replicas
 
         def assign(then: Instant) -> None:
@@ -187,8 +204,17 @@ class Alone(Shard):
         assert partition is not None
         super().__init__(broker, partition, broker.settings.groups, broker.chance, group_response)
         self._journal = Journal(broker.files)
+        self._ends: dict[tuple[str, int], int] = {}
+        """Of every partition, before producers append to it during the replay."""
+        self._intact: set[tuple[str, int]] = set()
+        for topic in broker.topics:
+            for index in range(topic.partitions):
+                found = broker.partition(topic.name, index)
+                self._ends[topic.name, index] = UNLIMITED if found is None else found.log.end_offset
+                if found is not None and found.log.recovery.clean:
+                    self._intact.add((topic.name, index))
 
-    def start(self, now: Instant) -> None:
+    def prepare(self, now: Instant) -> Generator[None, Instant, None]:
         """Import a journal of release 0.1.0, and lower offsets that a power failure left ahead."""
         if self._journal.exists:
             records = self._journal.recover()
@@ -199,25 +225,24 @@ class Alone(Shard):
                 return
             self.partition.log.sync()
             self._journal.remove()
-        ends, intact = {}, set()
-        for topic in self._broker.topics:
-            for index in range(topic.partitions):
-                found = self._broker.partition(topic.name, index)
-                ends[topic.name, index] = UNLIMITED if found is None else found.log.end_offset
-                if found is not None and found.log.recovery.clean:
-                    intact.add((topic.name, index))
-        effects = self._groups.clamp_offsets(ends, intact)
-        self.apply(effects, now)
-        for each in effects:
-            record = each.record if isinstance(each, Persist) else None
-            if isinstance(record, OffsetRecord) and not record.committed.beyond_end:
-                message = (
-                    f"{record.topic}-{record.partition} lost records that group"
-                    f" {record.group_id[:200]!r} had read, so its offset was lowered to"
-                    f" {record.committed.offset}; the same applies to any other such offset"
-                )
-                self._broker.warnings.add("offset lowered", message, now)
-        super().start(now)
+        for step, group_ids in enumerate(self._groups.steps()):
+            if step:
+                now = yield
+            effects = self._groups.clamp_offsets(self._ends, self._intact, group_ids)
+            self.apply(effects, now)
+            for each in effects:
+                if isinstance(each, Persist) and isinstance(each.record, OffsetRecord):
+                    self._warn_if_lowered(each.record, now)
+        yield from super().prepare(now)
+
+    def _warn_if_lowered(self, record: OffsetRecord, now: Instant) -> None:
+        if not record.committed.beyond_end:
+            message = (
+                f"{record.topic}-{record.partition} lost records that group"
+                f" {record.group_id[:200]!r} had read, so its offset was lowered to"
+                f" {record.committed.offset}; the same applies to any other such offset"
+            )
+            self._broker.warnings.add("offset lowered", message, now)
 
 
 class Shards(StateShards[Shard]):
@@ -243,5 +268,5 @@ class Shards(StateShards[Shard]):
     def topic_gone(self, topic: Topic, now: Instant) -> None:
         """Delete the offsets of a deleted topic."""
         super().topic_gone(topic, now)
-        for shard in self:
-            shard.apply(shard.groups.topic_deleted(topic, now), now)
+        for shard in list(self._shards.values()):
+            shard.topic_deleted(topic, now)

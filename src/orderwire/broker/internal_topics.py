@@ -8,7 +8,7 @@ replayed again. Snapshots let the log start advance. A standalone broker has one
 import hashlib
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
@@ -27,12 +27,15 @@ from orderwire.broker.ports import PartitionOwner
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.wire.records import Record, build_batch, read_records
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
+from orderwire.kernel.parsing import UNREADABLE
 
-_READ_BYTES = 4 << 20
+_READ_BYTES = 256 << 10
+REPLAY_RECORDS = 1_000
+"""A shard is loaded in steps of this many records, with other requests between them."""
 _RECORDS_PER_BATCH_MAX = 10_000
 _BYTES_PER_BATCH = 1 << 20
-SNAPSHOT_PART_BYTES = 4 << 20
+SNAPSHOT_PART_BYTES = 64 << 10
 """A snapshot is written in parts of about this size, with other changes between them."""
 SNAPSHOT_FROM_BYTES = 8 << 20
 """A partition gets a snapshot when it exceeds this size and twice the size of its last one."""
@@ -152,6 +155,7 @@ class StateShard(ABC):
         self.until = partition.log.end_offset
         """Replay ends here, and begins once this offset is committed."""
         self.loaded = False
+        self._loading: Generator[None, Instant, None] | None = None
         self.failed = False
         """The state may be ahead of the log. Writes are ignored, and another object takes over."""
         self.again_at: Instant | None = None
@@ -184,6 +188,10 @@ class StateShard(ABC):
     def replay(self, record: Record, now: Instant) -> None:
         """Apply one record of the log."""
 
+    def prepare(self, now: Instant) -> Generator[None, Instant, None]:
+        """Do long work between the replay and `start`. Each `yield` pauses and returns the time."""
+        yield from ()
+
     @abstractmethod
     def start(self, now: Instant) -> None:
         """Begin to serve after the replay. It may write."""
@@ -207,9 +215,29 @@ class StateShard(ABC):
     # -- persistence ------------------------------------------------------------------------
 
     def load(self, now: Instant) -> None:
-        """Replay the log and start. Raises StorageError, or RemoteProtocolError if corrupt."""
+        """Do one step of the replay, and start after the last.
+
+        Raises StorageError, or RemoteProtocolError if the log is corrupt.
+        """
+        steps, self._loading = self._loading, None
+        try:
+            if steps is None:
+                next(steps := self._load(now))
+            else:
+                steps.send(now)
+            self._loading = steps
+        except StopIteration:
+            self.loaded = True
+            self.start(now)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether `load` has begun and must be called again."""
+        return self._loading is not None
+
+    def _load(self, now: Instant) -> Generator[None, Instant, None]:
         log = self.partition.log
-        at = log.start_offset
+        at, count = log.start_offset, 0
         while at < self.until:
             data = log.copy(at, _READ_BYTES, self.until)
             assert not isinstance(data, Refused)
@@ -220,8 +248,9 @@ class StateShard(ABC):
                 if record.offset >= at:
                     self.replay(record, now)
                     at = record.offset + 1
-        self.loaded = True
-        self.start(now)
+                if (count := count + 1) % REPLAY_RECORDS == 0:
+                    now = yield
+        yield from self.prepare(now)
 
     def write(self, records: Iterable[Record], now: Instant) -> None:
         """Append records in order, with the timestamp `now`. A failure may keep only a prefix."""
@@ -506,11 +535,21 @@ class StateShards(Generic[S]):
             return
         if shard.loaded:
             shard.advanced(now)
-        elif partition.high_watermark >= shard.until or partition.replica is None:
-            try:
-                shard.load(now)
-            except LogDamaged as damage:
-                self._broker.damaged(partition, damage)
+        elif not shard.is_replaying and (
+            partition.high_watermark >= shard.until or partition.replica is None
+        ):
+            self._load(shard, now)
+
+    def _load(self, shard: S, now: Instant) -> None:
+        try:
+            shard.load(now)
+        except LogDamaged as damage:
+            self._broker.damaged(shard.partition, damage)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether a shard is in the middle of its replay."""
+        return any(shard.is_replaying for shard in self._shards.values())
 
     def deposed(self, partition: Partition) -> None:
         """Drop the shard of a partition that this broker no longer leads."""
@@ -527,6 +566,8 @@ class StateShards(Generic[S]):
         """When `wake` is next due."""
         soonest = None
         for shard in self._shards.values():
+            if shard.is_replaying:
+                return Instant(1)
             if shard.loaded:
                 due = shard.again_at if shard.failed else shard.next_deadline()
                 if due is not None and (soonest is None or due < soonest):
@@ -538,6 +579,11 @@ class StateShards(Generic[S]):
         for index, shard in list(self._shards.items()):
             if not _leads(shard):
                 self._drop(index)
+            elif shard.is_replaying:
+                try:
+                    self._load(shard, now)
+                except (RemoteProtocolError, *UNREADABLE) as error:
+                    raise StorageError(f"cannot load {self.topic}-{index}: {error}") from error
             elif shard.failed:
                 if shard.again_at is not None and shard.again_at <= now:
                     self.recovered(shard.partition, now)

@@ -4,6 +4,7 @@ The runtime feeds it frames and the time, sends what it returns, asks for `parke
 after every call, runs `Commit`s in a worker thread, and wakes it at `next_deadline`.
 """
 
+from collections import deque
 from struct import Struct
 
 from orderwire.broker.commit import Commit
@@ -12,6 +13,7 @@ from orderwire.broker.log import (
     StorageFull,
     SyncJob,
 )
+from orderwire.broker.log.partition import RECOVERY_BATCHES
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.replicas import Replicas
@@ -33,6 +35,10 @@ __all__ = ["Broker", "Commit", "OpenLog", "RemoveLogs", "log_config"]
 _HEAD = Struct(">hhih")
 """API key, version, correlation id, length of the client id (-1: none)."""
 _CLOCK_STEP_MS = 1_000
+_RETENTION_CHECKS_PER_WAKE = 100
+_STARTUP_BATCHES = 1_000_000
+"""A standalone broker scans its logs before it listens. They share this budget between them."""
+_RECOVERY_BATCHES_MIN = 500
 _PRODUCE = int(ApiKey.PRODUCE)
 _BEFORE_LOGIN = (ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
 _PLAIN_REQUEST_BYTES_MAX = 4 << 20
@@ -103,6 +109,8 @@ class Broker(BrokerState):
     def next_deadline(self) -> Instant:
         """When `wake` is next due."""
         due = min(self._next_retention, self._next_checkpoint)
+        if self._retention_left:
+            due = Instant(1)
         of_scrub = self.scrub.next_deadline()
         if of_scrub is not None:
             due = min(due, of_scrub)
@@ -130,7 +138,8 @@ class Broker(BrokerState):
             shards.wake(now)
         if self._next_retention <= now:
             self._next_retention = Instant(now + self.settings.retention_check_ns)
-            self._apply_retention(now)
+            self._retention_left = self._retention_left or deque(self.all_partitions())
+        self._continue_retention(now)
         for partition in [each for each, due in self._flush_due.items() if due <= now]:
             del self._flush_due[partition]
             self._dirty[partition] = None
@@ -140,28 +149,34 @@ class Broker(BrokerState):
                 if partition.log.synced_offset < partition.log.end_offset:
                     self._dirty[partition] = None
 
-    def _apply_retention(self, now: Instant) -> None:
-        for partition in self.all_partitions():
-            try:
-                self._maintain(partition, now)
-            except StorageFull as full:
-                self.warnings.add("retention", f"retention will be retried: {full}", now)
+    def _continue_retention(self, now: Instant) -> None:
+        """Check some partitions. Stop after one that deletes segments, which waits for the disk."""
+        for _ in range(min(len(self._retention_left), _RETENTION_CHECKS_PER_WAKE)):
+            partition = self._retention_left.popleft()
+            if self.has(partition) and self._maintain(partition, now):
+                return
 
-    def _maintain(self, partition: Partition, now: Instant) -> None:
-        """Apply retention; of replicas, the original's decides and the others follow."""
+    def _maintain(self, partition: Partition, now: Instant) -> bool:
+        """Apply retention, and return whether it deleted anything. Followers obey the leader."""
         upper = partition.high_watermark
         if self.replicas is not None and not self.replicas.is_original(partition):
             upper = partition.log.start_offset
-        if partition.log.maintain(now // NS_PER_MS, upper):
-            self._start_moved(partition, now)
+        try:
+            if deleted := partition.log.maintain(now // NS_PER_MS, upper):
+                self._start_moved(partition, now)
+        except StorageFull as full:
+            self.warnings.add("retention", f"retention will be retried: {full}", now)
+            return False
+        return deleted > 0
 
     def check_space(self, now: Instant) -> None:
         """Measure the disk, free space if it is full, and reopen what is offline."""
         if self.space is None:
             return
         if self.space.full is not None:
-            self._apply_retention(now)
-        self.space.refresh(sum(map(len, self._partitions.values())))
+            for partition in self.all_partitions():
+                self._maintain(partition, now)
+        self.space.refresh(self._partition_count)
         full = self.space.full
         if full is not None:
             self.warnings.add("disk full", f"refusing new records: {full.message}", now)
@@ -199,8 +214,10 @@ class Broker(BrokerState):
         if not self.has_unsynced:
             return None
         logs: list[tuple[Partition, int, SyncJob | SyncWork | None]] = []
+        share = max(_STARTUP_BATCHES // max(self._partition_count, 1), _RECOVERY_BATCHES_MIN)
         for each in self._dirty:
             if each.replica is None:
+                each.log.recovery_batches = min(share, RECOVERY_BATCHES)
                 logs.append((each, each.log.end_offset, each.log.begin_sync()))
             else:
                 assert self.replicas is not None

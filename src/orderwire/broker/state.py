@@ -1,6 +1,6 @@
 """The topics, partitions and consumer groups of one broker, as request handlers use them."""
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any
@@ -38,6 +38,7 @@ from orderwire.broker.ports import Loggers
 from orderwire.broker.quotas import Quotas
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Replicas
+from orderwire.broker.replication.settings import Mode
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
 from orderwire.broker.settings import BrokerSettings
@@ -120,6 +121,7 @@ class BrokerState:
         """Deletes the files of a partition that has moved to other brokers; blocks."""
         self._partitions: dict[str, list[Partition | None]] = {}
         """None stands for a partition that has no replica here."""
+        self._partition_count = 0
         self._dirty: dict[Partition, None] = {}
         self._flush_due: dict[Partition, Instant] = {}
         """Partitions with unsynced records and a `flush.ms`."""
@@ -129,6 +131,8 @@ class BrokerState:
         self._told_damage: set[Partition] = set()
         self.parked = ParkedRequests(self)
         self._next_retention = Instant(now + settings.retention_check_ns)
+        self._retention_left: deque[Partition] = deque()
+        """Partitions that the current round of retention has yet to check."""
         self._next_checkpoint = Instant(now + settings.checkpoint_ns)
         self.scrub = Scrub(self, now)
         """Looks for bits that have flipped."""
@@ -231,6 +235,7 @@ class BrokerState:
                 if known is None:  # it may have come here since
                     self.replicas.open(topic, index, now)
         for index in range(len(partitions), topic.partitions):
+            self._partition_count += 1
             if self.replicas is None:
                 partitions.append(self._open_standalone(topic, index, now))
                 continue
@@ -274,11 +279,15 @@ class BrokerState:
     def close_partitions(self, topic: Topic, now: Instant) -> None:
         """Close and delete the logs of a deleted topic; fetches that wait for it are answered."""
         for partition in self._partitions.pop(topic.name, []):
+            self._partition_count -= 1
             if partition is not None:
                 self.parked.look_again(partition.waiting)
                 self._dirty.pop(partition, None)
                 self._flush_due.pop(partition, None)
-                partition.close()
+                if partition.mode in (None, Mode.ACTIVE_STANDBY):
+                    partition.log.abandon()
+                else:
+                    partition.close()
         self.remove_logs(topic)
         for shards in self.internal.values():
             shards.topic_gone(topic, now)

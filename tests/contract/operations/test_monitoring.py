@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -107,6 +108,23 @@ def test_a_broker_reports_transactions_and_compaction(tmp_path):
         assert metric("transaction_events_total", event="committed") == 1
         assert metric("partition_unstable_offsets", topic="state") == 0
         assert metric("compaction_failures_total") == metric("quota_throttles_total") == 0
+
+
+def test_a_broker_reports_a_blocked_event_loop(tmp_path):
+    with BrokerProcess.start(tmp_path / "data", HTTP) as broker:
+
+        def delays_above(bound):
+            metric, name = Scrape(broker.http), "event_loop_lag_seconds"
+            return metric(f"{name}_count") - metric(f"{name}_bucket", le=bound)
+
+        def stall():
+            os.kill(broker.pid, signal.SIGSTOP)
+            time.sleep(0.2)
+            os.kill(broker.pid, signal.SIGCONT)
+            return delays_above("0.1") > before
+
+        before = delays_above("0.1")
+        until(stall)
 
 
 def test_a_broker_with_a_full_disk_is_healthy_but_not_ready(tmp_path):

@@ -50,6 +50,7 @@ class BrokerMetrics:
         self._caught_up = False
         self._produces = 0
         RESPONSE_ERRORS.enabled = True
+        server.loop_lag.start(server.loop)
 
     def unready(self) -> list[str]:
         """Return the reasons why this broker should get no traffic."""
@@ -92,6 +93,7 @@ class BrokerMetrics:
         ]
         yield counter("request_errors", "Error codes in responses.", errors)
         yield server.latency.family()
+        yield server.loop_lag.family()
         yield gauge("connections", "Open client connections.", server.connection_count)
         refused = server.refusals.total()
         yield counter("connections_refused", "Closed for a limit or protocol error.", refused)
@@ -173,12 +175,14 @@ class BrokerMetrics:
         committed: list[tuple[str, tuple[str, int], int]] = []
         total = 0
         for groups in [coordinator.groups for coordinator in self._broker.coordinators()]:
-            for number, summary in enumerate(list(groups.summaries())):
+            work = 0
+            for summary in groups.summaries(ordered=False):
                 group = summary.group_id
-                if number % _SLICE == 0:
-                    await asyncio.sleep(0)
                 states[summary.state] += 1
                 offsets = groups.offsets_of(group)
+                if (work := work + 4 + len(offsets)) >= 4 * _SLICE:
+                    work = 0
+                    await asyncio.sleep(0)
                 total += len(offsets)
                 if total <= LAG_SERIES_MAX:
                     committed += [(group, key, kept.offset) for key, kept in offsets.items()]

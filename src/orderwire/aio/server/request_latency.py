@@ -1,7 +1,8 @@
 """A histogram of the time from reading a request to sending its response."""
 
 from bisect import bisect_left
-from collections import Counter
+from collections import defaultdict
+from collections.abc import Iterator
 
 from orderwire.aio.monitoring.families import Family, Labels
 from orderwire.broker.wire.apis import API_BY_KEY
@@ -14,27 +15,45 @@ UNSPACED_REQUESTS = 16
 _BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0)
 
 
+class Histogram:
+    """Durations in buckets."""
+
+    def __init__(self) -> None:
+        self._counts = [0] * (len(_BOUNDS_S) + 1)
+        self._sum_ns = 0
+
+    def observe(self, elapsed_ns: int) -> None:
+        """Add a sample."""
+        self._counts[bisect_left(_BOUNDS_S, elapsed_ns / NS_PER_S)] += 1
+        self._sum_ns += elapsed_ns
+
+    def samples(self, labels: dict[str, str]) -> Iterator[tuple[str, Labels, float]]:
+        """Yield the series of a Prometheus histogram."""
+        total = 0
+        for count, bound in zip(self._counts, (*_BOUNDS_S, "+Inf"), strict=True):
+            total += count
+            yield "_bucket", labels | {"le": str(bound)}, total
+        yield "_count", labels, total
+        yield "_sum", labels, self._sum_ns / NS_PER_S
+
+
 class RequestLatency:
     """The sampled requests of one broker, by API key."""
 
     def __init__(self) -> None:
-        self._counts: Counter[tuple[int, int]] = Counter()
-        self._sums_ns: Counter[int] = Counter()
+        self._by_key: defaultdict[int, Histogram] = defaultdict(Histogram)
 
     def observe(self, key: int, elapsed_ns: int) -> None:
         """Add a sample."""
         if key in API_BY_KEY:
-            self._counts[key, bisect_left(_BOUNDS_S, elapsed_ns / NS_PER_S)] += 1
-            self._sums_ns[key] += elapsed_ns
+            self._by_key[key].observe(elapsed_ns)
 
     def family(self) -> Family:
         """Return the histogram."""
-        samples: list[tuple[str, Labels, float]] = []
-        for key, sum_ns in self._sums_ns.items():
-            api, total = {"api": API_BY_KEY[key].name}, 0
-            for bucket, bound in enumerate((*_BOUNDS_S, "+Inf")):
-                total += self._counts[key, bucket]
-                samples.append(("_bucket", api | {"le": str(bound)}, total))
-            samples += [("_count", api, total), ("_sum", api, sum_ns / NS_PER_S)]
+        samples = [
+            sample
+            for key, histogram in self._by_key.items()
+            for sample in histogram.samples({"api": API_BY_KEY[key].name})
+        ]
         help = "Time from request to response, sampled."
         return Family("orderwire_request_seconds", "histogram", help, samples)

@@ -28,6 +28,7 @@ from orderwire.aio.server.limits import BrokerFailed as BrokerFailed
 from orderwire.aio.server.limits import BrokerLimits as BrokerLimits
 from orderwire.aio.server.listener import Listener
 from orderwire.aio.server.loggers import ProcessLoggers
+from orderwire.aio.server.loop_lag import LoopLag
 from orderwire.aio.server.request_latency import RequestLatency
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.aio.storage.private import PrivateStorage
@@ -103,6 +104,8 @@ class BrokerServer:
         self.refusals: Counter[str] = Counter()
         """Closed or refused connections by peer address."""
         self.latency = RequestLatency()
+        self.loop_lag = LoopLag()
+        """Runs only while metrics are served."""
         self._served_by_closed = 0
         self.address: tuple[str, int] = ("", 0)
         self.addresses: dict[str, tuple[str, int]] = {}
@@ -286,6 +289,7 @@ class BrokerServer:
         for server in self._servers:
             await accept_no_more(server)
         self._timer.fire_after(math.inf)  # not closed: requests in flight may set deadlines
+        self.loop_lag.close()
         if self._ticker is not None:
             self._ticker.cancel()
         for connection in list(self._connections):

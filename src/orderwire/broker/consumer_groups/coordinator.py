@@ -402,7 +402,10 @@ class GroupCoordinator:
         return effects
 
     def clamp_offsets(
-        self, log_ends: Mapping[TopicPartition, int], intact: Collection[TopicPartition] = ()
+        self,
+        log_ends: Mapping[TopicPartition, int],
+        intact: Collection[TopicPartition] = (),
+        group_ids: Iterable[str] | None = None,
     ) -> GroupEffects:
         """After a start, lower the offsets of records that were lost.
 
@@ -411,7 +414,7 @@ class GroupCoordinator:
         that do not exist are dropped.
         """
         effects: GroupEffects = []
-        for group_id in sorted(self._groups):
+        for group_id in sorted(self._groups) if group_ids is None else group_ids:
             group = self._groups[group_id]
             gone = [key for key in group.offsets if key not in log_ends]
             for key, committed in list(group.offsets.items()):
@@ -468,9 +471,11 @@ class GroupCoordinator:
             if not wanted or each.state.lower() in wanted:
                 yield each.group_id, each.protocol_type, each.state
 
-    def summaries(self) -> Iterator[GroupSummary]:
-        """Yield every group, in order of id."""
-        for group_id, group in sorted(self._groups.items()):
+    def summaries(self, *, ordered: bool = True) -> Iterator[GroupSummary]:
+        """Yield every group, by default in order of id. Groups may change meanwhile."""
+        for group_id in sorted(self._groups) if ordered else list(self._groups):
+            if (group := self._groups.get(group_id)) is None:
+                continue
             kind = "classic" if isinstance(group, ClassicGroup) else "consumer"
             yield GroupSummary(
                 group_id, group.protocol_type, group.state.value, kind, len(group.members)
@@ -646,6 +651,7 @@ class GroupCoordinator:
                 group = self._group(group_id, now)
                 group.offsets[topic, partition] = committed
                 self.lacks_topic_ids |= not committed.topic_id
+                return  # the group's deadline is unchanged
             case OffsetDeleted(group_id, topic, partition):
                 kept = self._groups.get(group_id)
                 if kept is not None:
@@ -653,14 +659,34 @@ class GroupCoordinator:
                 return
         self._settle(group)
 
+    def steps(self, *, of_members: bool = False) -> Iterator[list[str]]:
+        """Yield all group ids, in lists with about `SWEEP_OFFSETS` offsets, or members."""
+        some: list[str] = []
+        size = 0
+        for group_id in list(self._groups):
+            group = self._groups[group_id]
+            if size >= SWEEP_OFFSETS:
+                yield some
+                some, size = [], 0
+            some.append(group_id)
+            size += 1 + len(group.members if of_members else group.offsets)
+        yield some
+
+    def restart_sessions(self, group_ids: Iterable[str], now: Instant) -> None:
+        """Give members their full timeouts again, after a replay that took time."""
+        for group_id in group_ids:
+            if (group := self._groups[group_id]).members:
+                for record in group.records():
+                    self.replay(record, now)
+
     def records(self) -> Iterator[DurableRecord]:
         """Yield records that rebuild everything: the snapshot."""
         for group_id in self.ids():
             yield from self.records_of(group_id)
 
     def ids(self) -> list[str]:
-        """Every group that is known, ascending, after the empty id if producers are known."""
-        return ([""] if self._pending.producers else []) + sorted(self._groups)
+        """Every group that is known, after the empty id if producers are known."""
+        return ([""] if self._pending.producers else []) + list(self._groups)
 
     def records_of(self, group_id: str) -> Iterator[DurableRecord]:
         """Yield records that rebuild one group, should it be known still."""

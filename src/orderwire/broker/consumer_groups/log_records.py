@@ -6,6 +6,7 @@ and reads only MessagePack values without a key. Release 0.2.0 reads Kafka's off
 version 3, and ignores unknown MessagePack fields.
 """
 
+from functools import lru_cache
 from struct import Struct
 
 import msgspec
@@ -74,14 +75,13 @@ def decode_record(record: Record) -> DurableRecord:
     if record.key in (None, _OWN_KEY):
         decoded: DurableRecord = _decoder.decode(record.value or b"")
         return decoded
-    key = memoryview(record.key or b"")
-    if key[:2] not in (_OFFSET_KEY, _GROUP_KEY):
-        raise RemoteProtocolError(f"unknown group record key version 0x{key[:2].hex()}")
-    group_id, at = read_string(key, 2)
+    key = record.key or b""
     if key[:2] == _GROUP_KEY:
-        return GroupDeleted(group_id)
-    topic, at = read_string(key, at)
-    (partition,) = _INT32.unpack_from(key, at)
+        return GroupDeleted(read_string(memoryview(key), 2)[0])
+    if key[:2] != _OFFSET_KEY:
+        raise RemoteProtocolError(f"unknown group record key version 0x{key[:2].hex()}")
+    group_id, topic = _read_names(key[: -_INT32.size])
+    (partition,) = _INT32.unpack_from(key, len(key) - _INT32.size)
     if record.value is None:
         return OffsetDeleted(group_id, topic, partition)
     value = memoryview(record.value)
@@ -97,6 +97,13 @@ def decode_record(record: Record) -> DurableRecord:
         offset, epoch[0] if epoch else -1, metadata, committed_at, *expires_at[:1]
     )
     return OffsetRecord(group_id, topic, partition, committed)
+
+
+@lru_cache(maxsize=64)
+def _read_names(key: bytes) -> tuple[str, str]:
+    """Consecutive offsets mostly have the same group and topic, and can share the strings."""
+    group_id, at = read_string(memoryview(key), 2)
+    return group_id, read_string(memoryview(key), at)[0]
 
 
 def _read_value_v4(value: memoryview) -> CommittedOffset:

@@ -130,18 +130,22 @@ def producers_of(
     epochs: EpochHistory,
     interval_bytes: int,
     now_ms: int,
+    recent: tuple[int, bytes] | None = None,
 ) -> ProducerTable:
-    """What the headers say of producers, from the newest snapshot on."""
-    table = ProducerTable()
-    first = 0
-    for number in range(len(segments) - 1, -1, -1):
-        base = segments[number].base_offset
+    """What the headers say of producers, from the newest snapshot on: a file, or `recent`."""
+    start, data = recent or (-1, None)
+    table = ProducerTable.from_bytes(data, start)
+    if table is None:
+        table, start = ProducerTable(), -1
+    for segment in reversed(segments):
+        base = segment.base_offset
+        if base <= start:
+            break
         snapshot = ProducerTable.from_bytes(storage.read_file(segment_name(base, PRODUCERS)), base)
         if snapshot is not None:
-            table, first = snapshot, number
-            break
-    for segment in segments[first:]:
-        for at, header in segment.headers(segment.base_offset, epochs, interval_bytes):
+            table, start = snapshot, base
+    for segment in segments:
+        for at, header in segment.headers(max(start, segment.base_offset), epochs, interval_bytes):
             if header.attributes & TRANSACTIONAL:
                 size = header.size_bytes if header.attributes & CONTROL else 0
                 table.transactions.note(header, segment.file.read(at, size), 0, now_ms)

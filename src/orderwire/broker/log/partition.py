@@ -59,6 +59,7 @@ from orderwire.kernel.errors import LocalProtocolError
 
 _place = PLACE.pack_into
 _SKIPPED_BATCHES_MAX = 1_000
+RECOVERY_BATCHES = 100_000
 
 
 class PartitionLog:
@@ -78,6 +79,7 @@ class PartitionLog:
         self.epochs: EpochHistory = opened.epochs
         self._epoch = self.epochs.latest
         self.producers: ProducerTable = opened.producers
+        self._history = opened.history
         self.compaction = opened.compaction or CompactionFile(storage)
         self._swap: tuple[list[Segment], Segment] | None = None
         """Segments and their compacted replacement, until that is installed."""
@@ -95,6 +97,9 @@ class PartitionLog:
         self._checkpoint_base = self._segments[0].base_offset
         self._checkpoint_bytes = 0
         """The segment that was active at the last checkpoint, and its size."""
+        self._batches_since_checkpoint = 0
+        self.recovery_batches = RECOVERY_BATCHES
+        """A checkpoint is also due after this many batches, which cost more to scan than bytes."""
         self._cuts = opened.cuts
         """The number of the last cut."""
         self._syncs_in_flight = 0
@@ -256,6 +261,11 @@ class PartitionLog:
         if admitted.transactional:
             self.producers.transactions.note_all(records, now_ms)
         active.written_ms = now_ms
+        history, count = self._history, len(admitted.batches)
+        self._batches_since_checkpoint += count
+        history.batches_left -= count
+        if history.batches_left <= 0:
+            history.add(self.producers, self.end_offset)
         if self.end_offset - self.synced_offset >= self.config.flush_messages:
             self.sync()
 
@@ -467,11 +477,17 @@ class PartitionLog:
         """What will be durable with everything written so far, when it is time to note it."""
         active = self._active
         grown = active.size - self._checkpoint_bytes
-        if active.base_offset == self._checkpoint_base and grown < self.config.recovery_bytes:
+        index = active.index(self.epochs, self.config.index_interval_bytes)
+        batches_max = max(self.recovery_batches, 2 * len(index.offsets))  # it copies the index
+        if (
+            active.base_offset == self._checkpoint_base
+            and grown < self.config.recovery_bytes
+            and self._batches_since_checkpoint < batches_max
+        ):
             return None
+        self._batches_since_checkpoint = 0
         self._checkpoint_base = active.base_offset
         self._checkpoint_bytes = active.size
-        index = active.index(self.epochs, self.config.index_interval_bytes)
         return seal(
             Checkpoint(
                 active.base_offset,
@@ -482,6 +498,7 @@ class PartitionLog:
                 self.epochs.at(self.end_offset - 1),
                 SUMMARY_VERSION,
                 self.compaction.state.swaps,
+                self._history.snapshots,
             )
         )
 
@@ -540,7 +557,9 @@ class PartitionLog:
         file = self._carry_out(end, segment.base_offset, position, anew=False)
         segments = [*self._segments[:keep], segment.cut(file, end, self.epochs, interval)]
         self.epochs.cut(end)
-        producers = producers_of(self._storage, segments, self.epochs, interval, now_ms)
+        self._history.cut(self._bases[0], end)
+        recent = max(self._history.snapshots, default=None)
+        producers = producers_of(self._storage, segments, self.epochs, interval, now_ms, recent)
         self._become(segments, producers)
 
     def reset(self, offset: int, now_ms: int) -> None:
@@ -559,6 +578,7 @@ class PartitionLog:
             began_ms=now_ms,
         )
         self._become([segment], ProducerTable())
+        self._history.snapshots = []
         self.compaction.clear()
 
     def _carry_out(self, end: int, base: int, size: int, *, anew: bool) -> LogFile:
@@ -696,6 +716,7 @@ class PartitionLog:
         first = self._bases.index(new.base_offset)
         self._segments[first : first + len(old)] = [new]
         del self._bases[first + 1 : first + len(old)]
+        self._history.cut(new.next_offset, self.end_offset)  # markers before that may be gone
         self.producers.transactions.forget_before(self.compaction.state.purged)
 
     def end_swap(self) -> None:
@@ -724,8 +745,13 @@ class PartitionLog:
         name = segment_name(self.end_offset, PRODUCERS)
         with suppress(StorageFull):  # the records are durable; the next start scans them
             self._storage.replace_file(name, self.producers.to_bytes(self.end_offset))
-            summary = CleanStop(rows_of(self._segments), SUMMARY_VERSION)
+            summary = CleanStop(rows_of(self._segments), SUMMARY_VERSION, self._history.snapshots)
             self._storage.replace_file(CLEAN, seal(summary))
+        self._closed = True
+
+    def abandon(self) -> None:
+        """Close a log whose files are about to be deleted, without writing anything."""
+        self.compaction.close()
         self._closed = True
 
     def _check_usable(self) -> None:

@@ -9,6 +9,7 @@ from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.file import DiskFile
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import LogConfig, Recovery
+from orderwire.broker.log.producer_history import ProducerHistory, Snapshots
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.log.scan import Scan
 from orderwire.broker.log.sealed import unseal
@@ -67,6 +68,7 @@ class Checkpoint(msgspec.Struct, array_like=True):
     version: int = 0
     swaps: int = 0
     """After a later segment swap, `segments` is out of date."""
+    history: Snapshots = []
 
 
 class CleanStop(msgspec.Struct, array_like=True):
@@ -74,6 +76,7 @@ class CleanStop(msgspec.Struct, array_like=True):
 
     segments: list[SegmentRow]
     version: int = 0
+    history: Snapshots = []
 
 
 class Opened(msgspec.Struct):
@@ -88,6 +91,7 @@ class Opened(msgspec.Struct):
     cuts: int = 0
     """The number of the last cut."""
     compaction: CompactionFile | None = None
+    history: ProducerHistory = msgspec.field(default_factory=ProducerHistory)
 
 
 def open_segments(
@@ -144,6 +148,8 @@ def open_segments(
         opened.producers = _noted(storage, opened.start_offset) or opened.producers
         storage.sync_directory()
     opened.epochs.forget(opened.segments[0].base_offset)
+    first = max(opened.segments[0].base_offset, compaction.state.mapped)
+    opened.history.cut(first, opened.segments[-1].next_offset)
     _remove_strays(storage, opened)
     for segment in opened.segments:
         file = segment.file
@@ -205,7 +211,8 @@ def _trust(storage: Storage, bases: list[int], clean: CleanStop) -> Opened | Non
     if epochs is None or producers is None or index is None:
         return None
     active.adopt(index)
-    return Opened(segments, 0, epochs, producers, Recovery(True, 0, 0, None))
+    history = ProducerHistory(clean.history)
+    return Opened(segments, 0, epochs, producers, Recovery(True, 0, 0, None), history=history)
 
 
 def _recover(
@@ -276,6 +283,7 @@ def _recover(
             interval_bytes=config.index_interval_bytes,
             now_ms=now_ms,
             behind=behind,
+            history=durable.history,
         )
         scanned += file.size - (row.size if row is not None else 0)
         segment.take(found)
@@ -314,7 +322,8 @@ def _recover(
     else:  # Its last rows may have been written by a process that died before it could sync them.
         storage.open(EPOCHS).sync()
     storage.sync_directory()
-    return Opened(segments, 0, epochs, producers, Recovery(False, scanned, cut, reason, damaged))
+    recovery = Recovery(False, scanned, cut, reason, damaged)
+    return Opened(segments, 0, epochs, producers, recovery, history=durable.history)
 
 
 def _noted(storage: Storage, base: int) -> ProducerTable | None:
@@ -331,6 +340,7 @@ class _Durable:
         self.found: Scan | None = None
         """What a scan of the last one would have found."""
         self.producers = ProducerTable()
+        self.history = ProducerHistory()
         self.end = -1
         """The offset behind it."""
         if checkpoint is None or not checkpoint.segments:
@@ -345,6 +355,7 @@ class _Durable:
         self.end = last.next_offset
         self.found = Scan(last.size, last.next_offset, last.newest_ms, None, index)
         self.producers = producers
+        self.history = ProducerHistory([*checkpoint.history, (self.end, checkpoint.producers)])
 
 
 def _check_size(file: LogFile, row: SegmentRow, *, may_have_grown: bool) -> None:

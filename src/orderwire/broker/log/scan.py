@@ -11,6 +11,7 @@ from crc32c import crc32c
 
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
+from orderwire.broker.log.producer_history import ProducerHistory
 from orderwire.broker.log.producers import ProducerBatch, ProducerTable
 from orderwire.broker.log.storage import LogFile
 from orderwire.broker.log.validation import stored_max_timestamp
@@ -51,10 +52,11 @@ def scan(
     producers: ProducerTable,
     interval_bytes: int,
     now_ms: int,
+    history: ProducerHistory | None = None,
 ) -> Scan:
     """Check every batch of a segment behind what is known to be good.
 
-    Adds to that index, and brings producers up to date.
+    Adds to that index, and brings producers and their history up to date.
 
     A batch is good when it is all there, its checksum matches, its base offset is the one expected
     and its epoch the one the history names.  Behind what is known of a history the epochs must not
@@ -149,6 +151,10 @@ def scan(
         expected += delta + 1
         position += end - at
         at = end
+        if history is not None:
+            history.batches_left -= 1
+            if history.batches_left <= 0:
+                history.add(producers, expected)
     if reason is not None:
         reason = f"at byte {position}, offset {expected}: {reason}"
     return Scan(position, expected, newest, reason, index)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from orderwire.broker.log.empty import is_compacted, is_empty
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
+from orderwire.broker.log.producer_history import ProducerHistory
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.log.scan import NO_TIME, Scan, scan
 from orderwire.broker.log.storage import LogDamaged, LogFile, Storage, StorageError
@@ -131,6 +132,7 @@ class Segment:
         interval_bytes: int,
         now_ms: int = 0,
         behind: Scan | None = None,
+        history: ProducerHistory | None = None,
     ) -> Scan:
         """Check the file, from where `behind` ended on; does not change this segment."""
         return scan(
@@ -141,6 +143,7 @@ class Segment:
             producers=producers,
             interval_bytes=interval_bytes,
             now_ms=now_ms,
+            history=history,
         )
 
     def take(self, found: Scan) -> None:

@@ -60,6 +60,7 @@ class Transactions(StateShards[TransactionShard]):
         self.markers = MarkerWriter(broker)
         self.counters = TransactionCounters()
         self._host = broker
+        self._orphans_due = False
 
         def make(partition: Partition) -> TransactionShard:
             return TransactionShard(broker, partition, self.calls, self.markers, self.counters)
@@ -180,6 +181,9 @@ class Transactions(StateShards[TransactionShard]):
         A power failure with `flush=none` can lose a marker, or the record of a transaction's start.
         """
         broker = self._host
+        self._orphans_due = self.is_replaying or broker.shards.is_replaying
+        if self._orphans_due:
+            return
         shards = list(self)
         if broker.replicas is not None or (not shards and broker.topics.get(self.topic)):
             return
@@ -211,5 +215,7 @@ class Transactions(StateShards[TransactionShard]):
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`."""
         super().wake(now)
+        if self._orphans_due:
+            self.abort_orphans(now)
         self.markers.report_synced()
         self.calls.wake(now)
