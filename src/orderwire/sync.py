@@ -5,13 +5,14 @@ import contextlib
 import copy
 import inspect
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 from orderwire import participant as aio
-from orderwire.kernel import BufferFullError, ClosedError, LocalProtocolError
+from orderwire.discovery.maps import EndpointData
+from orderwire.kernel import BufferFullError, ClosedError, LocalProtocolError, ProcessId
 from orderwire.participant import (
     Counters,
     Peer,
@@ -22,10 +23,13 @@ from orderwire.participant import (
     Topic,
     Written,
 )
+from orderwire.participant.discovery.backbone import GatewayState
 from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.exits import flush_on_terminate
 from orderwire.participant.loop_thread import LoopThread, new_private_loop
 from orderwire.participant.participant import LINGER_S
+from orderwire.participant.qos import Order
+from orderwire.participant.samples import DiscoveryCounters, MemberChange
 from orderwire.participant.services.calls import Request
 from orderwire.participant.services.responder import Handler
 from orderwire.participant.shared_loop import SharedLoop
@@ -76,6 +80,7 @@ class Participant:
             self.close(linger_s=0)
             raise
         flush_on_terminate()
+        self.id, self.http = self._inner.id, self._inner.http
 
     def __enter__(self) -> Self:
         return self
@@ -141,6 +146,51 @@ class Participant:
     def peers(self) -> list[Peer]:
         """Return the discovered participants."""
         return self._owner.call(self._inner.peers)
+
+    def shared_topics(self, peer: Peer) -> list[str]:
+        """Return the topics that this participant writes and a peer reads, or vice versa."""
+        return self._owner.call(lambda: self._inner.shared_topics(peer))
+
+    def is_connected(self, peer: ProcessId) -> bool:
+        """Return whether a data connection to the member with this id is established."""
+        return self._owner.call(lambda: self._inner.is_connected(peer))
+
+    def lost(self) -> None:
+        """Wait until this participant loses its membership, then raise `MembershipLostError`."""
+        self._owner.run(self._inner.lost)
+
+    def trace_gone(self, member: ProcessId) -> None:
+        """Record in the trace that the member with this id was killed."""
+        self._owner.call(lambda: self._inner.trace_gone(member))
+
+    def counters_of(self, order: Order) -> Counters:
+        """Return the counters of one ordering domain, or zeros if it is unused."""
+        return self._owner.call(lambda: self._inner.counters_of(order))
+
+    @property
+    def control_bytes(self) -> int:
+        """Total bytes of ordering metadata sent."""
+        return self.counters.control_bytes
+
+    @property
+    def discovery_counters(self) -> DiscoveryCounters:
+        """Traffic and error counters of discovery."""
+        return self._owner.call(lambda: self._inner.discovery_counters)
+
+    @property
+    def endpoints(self) -> tuple[EndpointData, ...]:
+        """The writers and readers that this participant advertises."""
+        return self._owner.call(lambda: self._inner.endpoints)
+
+    @property
+    def gateway(self) -> GatewayState | None:
+        """Gateway status, or `None` if this participant is not a gateway candidate."""
+        return self._owner.call(lambda: self._inner.gateway)
+
+    @property
+    def listens(self) -> str:
+        """The advertised discovery address, usable as a seed."""
+        return self._owner.call(lambda: self._inner.listens)
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -252,6 +302,11 @@ class Writer:
         return self._inner.matched
 
     @property
+    def closed(self) -> bool:
+        """Whether the writer has been closed."""
+        return self._inner.closed
+
+    @property
     def evicted(self) -> int:
         """Samples removed from a `TransientLocal` history because of its size limit."""
         return self._inner.evicted
@@ -284,6 +339,7 @@ class Reader:
     def __init__(self, owner: LoopThread, inner: aio.Reader) -> None:
         self._owner = owner
         self._inner = inner
+        self.pattern = inner.pattern
 
     def take(self, timeout_s: float | None = None) -> Sample:
         """Remove the next sample from the queue and return it.
@@ -295,13 +351,18 @@ class Reader:
             TimeoutError: No sample arrived in time.
             ClosedError: The participant is closed, or the reader is closed and its queue is empty.
         """
-        return self._inner.take(timeout_s)
+        return self._inner._read_in_thread(timeout_s)
 
     read = take
 
     def read_nowait(self) -> Sample | None:
         """Return the next sample, or `None` if the queue is empty."""
-        return self._inner.take_nowait()
+        return self._inner._poll_in_thread()
+
+    def events(self) -> Iterator[Sample | MemberChange]:
+        """Iterate over samples and subsequent membership changes of a `SelectiveTotal` group."""
+        self._owner.call(self._inner.events)
+        return self
 
     def drain(self) -> None:
         """Wait until every queued sample has been consumed, has expired or has been dropped."""
@@ -312,9 +373,14 @@ class Reader:
 
     def __next__(self) -> Sample:
         try:
-            return self._inner.take(None)
+            return self._inner._read_in_thread(None)
         except ClosedError:
             raise StopIteration from None
+
+    @property
+    def closed(self) -> bool:
+        """Whether the reader has been closed."""
+        return self._inner.closed
 
     @property
     def pending(self) -> int:
@@ -360,6 +426,12 @@ class Responder:
     def __init__(self, owner: LoopThread, inner: aio.Responder) -> None:
         self._owner = owner
         self._inner = inner
+        self.pattern = inner.pattern
+
+    @property
+    def closed(self) -> bool:
+        """Whether the responder has been closed."""
+        return self._inner.closed
 
     @property
     def handled(self) -> int:

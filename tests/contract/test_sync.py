@@ -15,6 +15,7 @@ import pytest
 from discovered import in_a_loop
 from loopback import free_members
 from snippets import ROOT, snippets
+from view_cluster import until
 
 from orderwire import ClosedError, Fifo, LocalProtocolError, PayloadTypeError, Topic
 from orderwire.sync import Participant
@@ -246,7 +247,42 @@ def test_typed_topics_are_values_and_check_their_arguments():
         Topic("typed", Fifo(), type=Reading("a", 1))
 
 
-def test_the_blocking_api_has_the_calls_of_the_asyncio_reader_and_writer(pair):
+ASYNCIO_ONLY = {
+    "write_threadsafe",  # `write` already is
+    *("abandon", "stopped", "finished", "holds", "label", "domain_key", "durability", "malformed"),
+}
+
+
+def test_the_blocking_api_has_every_public_name_of_the_asyncio_api(pair):
+    for blocking in (pair[0], *connect(pair), pair[0].responder("echo", bytes)):
+        inner = blocking._inner
+        docs = {
+            name: getattr(getattr(type(inner), name, None), "__doc__", "") for name in dir(inner)
+        }
+        public = {
+            name for name, doc in docs.items() if name[0] != "_" and "Internal:" not in f"{doc}"
+        }
+        assert public - ASYNCIO_ONLY - set(dir(blocking)) == set()
+
+
+def test_the_blocking_api_describes_its_discovery():
+    with Participant("ana", domain="described") as ana:
+        with Participant("ben", domain="described") as ben:
+            writer, reader = connect((ana, ben))
+            writer.write(b"x")
+            assert reader.take(WAIT_S).source == "ana"
+            assert ana.is_connected(ben.id)
+            assert [each.topic for each in ana.endpoints] == [reader.pattern.text]
+            until(lambda: ana.shared_topics(ana.peers()[0]) == ["news"])
+            assert ana.control_bytes == ana.counters_of(NEWS.order).control_bytes > 0
+            assert ana.discovery_counters.sent > 0
+            assert (ana.listens.partition(":")[0], ana.gateway) == ("127.0.0.1", None)
+            with pytest.raises(LocalProtocolError, match="requires SelectiveTotal"):
+                reader.events()
+        assert (writer.closed, reader.closed) == (False, True)
+
+
+def test_read_and_drain_work_as_in_the_asyncio_api(pair):
     writer, reader = connect(pair)
     assert reader.read_nowait() is None
     writer.write_many([b"a", b"b"])

@@ -1,6 +1,7 @@
 """`orderwire up`: one address, supervision, restarts and growth."""
 
 import json
+import os
 import re
 import socket
 import subprocess
@@ -210,3 +211,12 @@ def test_an_open_log_is_rotated(tmp_path, monkeypatch):
             file.write(text)
             service.rotate(log)
     assert (log.read_text(), (tmp_path / "a.log.1").read_text()) == ("end", "second")
+
+
+def test_the_deployments_address_is_recognised_as_a_bootstrap_server(up):
+    up()
+    address = os.environ["ORDERWIRE_ADDRESS"]
+    result = run("sub", "news", "--bootstrap", address)
+    assert result.exit_code != 0
+    assert f"{address} is the address of `orderwire up`" in result.output
+    assert "pass it as --address" in result.output

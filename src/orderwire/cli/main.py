@@ -17,14 +17,14 @@ COMMANDS: Mapping[str, str] = {
     "certs": "Create a CA and member certificates.",
     "channel": "Run the relay of a total-order group.",
     "chaos": "Inject faults into a local cluster and audit the result.",
-    "cluster": "Run, inspect or recover a replicated broker cluster.",
+    "cluster": "Inspect, scale or recover replicated brokers, or run them alone.",
     "count": "Count the bytes, characters and words in a topic with Spark.",
     "demo": "Run an end-to-end demo and audit it with Spark.",
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",
     "lab": "Reproduce the papers' experiments with Spark.",
     "lake": "Inspect, compact or vacuum the tables of a lake.",
     "metrics": "Compute latency, overhead and loss from a trace with Spark.",
-    "participant": "Publish and subscribe from the shell.",
+    "participant": "Publish and subscribe in one process, with every option of a member.",
     "pub": "Publish messages to a topic.",
     "record": "Record the messages of topics to a file.",
     "replay": "Publish the messages of a recording.",
@@ -35,6 +35,12 @@ COMMANDS: Mapping[str, str] = {
     "vectors": "Run test vectors against the protocol implementations.",
     "web": "Serve the read-only web console.",
     "zookeeper": "Run a ZooKeeper server from the jars that PySpark installs.",
+}
+GROUPS: Mapping[str, tuple[str, ...]] = {
+    "Everyday": ("up", "pub", "sub", "topic", "record", "replay", "certs", "demo"),
+    "Servers": ("broker", "cluster", "bootstrap", "channel", "zookeeper", "web"),
+    "Analytics": ("ingest", "lake", "audit", "metrics", "count"),
+    "Testing": ("participant", "chaos", "sim", "vectors", "lab"),
 }
 
 
@@ -76,8 +82,10 @@ class _LazyGroup(click.Group):
             ) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+        width = max(map(len, COMMANDS))
+        for title, names in GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), COMMANDS[name]) for name in names])
 
 
 def _build() -> str:
@@ -85,7 +93,12 @@ def _build() -> str:
     return "compiled" if why is None else f"interpreted: {why}".replace("%", "%%")
 
 
-@click.command(cls=_LazyGroup)
+@click.command(
+    cls=_LazyGroup,
+    epilog="`up` starts every service behind one address. Use `cluster up` for brokers without "
+    "discovery or total order, and `participant` instead of `pub` and `sub` to write and read as "
+    "one member.",
+)
 @click.version_option(
     package_name="orderwire", message=f"%(prog)s, version %(version)s ({_build()})"
 )

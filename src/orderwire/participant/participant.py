@@ -34,7 +34,11 @@ from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.domain_settings import JOIN_S, DomainSettings
 from orderwire.participant.discovery.finding import Finding
 from orderwire.participant.discovery.first_writes import FirstWrites
-from orderwire.participant.discovery.locating import locate, zookeeper_access_of
+from orderwire.participant.discovery.locating import (
+    locate,
+    refusing_deployment,
+    zookeeper_access_of,
+)
 from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
@@ -330,7 +334,8 @@ class Participant(Finding, Requesting):
         )
         # A reader's permissions are known only once it is connected.
         secured = self._credentials is not None
-        await discovering.open(wait_for_peers=settings.is_automatic or secured)
+        async with refusing_deployment(settings.bootstrap):
+            await discovering.open(wait_for_peers=settings.is_automatic or secured)
         assert discovering.id is not None
         self.id = discovering.id
         return discovering

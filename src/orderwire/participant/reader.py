@@ -297,16 +297,16 @@ class Reader(ReaderBase):
             self._tell_idle()
         return sample
 
-    def take_nowait(self) -> Sample | None:
-        """Internal: `read_nowait` for any thread."""
+    def _poll_in_thread(self) -> Sample | None:
+        """`read_nowait` for any thread."""
         if self._callback is not None or self._owner.ident is None:
             self._owner.call(self._refuse_mixed_use)
         sample: Sample | None = self._next_in_thread()
         return sample
 
-    def take(self, timeout_s: float | None) -> Sample:
-        """Internal: `read` for any thread but the event loop's. It blocks that thread."""
-        sample: Sample | None = self.take_nowait()
+    def _read_in_thread(self, timeout_s: float | None) -> Sample:
+        """`read` for any thread but the event loop's. It blocks that thread."""
+        sample: Sample | None = self._poll_in_thread()
         if sample is not None:
             return sample
         deadline = None if timeout_s is None else time.monotonic() + timeout_s

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import click
 
-from orderwire.cli.main import main
+from orderwire.cli.main import COMMANDS, GROUPS, main
 
 
 def walk(command: click.Command, path: str) -> Iterator[tuple[str, str | None]]:
@@ -25,3 +25,10 @@ def test_every_command_and_visible_option_has_help() -> None:
     texts = dict(walk(main, "orderwire"))
     assert "orderwire cluster up --replicas" in texts
     assert [name for name, text in texts.items() if not text] == []
+
+
+def test_the_overview_lists_each_command_in_one_group() -> None:
+    listed = [name for names in GROUPS.values() for name in names]
+    assert sorted(listed) == sorted(COMMANDS)
+    lines = main.get_help(click.Context(main)).partition("Everyday:")[2].splitlines()
+    assert [line.split()[0] for line in lines if line[2:14].strip() in COMMANDS] == listed

@@ -1,6 +1,9 @@
 """Complete the discovery settings that depend on the network: `address=` and `mdns=`."""
 
+import asyncio
+import contextlib
 import socket
+from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
 
@@ -12,6 +15,7 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 
 _MDNS_GROUP = "224.0.0.251:5353"
+SLOW_JOIN_S = 1.0
 
 
 async def locate(settings: DomainSettings) -> tuple[DomainSettings, Deployment | None]:
@@ -41,6 +45,33 @@ async def locate(settings: DomainSettings) -> tuple[DomainSettings, Deployment |
     if target is not None and settings.listen == DEFAULT_LISTEN:
         settings = replace(settings, listen=join_address(await _interface_to(target), 0))
     return settings, deployment
+
+
+@contextlib.asynccontextmanager
+async def refusing_deployment(bootstrap: str | None) -> AsyncIterator[None]:
+    """End a slow join with LocalProtocolError if `bootstrap` is the address of `orderwire up`."""
+
+    async def probe(address: str) -> None:
+        await asyncio.sleep(SLOW_JOIN_S)
+        with contextlib.suppress(OSError, LocalProtocolError):
+            await resolve(address, SLOW_JOIN_S)
+            timeout.reschedule(0)
+
+    try:
+        async with asyncio.timeout(None) as timeout:
+            probing = None if bootstrap is None else asyncio.create_task(probe(bootstrap))
+            try:
+                yield
+            finally:
+                if probing is not None:
+                    probing.cancel()
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+        raise LocalProtocolError(
+            f"{bootstrap} is the address of `orderwire up`, not of a bootstrap server; pass it as "
+            "--address (address=) instead of --bootstrap (bootstrap=)"
+        ) from None
 
 
 def zookeeper_access_of(settings: DomainSettings) -> ZookeeperAccess | None:
