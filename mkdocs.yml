@@ -31,7 +31,7 @@ plugins:
           paths: [src]
           options:
             docstring_style: google
-            filters: ["!^_", "!^(lose|wants|matches_changed|put|tell_change|append|take|expire)$"]
+            filters: ["!^_", "!^(lose|wants|matches_changed|put|tell_change|append|expire|crowded|missed|obstacles|matching|connect_to_all)$"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true
@@ -58,6 +58,7 @@ nav:
       - guides/spark.md
       - guides/lake.md
       - guides/other-systems.md
+      - guides/troubleshooting.md
   - Operating:
       - operating/deployment.md
       - operating/spark.md
