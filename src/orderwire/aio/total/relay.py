@@ -275,7 +275,7 @@ class ChannelRelay:
         if kind == FrameKind.JOIN:
             if connection.open:
                 connection.send(FrameKind.JOIN, self._admit(connection, content))
-        elif kind == FrameKind.HELLO and connection.identity is not None and content[:2] != b"OW":
+        elif kind == FrameKind.HELLO and connection.identity and bytes(content[:3]) != b"OWS":
             self._log_older(connection.host)
             connection.send(_OLDER_REFUSED, f"this member is refused: {OLDER_MEMBER}".encode())
         else:
