@@ -8,13 +8,13 @@ import sys
 import time
 from typing import Any
 
-from confluent_kafka import ElectionType, KafkaException, TopicPartition
-from confluent_kafka import admin as kafka
+from confluent_kafka import ElectionType, KafkaException, TopicPartition, admin
 
 SURVIVOR = 2
 """The broker that wins unclean elections."""
 LOW_LIMIT_BYTES = 300_000
 _REQUEST_S = 3.0
+kafka: Any = admin  # its type stubs omit the configuration classes
 
 
 def _attempt(client: Any, operation: str, topics: list[str]) -> bool:

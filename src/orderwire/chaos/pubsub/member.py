@@ -71,8 +71,11 @@ def _order(channel: Channel) -> ow.Order:
 
 
 def _durability(channel: Channel) -> ow.Durability:
-    kinds = {"volatile": ow.Volatile, "transient": ow.TransientLocal, "persistent": ow.Persistent}
-    return kinds[channel.durability]()
+    return {
+        "volatile": ow.Volatile(),
+        "transient": ow.TransientLocal(),
+        "persistent": ow.Persistent(),
+    }[channel.durability]
 
 
 def _options(spec: Spec) -> dict[str, Any]:

@@ -1,0 +1,21 @@
+"""Participants keep their guarantees in a few rounds of `orderwire chaos --workload pubsub`."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from orderwire.cli.main import main
+
+
+@pytest.mark.extended
+@pytest.mark.serial
+@pytest.mark.network
+@pytest.mark.timeout(600)
+def test_plain_and_encrypted_rounds_are_valid(tmp_path):
+    options = ["--workload=pubsub", "--rounds=4", "--seed=13", "--json", f"--data={tmp_path}"]
+    done = CliRunner().invoke(main, ["chaos", *options])
+    assert done.exit_code == 0, done.output
+    report = json.loads(done.stdout)
+    assert (report["verdict"], report["rounds"], report["encrypted_rounds"]) == ("VALID", 4, 2)
+    assert all(report["exercised"][name] for name in ("delivered", "replayed", "replies"))
