@@ -213,6 +213,15 @@ def test_requests():
         assert story.broken == {"request"}
 
 
+def test_a_stop_excuses_only_the_request_in_flight():
+    def late(before, after):
+        story = Story().add("stopped", before).add("request", "ana", id="q", deadline=100)
+        return story.add("stopped", after).add("handled", "ben", id="q", name="ben", at=200).broken
+
+    assert late("ben", "carl") == {"request"}
+    assert late("carl", "ben") == late("carl", "ana") == set()
+
+
 def test_recovery():
     assert Story().write("a1", flushed=False).read(BOTH, "a1").broken == {"recovery"}
     story = requested().write("a1 b1").read(BOTH, "a1 b1").add("healed")

@@ -13,7 +13,8 @@ clock, and the `process` that recorded it. A sample is identified by its writer'
 | `deliver` | `reader`, `writer`, `seq`, `topic`, `source`, `crc`, `replayed`, and two counts |
 | `drop`, `unreachable` | The arguments of `on_drop`; the `name` that `on_member` reported |
 | `request`, `handled`, `reply`, `unanswered` | `id`; `deadline`, `name`, `source` or `error` |
-| `gone`, `election`, `healed`, `error` | A process was killed; unclean election; faults ended |
+| `gone`, `stopped` | The process was killed, or got SIGSTOP |
+| `election`, `healed`, `error` | An unclean election; the end of the faults; `text` |
 """
 
 from collections import Counter, defaultdict
@@ -284,14 +285,24 @@ def _log_hole(history: History) -> Iterator[str]:
 
 
 def _request(history: History) -> Iterator[str]:
-    deadlines = {each["id"]: each["deadline"] for each in history.of["request"]}
+    requests = {each["id"]: each for each in history.of["request"]}
+
+    def straddles_stop(request: Event, handled: Event) -> bool:
+        """SIGSTOP can separate a recorded time from the call that it describes."""
+        return any(
+            request["at"] < stop["at"] < request["deadline"]
+            and stop["process"] in (request["process"], handled["process"])
+            for stop in history.of["stopped"]
+        )
+
     handled: dict[str, Event] = {}
     for each in history.of["handled"]:
-        if each["id"] not in deadlines:
+        if (request := requests.get(each["id"])) is None:
             yield f"{each['process']} handled {each['id']}, which was never requested"
         elif handled.setdefault(each["id"], each) is not each:
             yield f"request {each['id']} ran twice"
-        elif (late_s := each["at"] - deadlines[each["id"]]) > CLOCK_SLACK_S:
+        elif each["at"] > request["deadline"] + CLOCK_SLACK_S and not straddles_stop(request, each):
+            late_s = each["at"] - request["deadline"]
             yield f"{each['process']} started request {each['id']} {late_s:.1f} s after its timeout"
     for each in history.of["reply"]:
         responder = handled.get(each["id"], {}).get("name")

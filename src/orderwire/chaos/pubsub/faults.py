@@ -27,6 +27,7 @@ def kafka_topics(plan: Plan) -> list[str]:
 @contextmanager
 def _stopped(members: Members, name: str) -> Iterator[None]:
     members.signal(name, signal.SIGSTOP)
+    members.journal.record("stopped", process=members.process(name))
     try:
         yield
     finally:
