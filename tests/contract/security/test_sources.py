@@ -55,7 +55,7 @@ async def test_a_waiting_sample_keeps_its_source_and_topic(tmp_path, change):
                 await effects.flush(60)
                 if change == "announces another name":
                     eve._members._name = "ana"
-                    eve._members._change()
+                    eve._members._announce()
                     await until(lambda: all(peer.name == "ana" for peer in ben.peers()))
                     await check(reader, cut)
             if change == "is replaced":

@@ -45,12 +45,12 @@ class RenewingContext(ssl.SSLContext):
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Begin a connection over memory buffers, as asyncio does."""
         self.files.refresh()
-        return (self.renewed or super()).wrap_bio(*args, **kwargs)
+        return ssl.SSLContext.wrap_bio(self.renewed or self, *args, **kwargs)
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
         """Begin a connection over a socket."""
         self.files.refresh()
-        return (self.renewed or super()).wrap_socket(*args, **kwargs)
+        return ssl.SSLContext.wrap_socket(self.renewed or self, *args, **kwargs)
 
 
 class TlsFiles:

@@ -105,7 +105,8 @@ class Authority:
         """Add all certificates of this name to the revocation list, and return their number."""
         with self._locked():
             serials = {each.serial_number for each in self.certificates_of(name)}
-            ours, foreign = [], []
+            ours: list[x509.CertificateRevocationList] = []
+            foreign: list[x509.CertificateRevocationList] = []
             for each in read_crls(self.crl) if self.crl.exists() else ():
                 signed = each.is_signature_valid(self._key.public_key())
                 (ours if signed else foreign).append(each)
