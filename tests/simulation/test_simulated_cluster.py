@@ -43,9 +43,10 @@ def test_many_seeds(mode, seed):
 
 @pytest.mark.extended
 def test_a_seed_repeats_its_run():
-    first, second = (simulate(Mode.ACTIVE_STANDBY, 5, seconds=5) for _ in range(2))
-    assert first == second
-    assert first.counts["stop"], "a clean stop iterates over sets of connections and tasks"
+    """It needs a clean stop, which iterates over sets of connections and tasks."""
+    runs = ((seed, simulate(Mode.ACTIVE_STANDBY, seed, seconds=5)) for seed in range(8, 40))
+    seed, first = next(each for each in runs if each[1].counts["stop"])
+    assert simulate(Mode.ACTIVE_STANDBY, seed, seconds=5) == first
 
 
 def read_past_open_transactions(patch):

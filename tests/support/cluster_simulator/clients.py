@@ -138,6 +138,8 @@ class Producer(Client):
     """Idempotent, and transactional if it has an id."""
 
     transactional_id = None
+    version_2 = False
+    """Whether it uses `transaction.version` 2."""
 
     async def initialise(self, transactional_id=None):
         self.transactional_id = transactional_id
@@ -165,13 +167,22 @@ class Producer(Client):
             **self.identity,
         )
         self.sequences[place] += len(records)
-        return _base_offset(await self.call(place, "Produce", 9, body=request))
+        version = 12 if self.version_2 else 9
+        return _base_offset(await self.call(place, "Produce", version, body=request))
 
     async def coordinate(self, api, to=None, **fields):
         fields |= self.identity
-        return await self.call(
-            to or self.coordinator, api, 3, transactional_id=self.transactional_id, **fields
-        )
+        fields["transactional_id"] = self.transactional_id
+        found = await self.call(to or self.coordinator, api, 5 if self.version_2 else 3, **fields)
+        if api == "EndTxn" and self.version_2:
+            self.identity = {key: getattr(found, key) for key in self.identity}
+            self.sequences.clear()
+
+    async def add_partition(self, topic, index):
+        fields = self.identity | {"transactional_id": self.transactional_id}
+        fields["topics"] = [{"name": topic, "partitions": [index]}]
+        fields = {f"v3_and_below_{key}": value for key, value in fields.items()}
+        await self.call(self.coordinator, "AddPartitionsToTxn", 3, **fields)
 
 
 class Workloads:
@@ -189,7 +200,7 @@ class Workloads:
         if workloads.COMPACTED in self.topics:
             jobs.append(self._keyed("keyed"))
         if workloads.TRANSACTIONAL in self.topics:
-            jobs += [self._transact("txn0"), self._transact("txn1")]
+            jobs += [self._transact("txn0"), self._transact("txn1", version_2=True)]
         return jobs
 
     async def _pause(self):
@@ -254,10 +265,11 @@ class Workloads:
             for place, batch in self._batches(keys, self.rng.randint(1, 5)).items():
                 await self._send(producer, *place, batch)
 
-    async def _transact(self, name):
+    async def _transact(self, name, version_2=False):
         keys, group = workloads.Keys(name, self.rng), ("group", name)
         topic = workloads.TRANSACTIONAL
         producer = await Producer(name, self.cluster).initialise(name)
+        producer.version_2 = version_2
         for number in count(1):
             if not await self._pause():
                 return
@@ -269,19 +281,11 @@ class Workloads:
             batches |= {(topic, each): [("", False)] for each in range(workloads.PARTITIONS)}
             try:
                 for place, batch in batches.items():
-                    added = [{"name": place[0], "partitions": [place[1]]}]
-                    await producer.call(
-                        producer.coordinator,
-                        "AddPartitionsToTxn",
-                        3,
-                        v3_and_below_transactional_id=name,
-                        v3_and_below_topics=added,
-                        **{
-                            f"v3_and_below_{key}": value for key, value in producer.identity.items()
-                        },
-                    )
+                    if not version_2:
+                        await producer.add_partition(*place)
                     await self._send(producer, *place, batch, transaction)
-                await producer.coordinate("AddOffsetsToTxn", group_id=name)
+                if not version_2:
+                    await producer.coordinate("AddOffsetsToTxn", group_id=name)
                 offsets = [{"name": topic, "partitions": [{"committed_offset": number}]}]
                 await producer.coordinate("TxnOffsetCommit", group, group_id=name, topics=offsets)
                 self.history.append(OffsetStaged(transaction, name, number))
@@ -300,8 +304,8 @@ class Workloads:
             )
             self.history.append(OffsetFetched(name, found.topics[0].partitions[0].committed_offset))
             self.endings[ending] += 1
-            # The protocol cannot distinguish a delayed request from the next transaction's.
-            if producer.timeouts or ending in ("fenced", "abandoned"):
+            # Version 1 cannot distinguish a delayed request from the next transaction's.
+            if (producer.timeouts and not version_2) or ending in ("fenced", "abandoned"):
                 await producer.initialise(name)
 
     async def _end(self, producer, transaction, ending):
