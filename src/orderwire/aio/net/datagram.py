@@ -51,6 +51,8 @@ Those have several times as much time in a turn: what is received faster than it
 would fill their queues.
 """
 
+POSTPONED_NS_MAX = 5 * NS_PER_MS
+
 READS_MAX = 1_000
 """Turns that reading everything at once may take: a full socket buffer needs fewer."""
 
@@ -216,7 +218,13 @@ class DatagramSocket:
         self._drain_ns = DRAIN_NS_MAX
         self._read_bytes = 0
         self._after_backlog: dict[int, tuple[int, Callable[[], None]]] = {}
+        self._postponed = False
+        self._waiting_since = 0
         self._loop.add_reader(udp, self._on_readable)
+
+    def postpone(self, postponed: bool) -> None:
+        """Start or stop leaving datagrams in the socket, for up to `POSTPONED_NS_MAX` at a time."""
+        self._postponed = postponed
 
     def shorten_drain(self, by_ns: int) -> None:
         """Leave less time for the current drain, because a datagram causes work after it."""
@@ -338,6 +346,12 @@ class DatagramSocket:
 
     def _on_readable(self) -> None:
         """Pass a lone message to the application before anything else is done."""
+        if self._postponed:
+            now = self._now()
+            self._waiting_since = self._waiting_since or now
+            if now < self._waiting_since + POSTPONED_NS_MAX:
+                return
+        self._waiting_since = 0
         callbacks = self._callbacks
         self._runs_callbacks, self._drain_ns = True, DRAIN_NS_MAX
         try:

@@ -83,3 +83,23 @@ def test_a_datagram_that_overtakes_its_key_is_delivered():
         assert received == [b"early"]
 
     asyncio.run(main())
+
+
+def test_merged_records_are_authenticated_one_by_one():
+    async def main():
+        received, rejected, key = [], Counter(), records.new_key()
+        ring = Keyring(Identity(), lambda data, *_: received.append(bytes(data)), None, rejected)
+        ring.connect("ana", Identity(), len)
+        ring.add_key(ring.sessions["ana"], memoryview(bytes([records.UNICAST]) + key))
+        sealed = list(map(Sealer(key).seal, (b"one", b"two", b"bad", b"six", b"z")))
+        stride = len(sealed[0])
+        buffer = bytearray(b"".join(sealed))
+        buffer[3 * stride - 1] ^= 1
+        for _ in range(2):
+            ring.merged(
+                lambda *run: received.append(run[:3]), buffer, len(buffer), stride, "ana", 0
+            )
+        assert received == [(b"onetwo", 6, 3), b"six", b"z"]
+        assert rejected == {"altered": 2, "replayed": 4}
+
+    asyncio.run(main())
