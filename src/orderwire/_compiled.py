@@ -18,6 +18,11 @@ MODULES = (
     "orderwire.participant.bursts.receiving",
     "orderwire.participant.bursts.sending",
     "orderwire.participant.bursts.writing",
+    "orderwire.participant.persistent.decoding",
+    "orderwire.participant.persistent.sender",
+    "orderwire.participant.persistent.stream",
+    "orderwire.participant.transient.history",
+    "orderwire.persistence.past",
 )
 """A `.pxd` file beside a module declares its C types."""
 

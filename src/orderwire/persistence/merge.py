@@ -276,8 +276,10 @@ class Merge:
         held = self._held.get(stream)
         return self.delivered.get(stream, 0) if held is None or held.skipped is None else inf
 
-    def advance(self, stream: int, sequence: int, causes: tuple[Cause, ...], offset: int) -> bool:
-        """Release a live sample at once if possible. Otherwise pass it to `defer`."""
+    def advance(
+        self, stream: int, sequence: int, causes: tuple[Cause, ...], offset: int, count: int = 1
+    ) -> bool:
+        """Release consecutive live samples at once if possible. Otherwise pass them to `defer`."""
         if (
             self.delivered.get(stream) != sequence - 1
             or self.replaying
@@ -286,7 +288,7 @@ class Merge:
             or (causes and not self._ready(causes, False))
         ):
             return False
-        self.delivered[stream], self._offsets[stream] = sequence, offset
+        self.delivered[stream], self._offsets[stream] = sequence + count - 1, offset
         return True
 
     def defer(self, entry: Entry, previous_stamp: int) -> None:

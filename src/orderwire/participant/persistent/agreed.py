@@ -13,6 +13,7 @@ from orderwire.participant.envelopes import Envelope, pack_envelopes
 from orderwire.participant.persistent.meta import decode_meta, encode_causes, encode_past
 from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.total.payload import Entry, encode_stamp, head
+from orderwire.participant.transient.history import Kept
 from orderwire.persistence.past import STREAMS_MAX, Past
 from orderwire.persistence.records import Cause
 
@@ -70,7 +71,7 @@ class AgreedOrder:
                 self._past.add(stream, sequence, message.topic, message.stamp)
                 if (own := self.own.get(stream)) is not None and not own.failure:
                     own.header.process = self._member
-                    own.pending.append((envelope, message.stamp, causes, number, place))
+                    own.add(Kept(sequence, envelope, number, message.stamp, place, 0), causes)
                 if causes:
                     envelopes[place] = replace(envelope, meta=envelope.meta + encode_causes(causes))
         return envelopes

@@ -12,7 +12,7 @@ from typing import Any
 from orderwire.kernel import PersistenceError
 from orderwire.participant.durability import Persistent
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
-from orderwire.participant.persistent.stream import RECORD_BYTES_MAX, Stream
+from orderwire.participant.persistent.stream import RECORD_BYTES_MAX, Buffer, Stream
 from orderwire.persistence.names import ALIASES_TOPIC, topic_name
 from orderwire.persistence.records import PARTITION
 
@@ -102,10 +102,8 @@ class Appender:
     """Creates Kafka topics and feeds idempotent producers from a bounded buffer."""
 
     def __init__(self, brokers: Brokers) -> None:
-        self.full = False
+        self.buffer = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
         self.streams: list[Stream] = []
-        self._active: dict[Stream, None] = {}
-        """Streams with unacknowledged samples."""
         self._brokers = brokers
         self._admin = brokers.client(kafka().admin.AdminClient, {})
         self._producers: list[_Producer] = []
@@ -113,7 +111,6 @@ class Appender:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._preparing: set[asyncio.Task[None]] = set()
-        self._samples = self._bytes = 0
         self._failures = 0
 
     def open(self, stream: Stream) -> None:
@@ -127,31 +124,18 @@ class Appender:
         self._preparing.add(task)
         task.add_done_callback(self._preparing.discard)
 
-    def reserve(self, stream: Stream, size: int) -> None:
-        """Account for a written sample until the log acknowledges it."""
-        stream.written += 1
-        stream.sizes.append(size)
-        self._active[stream] = None
-        self._samples += 1
-        self._bytes += size
-        if self._samples >= BUFFER_SAMPLES_MAX or self._bytes >= BUFFER_BYTES_MAX:
-            self.full = True
-        if self._timer is None:
-            self._timer = self._loop.call_later(LINGER_S, self._tick)
-
     def fail(self, stream: Stream, reason: str) -> None:
         """Stop a stream. Its writers raise from now on."""
         if not stream.failure:
             _LOG.error("cannot append to Kafka topic %r: %s", stream.kafka_topic, reason)
             stream.failure, stream.doubtful, stream.producer = reason, stream.in_flight, None
             self._failures += 1
-            self._release(stream)
-            stream.pending.clear()
+            stream.release()
             stream.prepared.set()
 
     async def drain(self) -> None:
         """Wait for buffer space."""
-        await self._until(lambda: not self.full)
+        await self._until(lambda: not self.buffer.full)
 
     async def flush(self, streams: Iterable[Stream], timeout_s: float | None) -> None:
         """Wait until the topics exist and the samples written so far are acknowledged."""
@@ -178,17 +162,17 @@ class Appender:
     @property
     def backlog(self) -> str:
         """Describes the unacknowledged samples, for error messages."""
-        return f"{self._samples} samples are not acknowledged by {self._brokers}"
+        return f"{self.buffer.samples} samples are not acknowledged by {self._brokers}"
 
     async def close(self, timeout_s: float) -> None:
         """Flush and release the clients. Raises `PersistenceError` for any unreported loss."""
         try:
             async with asyncio.timeout(timeout_s):
-                await self._until(lambda: not self._samples)
+                await self._until(lambda: not self.buffer.samples)
         except TimeoutError:
             pass
         finally:
-            for stream in list(self._active):
+            for stream in list(self.buffer.active):
                 self.fail(stream, f"the participant closed while waiting for {self._brokers}")
             for stream in self.streams:
                 stream.producer = None
@@ -200,7 +184,6 @@ class Appender:
                 producer.poll()
             self._producers.clear()
             self._admin = None
-            self.full = False
         _raise_failures(
             [s for s in self.streams if s.acknowledged < s.written and not s.failure_raised]
         )
@@ -213,32 +196,28 @@ class Appender:
                 await asyncio.sleep(0 if more else pause_s)
                 pause_s = POLL_S if more else min(pause_s * 1.2, 20 * POLL_S)
 
+    def _start_timer(self) -> None:
+        if self._timer is None:
+            self._timer = self._loop.call_later(LINGER_S, self._tick)
+
     def _tick(self) -> None:
         pause_s = 0 if self._step() else LINGER_S
-        self._timer = self._loop.call_later(pause_s, self._tick) if self._samples else None
+        self._timer = self._loop.call_later(pause_s, self._tick) if self.buffer.samples else None
 
     def _step(self) -> bool:
         """Collect acknowledgements and produce; return whether more can be produced at once."""
-        before, more = self._samples, False
+        before, more = self.buffer.samples, False
         for producer in list(self._producers):
             producer.poll()
             if producer.stopped and not len(producer.client):
                 self._producers.remove(producer)
-        for stream in list(self._active):
-            self._release(stream)
+        for stream in list(self.buffer.active):
+            stream.release()
             if stream.sizes and stream.producer is not None:
                 more |= self._advance(stream)
-        if self._samples < before:
+        if self.buffer.samples < before:
             self._brokers.recovered()
-        self.full = self._samples >= BUFFER_SAMPLES_MAX or self._bytes >= BUFFER_BYTES_MAX
         return more
-
-    def _release(self, stream: Stream) -> None:
-        samples, size = stream.release()
-        self._samples -= samples
-        self._bytes -= size
-        if not stream.sizes:
-            self._active.pop(stream, None)
 
     def _advance(self, stream: Stream) -> bool:
         """Produce a stream's records, move it to a new producer, or fail it."""

@@ -16,7 +16,7 @@ from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.reader import PersistentReader
 from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.persistent.tail import Tail
-from orderwire.participant.persistent.writer import PersistentTotalWriter, PersistentWriter
+from orderwire.participant.persistent.writer import PersistentWriter
 from orderwire.participant.reader import Overflow
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Pattern, Topic
@@ -98,7 +98,8 @@ class PersistentEndpoints:
         key = domain, topic.name, topic.durability
         stream = self._streams.get(key)
         if stream is None or stream.failure:
-            stream = Stream(topic.name, topic.durability, self._name, _schema(topic.type))
+            schema, buffer = _schema(topic.type), self._appender.buffer
+            stream = Stream(topic.name, topic.durability, self._name, schema, buffer)
             if self._run is not None:
                 stream.header.run = f"{self._run}/{topic.order.label}"
                 domain.streams.append(stream.progress)
@@ -115,10 +116,9 @@ class PersistentEndpoints:
                 self._keepers[history.id] = Keeper(domain, outlet, history, transfers)
             return self._keepers[history.id]
 
-        if not isinstance(domain, TotalDomain):
-            return PersistentWriter(domain, topic, self._appender, stream, keeper_of)
-        domain.agreed.own[stream.id] = stream
-        return PersistentTotalWriter(domain, topic, self._appender, stream, keeper_of)
+        if isinstance(domain, TotalDomain):
+            domain.agreed.own[stream.id] = stream
+        return PersistentWriter(domain, topic, self._appender, stream, keeper_of)
 
     def reader(
         self,

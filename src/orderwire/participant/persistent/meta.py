@@ -19,6 +19,7 @@ encode_causes = msgspec.msgpack.Encoder().encode
 _decode_causes = msgspec.msgpack.Decoder(tuple[Cause, ...]).decode
 _cached_causes = lru_cache(256)(_decode_causes)
 _SIZE = FIXED.size
+_STREAM_END = 9
 _unpack = FIXED.unpack_from
 
 
@@ -41,8 +42,24 @@ def decode_meta(meta: bytes | None) -> tuple[int, int, int, tuple[Cause, ...]] |
         return None
 
 
+def decode_run(samples: Sequence[Sample]) -> tuple[int, int, int, tuple[Cause, ...]] | None:
+    """Return the first sample's metadata if the rest follow it in its stream without new causes."""
+    first, last = decode_meta(samples[0].meta), decode_meta(samples[-1].meta)
+    if not (first and last and first[0] and last[1] - first[1] == len(samples) - 1):
+        return None
+    head = samples[0].meta or b""
+    stream, causes = head[:_STREAM_END], head[_SIZE:]
+    for sample in samples:
+        meta = sample.meta
+        if not meta or meta[:_STREAM_END] != stream or meta[_SIZE:] not in (causes, b""):
+            return None
+    return first
+
+
 def observe(past: Past, samples: Sequence[Sample]) -> None:
     """Add live samples and their causes to a participant's causal past."""
+    if len(samples) > 2 and decode_run(samples):
+        samples = samples[0], samples[-1]
     for sample in samples:
         if (meta := decode_meta(sample.meta)) is not None:
             stream, sequence, _, causes = meta

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import ClosedError, PersistenceError
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.persistent.meta import decode_meta
+from orderwire.participant.persistent.meta import decode_meta, decode_run
 from orderwire.participant.persistent.tail import FETCH_RECORDS, Tail
 from orderwire.participant.reader import Reader
 from orderwire.participant.samples import Sample
@@ -115,6 +115,16 @@ class PersistentReader(Reader):
         if merge.behind:
             return
         queue = self._queue
+        if (
+            len(samples) > 1
+            and issued is None
+            and len(queue) + len(samples) <= self._limit
+            and self._bytes_in - self._bytes_out < self._bytes_max
+            and (run := decode_run(samples))
+            and merge.advance(run[0], run[1], run[3], 0, len(samples))
+        ):
+            Reader.put(self, samples)
+            return
         for sample in samples:
             if (meta := decode_meta(sample.meta)) is None or not meta[0]:
                 continue

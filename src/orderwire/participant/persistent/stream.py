@@ -5,12 +5,12 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable
-from itertools import islice
+from itertools import repeat, starmap
 from typing import Any
 
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
 from orderwire.participant.durability import Persistent
-from orderwire.participant.envelopes import Envelope
+from orderwire.participant.transient.history import Kept
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import (
     HEADER,
@@ -33,16 +33,33 @@ A broker that has no state for a producer accepts any sequence number. It could 
 batch and append the next.
 """
 
-_Record = tuple[bytes, bytes | None, int, list[tuple[str, bytes]]]
-"""Value, key, timestamp in milliseconds and headers."""
+_NO_LIMIT = 2**63 - 1
+
+
+class Buffer:
+    """Counts a participant's unacknowledged samples."""
+
+    def __init__(self, samples_max: int, bytes_max: int, on_active: Callable[[], None]) -> None:
+        self.samples = self._bytes = 0
+        self.full = False
+        self.active: dict[Stream, None] = {}
+        """Streams that have such samples."""
+        self._samples_max, self._bytes_max, self._on_active = samples_max, bytes_max, on_active
+
+    def change(self, samples: int, size: int) -> None:
+        """Add samples, or remove them if the numbers are negative."""
+        self.samples += samples
+        self._bytes += size
+        self.full = self.samples >= self._samples_max or self._bytes >= self._bytes_max
 
 
 class Stream:
     """Writers of the same topic share a stream. The log always holds a prefix of it."""
 
     def __init__(
-        self, topic: str, durability: Persistent, source: str, schema: bytes | None
+        self, topic: str, durability: Persistent, source: str, schema: bytes | None, buffer: Buffer
     ) -> None:
+        self.buffer = buffer
         self.id = secrets.randbelow(2**63 - 1) + 1
         self.topic = topic
         self.durability = durability
@@ -53,7 +70,8 @@ class Stream:
         self.compacted = False
         self.prepared = asyncio.Event()
         self.producer: Any = None
-        self.written = self.acknowledged = 0
+        self.written = self.ordered = self.acknowledged = 0
+        """Sample counts. With total order, a sample is ordered when the group delivers it."""
         self.stamp = Instant(0)
         self.ending: tuple[int, str] | None = None
         """The last sample that can be appended, and why the next one cannot."""
@@ -65,14 +83,14 @@ class Stream:
         """After a failure: unacknowledged samples that may be in the log."""
         self.sizes: deque[int] = deque()
         """One per sample that occupies the buffer."""
-        self.pending: deque[tuple[Envelope, int, tuple[Cause, ...], int, int]] = deque()
-        """Samples to encode, each with timestamp, causes, message number and place."""
         self.schema = schema
         self.time_limit_ns: Callable[[], int | None] = lambda: None
         """Caps record timestamps, which govern retention and seeks by time."""
-        self._records: list[_Record] = []
+        self._samples: list[Kept] = []
         """Kept until they are acknowledged, so that another producer can take over."""
-        self._released = self._produced = 0
+        self._causes: list[tuple[Cause, ...]] = []
+        self._with_schema: set[int] = set()
+        self._released = self._produced = self._encoded = 0
         self._idle_at = self._schema_due = 0.0
         self._checksum = 0
         self._traced = (0, 0, 0)
@@ -81,6 +99,21 @@ class Stream:
     def in_flight(self) -> int:
         """Records whose delivery report is outstanding."""
         return self._produced - self.acknowledged - len(self.errors)
+
+    def reserve(self, size: int) -> None:
+        """Account for a written sample until the log acknowledges it."""
+        if not self.sizes:
+            self.buffer.active[self] = None
+            self.buffer._on_active()
+        self.written += 1
+        self.sizes.append(size)
+        self.buffer.change(1, size)
+
+    def add(self, kept: Kept, causes: tuple[Cause, ...]) -> None:
+        """Queue the next reserved sample for the log."""
+        self.ordered += 1
+        self._samples.append(kept)
+        self._causes.append(causes)
 
     def end_after(self, sequence: int, reason: str) -> None:
         """Append the samples up to this one, and then fail."""
@@ -106,45 +139,49 @@ class Stream:
 
     def produce(self) -> bool:
         """Pass records to the producer; return whether more can be passed at once."""
-        count = STEP_RECORDS_MAX if time.monotonic() < self._idle_at else 1 - self.in_flight
-        last = min(self._produced + count, self.ending[0] if self.ending else self.written)
-        if last > self.header.sequence and self.pending:
-            self._encode(min(last - self.header.sequence, len(self.pending)))
+        now, before = time.monotonic(), self._produced
+        last = min(
+            before + (STEP_RECORDS_MAX if now < self._idle_at else 1 - self.in_flight), self.ordered
+        )
+        if self.ending is not None:
+            last = min(last, self.ending[0])
+        if last <= before:
+            return False
         produce, report, log = self.producer.client.produce, self._report, self.kafka_topic
-        before = produced = self._produced
-        try:
-            records = self._records[before - self._released : max(0, last - self._released)]
-            for value, key, timestamp, headers in records:
-                produce(log, value, key, PARTITION, report, None, timestamp, headers)
-                produced += 1
-        except BufferError:
-            pass
-        finally:
-            self._produced = produced
-        return produced - before == STEP_RECORDS_MAX
-
-    def _encode(self, count: int) -> None:
-        header, pending = self.header, self.pending
-        if self.compacted:
-            for before, (envelope, *_) in enumerate(islice(pending, count)):
-                if envelope.key is None:
-                    self.end_after(header.sequence + before, "a compacted topic requires key=")
-                    count = before
-                    break
-        now, limit_ns = time.monotonic(), self.time_limit_ns()
-        for _ in range(count):
-            envelope, header.stamp, header.causes, header.number, header.place = pending.popleft()
-            header.sequence += 1
+        header, limit_ns = self.header, self.time_limit_ns() or _NO_LIMIT
+        for sequence in range(before + 1, last + 1):
+            kept = self._samples[sequence - self._released - 1]
+            envelope, stamp = kept.envelope, kept.stamp
+            if self.compacted and envelope.key is None:
+                self.end_after(sequence - 1, "a compacted topic requires key=")
+                break
+            header.sequence, header.stamp, header.number = kept.sequence, kept.stamp, kept.number
+            header.causes, header.place = self._causes[sequence - self._released - 1], kept.place
             headers = [(HEADER, encode_header(header))]
-            if self.schema and (now >= self._schema_due or header.sequence % SCHEMA_RECORDS == 1):
-                self._schema_due = now + 1
+            if self.schema and self._has_schema(sequence, now):
                 headers.append((SCHEMA_HEADER, self.schema))
             if envelope.headers:
                 headers += envelope.headers.items()
-            stamp = min(header.stamp, limit_ns) if limit_ns else header.stamp
-            self._records.append((envelope.data, envelope.key, stamp // NS_PER_MS, headers))
-            if header.run:
-                self._checksum += record_checksum(envelope.key, envelope.data, headers)
+            if sequence > self._encoded:
+                self._encoded = sequence
+                if header.run:
+                    self._checksum += record_checksum(envelope.key, envelope.data, headers)
+            timestamp = min(stamp, limit_ns) // NS_PER_MS
+            try:  # keyword arguments would double the cost
+                produce(
+                    log, envelope.data, envelope.key, PARTITION, report, None, timestamp, headers
+                )
+            except BufferError:
+                break
+            self._produced = sequence
+        return self._produced - before == STEP_RECORDS_MAX
+
+    def _has_schema(self, sequence: int, now: float) -> bool:
+        """Decide only once per record, so that the trace's checksum holds if it is sent again."""
+        if sequence > self._encoded and (now >= self._schema_due or sequence % SCHEMA_RECORDS == 1):
+            self._schema_due = now + 1
+            self._with_schema.add(sequence)
+        return sequence in self._with_schema
 
     def _report(self, error: Any, _: Any) -> None:
         if error is None:
@@ -152,20 +189,22 @@ class Stream:
         else:
             self.errors.append(error)
 
-    def release(self) -> tuple[int, int]:
-        """Free the acknowledged samples, or all after a failure; return their number and size."""
+    def release(self) -> None:
+        """Free the acknowledged samples, or all after a failure."""
         count = len(self.sizes) if self.failure else self.acknowledged - self._released
         if not count:
-            return 0, 0
+            return
         self._released += count
         self._idle_at = time.monotonic() + IDLE_S
-        del self._records[:count]
-        popleft = self.sizes.popleft
-        return count, sum([popleft() for _ in range(count)])
+        del self._samples[:count], self._causes[:count]
+        self._with_schema = {each for each in self._with_schema if each > self._released}
+        self.buffer.change(-count, -sum(starmap(self.sizes.popleft, repeat((), count))))
+        if not self.sizes:
+            del self.buffer.active[self]
 
     def progress(self, unclaimed: int) -> LogProgress | None:
         """Return the counts for the trace, if they have changed since the last call."""
-        counts = self.written, self.header.sequence, self.acknowledged
+        counts = self.written, self._encoded, self.acknowledged
         if counts == self._traced:
             return None
         self._traced = counts

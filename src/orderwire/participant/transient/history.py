@@ -4,10 +4,11 @@ import logging
 import struct
 from bisect import bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import itemgetter
 
 import msgspec
+from msgspec.structs import replace
 
 from orderwire.kernel import Instant
 from orderwire.participant.envelopes import Envelope
@@ -22,6 +23,8 @@ PERSISTENT_BYTES_MAX = 16 << 20
 SAMPLE_OVERHEAD_BYTES = 512
 """Charged per sample, so that the limit also bounds the memory of many small ones."""
 
+RUN_BYTES_MAX = 512 << 10
+"""Written samples that a history may hold in addition, before it indexes them."""
 _LIST_DEPTH_MAX = 64
 """Up to this depth a key uses a list, which is much smaller than a deque."""
 
@@ -68,6 +71,11 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     """Whether it has only samples that the reader has missed and requested."""
 
 
+def _size(envelope: Envelope) -> int:
+    size = envelope.size if envelope.headers else len(envelope.data) + len(envelope.key or b"")
+    return size + SAMPLE_OVERHEAD_BYTES
+
+
 class History:
     """The last `depth` samples per key, in write order. Samples without a key share one."""
 
@@ -77,20 +85,51 @@ class History:
         self.id = identity
         self._bytes_max = PERSISTENT_BYTES_MAX if persistent else HISTORY_BYTES_MAX
         self._warned = False
-        self.evicted = 0
+        self._evicted = 0
+        self.on_next_add: Callable[[], None] | None = None
         self._topic = topic
         self.depth, self.first = depth, first
         self._samples: OrderedDict[int, Kept] = OrderedDict()
         self._by_key: dict[bytes | None, list[int] | deque[int]] = {}
-        self._bytes = 0
+        self._run: list[Kept] = []
+        """The latest samples. Most are replaced before the history is needed."""
+        self._bytes = self._run_bytes = 0
         self.end = 0
         """The sequence number after the newest sample; 0 before the first."""
 
-    def add(self, kept: Kept) -> None:
+    @property
+    def evicted(self) -> int:
+        """Samples removed because of the size limit."""
+        self._store_run()
+        return self._evicted
+
+    def add(self, kept: Kept, size: int) -> None:
+        """Append a sample of about `size` bytes."""
+        self._run.append(kept)
+        self.end = kept.sequence + 1
+        self._run_bytes += size + SAMPLE_OVERHEAD_BYTES
+        if self._run_bytes > RUN_BYTES_MAX:
+            self._store_run()
+        if (notify := self.on_next_add) is not None:
+            self.on_next_add = None
+            notify()
+
+    def _store_run(self) -> None:
+        """Index the samples of the run that its later ones have not replaced."""
+        counts: dict[bytes | None, int] = {}
+        survivors = []
+        for kept in reversed(self._run):
+            if (count := counts.get(key := kept.envelope.key, 0)) < self.depth:
+                counts[key] = count + 1
+                survivors.append(kept)
+        self._run, self._run_bytes = [], 0
+        for kept in reversed(survivors):
+            self._add(kept)
+
+    def _add(self, kept: Kept) -> None:
         """Append a sample. The newest one is always kept."""
         self._samples[kept.sequence] = kept
-        self.end = kept.sequence + 1
-        self._bytes += kept.envelope.size + SAMPLE_OVERHEAD_BYTES
+        self._bytes += _size(kept.envelope)
         if (same_key := self._by_key.get(kept.envelope.key)) is None:
             same_key = [] if self.depth <= _LIST_DEPTH_MAX else deque()
             self._by_key[kept.envelope.key] = same_key
@@ -99,23 +138,26 @@ class History:
             self._remove_oldest(kept.envelope.key)
         while self._bytes > self._bytes_max and len(self._samples) > 1:
             self._remove_oldest(next(iter(self._samples.values())).envelope.key)
-            self.evicted += 1
+            self._evicted += 1
 
     def set_agreed(self, sequence: int, agreed: tuple[int, int]) -> None:
         """Record a sample's position in the total order."""
+        if self._run:
+            self._store_run()
         if (kept := self._samples.get(sequence)) is not None:
             kept.agreed = agreed
 
     def _remove_oldest(self, key: bytes | None) -> None:
         same_key = self._by_key[key]
-        self._bytes -= self._samples.pop(same_key[0]).envelope.size + SAMPLE_OVERHEAD_BYTES
+        self._bytes -= _size(self._samples.pop(same_key[0]).envelope)
         del same_key[0]
         if not same_key:
             del self._by_key[key]
 
     def snapshot(self, now: Instant) -> Snapshot:
         """Return the current contents."""
-        if self.evicted and not self._warned:
+        self._store_run()
+        if self._evicted and not self._warned:
             self._warned = True
             _LOG.warning(
                 "the history of %r is full at %d bytes, so late readers miss its oldest samples; "
@@ -123,15 +165,18 @@ class History:
                 self._topic,
                 self._bytes_max,
             )
-        for kept in reversed(self._samples.values()):
+        samples = []
+        for kept in reversed(list(self._samples.values())):
             # A sample that was never sent may predate the adoption of an earlier group time.
-            now = kept.stamp = min(kept.stamp, now) if kept.number < 0 else kept.stamp
-        return Snapshot(
-            self.id, self._topic, self.end, list(self._samples.values()), self.depth, self.first
-        )
+            if kept.number < 0 and kept.stamp > now:
+                kept = self._samples[kept.sequence] = replace(kept, stamp=now)
+            now = kept.stamp
+            samples.append(kept)
+        return Snapshot(self.id, self._topic, self.end, samples[::-1], self.depth, self.first)
 
     def repair(self, ranges: Sequence[tuple[int, int]]) -> Snapshot:
         """Return the samples in these ascending ranges of sequence numbers."""
+        self._store_run()
         samples = self._samples
         if sum(max(0, end - first) for first, end in ranges) <= len(samples):
             wanted = [n for first, end in ranges for n in range(first, end) if n in samples]
@@ -148,4 +193,5 @@ class History:
         """Free all samples."""
         self._samples.clear()
         self._by_key.clear()
+        self._run.clear()
         self._bytes = 0

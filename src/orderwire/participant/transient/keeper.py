@@ -5,11 +5,9 @@ from functools import partial
 
 from orderwire.kernel import ProcessId
 from orderwire.participant.control import TRANSIENT_LOCAL
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.matching import Outlet
-from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.transient.history import History, Kept, Snapshot
+from orderwire.participant.transient.history import History, Snapshot
 from orderwire.participant.transient.transfers import Transfers
 
 
@@ -23,33 +21,23 @@ class Keeper:
         self._domain = domain
         self._outlet = outlet
         self._transfers = transfers
+        self.ranks = transfers.sequences
+        """The values of `Kept.rank`."""
         self._served: set[tuple[ProcessId, int]] = set()
         self._early = self._readers()
         """Readers that existed before the outlet and have not been served."""
         self._adopters = domain.matching.adopters(outlet.name)
         """Members that are sent every sample live, although their readers are created later."""
-        self._announcing = domain.tells_changes  # total order loses no samples
+        self._announcing = False
         transfers.repairers[history.id] = self._repair
         outlet.on_change = self._serve
         self._serve()
         transfers.start()
 
-    def add(
-        self,
-        sequences: Iterable[int],
-        envelopes: Sequence[Envelope],
-        sent: Sequence[tuple[Written, int]],
-    ) -> None:
-        """Keep the samples of one write."""
-        numbered, ranks = zip(sequences, envelopes, strict=False), self._transfers.sequences
-        history = self.history
-        for written, count in sent or [(Written(-1, self._domain.clock.now(), 0), len(envelopes))]:
-            for place in range(count):
-                history.add(
-                    Kept(*next(numbered), written.number, written.stamp, place, next(ranks))
-                )
-        if self._served and not self._announcing:
-            self._announce_soon()
+    def _watch(self) -> None:
+        """Announce the next write to the readers. Total order loses no samples."""
+        if self._served and not self._announcing and not self._domain.tells_changes:
+            self.history.on_next_add = self._announce_soon
 
     def _announce_soon(self) -> None:
         self._announcing = True
@@ -57,6 +45,7 @@ class Keeper:
 
     def _announcement(self) -> tuple[int, int, Iterable[tuple[ProcessId, int]]]:
         self._announcing = False
+        self._watch()
         return self.history.id, self.history.end, self._served
 
     def _repair(self, member: ProcessId, token: int, ranges: Sequence[tuple[int, int]]) -> None:
@@ -68,6 +57,7 @@ class Keeper:
         if not self._outlet.writers and self._outlet.on_change is not None:
             self._outlet.on_change = None
             self._served.clear()
+            self.history.on_next_add = None
             del self._transfers.repairers[self.history.id]
             self._domain.histories.pop(self.history.id).clear()
 
@@ -98,3 +88,4 @@ class Keeper:
             self._early.discard(reader)
             self._served.add(reader)
             self._transfers.offer(*reader, snapshot, partial(self._served.discard, reader))
+        self._watch()

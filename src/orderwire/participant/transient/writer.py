@@ -9,7 +9,7 @@ from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
-from orderwire.participant.transient.history import META, TAG, History
+from orderwire.participant.transient.history import META, TAG, History, Kept
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.writer import Writer
@@ -22,7 +22,7 @@ class TransientWriter(Writer):
         self._history = History(secrets.randbits(63) + 1, topic.name, depth)
         super().__init__(domain, topic, self._history.id)
         self._coalescer = None
-        self._transfers = transfers
+        self._transfers, self._now = transfers, domain.clock.now
         self._keeper = Keeper(domain, self._outlet, self._history, transfers)
 
     @property
@@ -55,11 +55,16 @@ class TransientWriter(Writer):
         self, envelopes: Sequence[Envelope], lifetime_ns: int | None
     ) -> list[tuple[Written, int]]:
         history = self._history
-        sequences = range(first := history.end or 1, first + len(envelopes))
+        first = history.end or history.first
         live = [
             Envelope(each.data, each.key, each.headers, META.pack(TAG, history.id, sequence))
-            for each, sequence in zip(envelopes, sequences, strict=True)
+            for sequence, each in enumerate(envelopes, first)
         ]
         sent = super()._send(live, lifetime_ns)
-        self._keeper.add(sequences, envelopes, sent)
+        numbered, ranks = enumerate(envelopes, first), self._keeper.ranks
+        for written, count in sent or [(Written(-1, self._now(), 0), len(envelopes))]:
+            for place in range(count):
+                sequence, each = next(numbered)
+                kept = Kept(sequence, each, written.number, written.stamp, place, next(ranks))
+                history.add(kept, each.size)
         return sent

@@ -1,0 +1,32 @@
+cimport cython
+from libc.stdint cimport int64_t
+
+@cython.final
+cdef class Buffer:
+    cdef public int64_t samples
+    cdef public bint full
+    cdef public dict active
+    cdef int64_t _bytes, _samples_max, _bytes_max
+    cdef object _on_active
+
+    cpdef change(self, int64_t samples, int64_t size)
+
+@cython.final
+cdef class Stream:
+    cdef public object id, topic, durability, kafka_topic, header, prepared, producer, stamp
+    cdef public object ending, failure, sizes, schema, time_limit_ns
+    cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful
+    cdef public bint compacted, failure_raised
+    cdef public list errors
+    cdef readonly Buffer buffer
+    cdef list _samples, _causes
+    cdef set _with_schema
+    cdef int64_t _released, _produced, _encoded
+    cdef double _idle_at, _schema_due
+    cdef object _checksum, _traced
+
+    cpdef reserve(self, size)
+    cpdef add(self, kept, causes)
+
+    @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, stamp=int64_t, limit_ns=int64_t, headers=list)
+    cpdef bint produce(self) except -1

@@ -1,0 +1,68 @@
+"""Interpreted calls per persistent sample, and the runs that keep them low."""
+
+import sys
+from contextlib import contextmanager
+
+import pytest
+from persistent_topics import WAIT_S, asynchronous, numbers, persistent
+
+from orderwire import Participant, Sample
+from orderwire._compiled import why_interpreted
+from orderwire.participant.persistent.meta import FIXED, TAG, decode_run, encode_causes
+from orderwire.persistence.records import Cause
+
+COUNT = 4_000
+
+
+@contextmanager
+def at_most(compiled, interpreted):
+    calls = 0
+
+    def count(frame, event, argument):
+        nonlocal calls
+        calls += event == "call"
+
+    sys.setprofile(count)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+    assert calls / COUNT < (interpreted if why_interpreted() else compiled)
+
+
+@pytest.mark.interop
+@asynchronous
+async def test_writing_and_replaying_need_few_calls_per_sample(orderwire_broker, name):
+    async with Participant("ana", brokers=orderwire_broker) as ana:
+        writer = ana.writer(persistent(name))
+        await writer.flush(WAIT_S)
+        with at_most(5, 22):
+            for payload in numbers(COUNT):
+                writer.write(payload, key=payload[-1:])
+        await writer.flush(WAIT_S)
+        reader = ana.reader(persistent(name), start="earliest")
+        await anext(reader)
+        with at_most(7, 10):
+            for payload in numbers(1, COUNT):
+                assert (await anext(reader)).data == payload
+
+
+def live(stream, sequence, cause=0):
+    causes = encode_causes((Cause(9, cause, "t", 0),)) if cause else b""
+    return Sample("t", b"", "ana", 0, 0, 0, 0, meta=FIXED.pack(TAG, stream, sequence, 0) + causes)
+
+
+@pytest.mark.parametrize(
+    ("middle", "is_run"),
+    [
+        (live(1, 5), True),
+        (live(1, 5, cause=1), True),
+        (live(1, 5, cause=2), False),
+        (live(2, 5), False),
+        (Sample("t", b"", "ana", 0, 0, 0, 0), False),
+    ],
+)
+def test_a_run_has_one_stream_and_no_new_causes(middle, is_run):
+    first = live(1, 4, cause=1)
+    assert bool(decode_run([first, middle, live(1, 6)])) == is_run
+    assert decode_run([first, middle, live(1, 7)]) is None
