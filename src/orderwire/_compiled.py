@@ -13,6 +13,7 @@ from pathlib import Path
 from types import ModuleType
 
 MODULES = (
+    "orderwire.broker.compaction.offset_map",
     "orderwire.ordering.bursts",
     "orderwire.participant.bursts.queue",
     "orderwire.participant.bursts.receiving",

@@ -34,8 +34,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """From the end of one such pass to the next."""
     cleaner_interval_ns: int = 15 * NS_PER_S
     """How often the cleaner looks for partitions to compact."""
-    cleaner_keys_max: int = 1_000_000
-    """Distinct keys in one compaction pass; each takes up to 150 bytes of memory."""
+    cleaner_keys_max: int = 12_000_000
+    """Distinct keys in one compaction pass; each takes about 21 bytes of memory."""
     replication: int = 3
     """In a cluster: copies of a topic whose creator did not say, as soon as there are so many
     brokers."""

@@ -109,7 +109,7 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
     default=BrokerSettings().cleaner_keys_max,
     show_default=True,
     type=click.IntRange(1),
-    help="Distinct keys in one compaction pass; each takes up to 150 bytes of memory.",
+    help="Distinct keys in one compaction pass; each takes about 21 bytes of memory.",
 )
 @click.option(
     "--partitions",

@@ -1,4 +1,4 @@
-"""Schedules compaction: one partition at a time, with the blocking work in another thread."""
+"""Schedules compaction: one small and one large log at a time, in other threads."""
 
 from collections import Counter, deque
 from contextlib import suppress
@@ -12,9 +12,12 @@ from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import ReplicaHost
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel.time import earliest
 
 _SYNC_POLL_NS = 10 * NS_PER_MS
 _PLANS_PER_WAKE = 100
+_SMALL_BYTES = 32 << 20
+"""Logs up to this size have their own queue, so that they never wait for a large one."""
 
 
 class CleanerHost(ReplicaHost, Protocol):
@@ -33,12 +36,9 @@ class Cleaner:
     """The log cleaner of one broker. Each replica compacts its own log."""
 
     def __init__(self, broker: CleanerHost, now: Instant) -> None:
-        self._broker = broker
-        self._due: Instant | None = Instant(now + broker.settings.cleaner_interval_ns)
-        """None while the worker is busy."""
-        self._queue: deque[Partition] = deque()
-        self._running: tuple[Partition, Compaction] | None = None
         self._counts = Counter(passes=0, bytes_read=0, bytes_removed=0, failures=0)
+        taken: set[Partition] = set()
+        self._queues = [_Queue(broker, self._counts, taken, now, small=it) for it in (True, False)]
 
     def status(self) -> dict[str, int]:
         """Return the totals since the broker started."""
@@ -46,13 +46,43 @@ class Cleaner:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        return self._due
+        small, large = self._queues
+        return earliest(small.due, large.due)
+
+    def wake(self, now: Instant) -> None:
+        """Start the next steps, when it is time."""
+        for queue in self._queues:
+            queue.wake(now)
+
+
+class _Queue:
+    """Compacts the small or the large logs round-robin, one pass at a time."""
+
+    def __init__(
+        self,
+        broker: CleanerHost,
+        counts: Counter[str],
+        taken: set[Partition],
+        now: Instant,
+        *,
+        small: bool,
+    ) -> None:
+        """`taken` has the partitions with a job in any queue."""
+        self._broker = broker
+        self._counts = counts
+        self._taken = taken
+        self._small = small
+        self.due: Instant | None = Instant(now + broker.settings.cleaner_interval_ns)
+        """None while the worker is busy."""
+        self._queue: deque[Partition] = deque()
+        self._running: tuple[Partition, Compaction] | None = None
+        self._paused: dict[Partition, Compaction] = {}
 
     def wake(self, now: Instant) -> None:
         """Start the next step, when it is time."""
-        if self._due is None or now < self._due:
+        if self.due is None or now < self.due:
             return
-        self._due = now
+        self.due = now
         if self._running is None:
             self._choose(now)
         if self._running is not None:
@@ -61,10 +91,17 @@ class Cleaner:
     def _choose(self, now: Instant) -> None:
         broker = self._broker
         if not self._queue:
-            self._queue.extend(each for each in broker.all_partitions() if each.log.config.compacts)
+            compacted = (each for each in broker.all_partitions() if each.log.config.compacts)
+            self._queue.extend(each for each in compacted if each not in self._paused)
+            self._queue.extend(self._paused)
         for _ in range(min(len(self._queue), _PLANS_PER_WAKE)):
             partition = self._queue.popleft()
             log = partition.log
+            if partition in self._paused:
+                self._running = partition, self._paused.pop(partition)
+                return
+            if partition in self._taken or (log.size_bytes <= _SMALL_BYTES) != self._small:
+                continue
             if not (broker.has(partition) and log.is_usable and not log.damage and broker.upgraded):
                 continue
             try:
@@ -80,11 +117,13 @@ class Cleaner:
                 continue
             if job.is_due and job.is_valid:
                 self._running = partition, job
+                self._taken.add(partition)
                 return
         self._rest(now)
 
     def _rest(self, now: Instant) -> None:
-        self._due = Instant(now + (0 if self._queue else self._broker.settings.cleaner_interval_ns))
+        has_more = self._queue or self._paused
+        self.due = Instant(now + (0 if has_more else self._broker.settings.cleaner_interval_ns))
 
     def _step(self, partition: Partition, job: Compaction, now: Instant) -> None:
         broker = self._broker
@@ -94,7 +133,7 @@ class Cleaner:
         if partition.log.synced_offset < job.high_watermark:
             # A power failure must not take a record whose predecessors are gone.
             broker.dirty(partition)
-            self._due = Instant(now + _SYNC_POLL_NS)
+            self.due = Instant(now + _SYNC_POLL_NS)
             return
         try:
             work = job.step(now // NS_PER_MS)
@@ -104,7 +143,7 @@ class Cleaner:
         if work is None:
             self._end(partition, job, None, now)
             return
-        self._due = None
+        self.due = None
         if broker.replicas is not None:  # it must not be reopened while the worker uses its files
             broker.replicas.lost.syncing(partition)
         broker.aside(partial(_attempt, work), partial(self._worked, partition, job), now)
@@ -112,9 +151,11 @@ class Cleaner:
     def _worked(
         self, partition: Partition, job: Compaction, error: Exception | None, now: Instant
     ) -> None:
-        self._due = now
+        self.due = now
         if error is not None:
             self._end(partition, job, error if job.is_valid else None, now)
+        elif job.is_between_passes:
+            self._paused[partition], self._running = job, None
         if self._broker.replicas is not None:
             self._broker.replicas.lost.synced(partition, now)
 
@@ -122,6 +163,7 @@ class Cleaner:
         self, partition: Partition, job: Compaction, error: Exception | None, now: Instant
     ) -> None:
         self._running = None
+        self._taken.discard(partition)
         self._rest(now)
         self._counts.update(
             passes=job.passes, bytes_read=job.read_bytes, bytes_removed=max(job.removed_bytes, 0)

@@ -13,7 +13,7 @@ from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.segment import Segment
 
-KEYS_MAX = 1_000_000
+KEYS_MAX = 12_000_000
 """The default size of the offset map."""
 _GROUP_SEGMENTS_MAX = 256
 _EXPIRY_STEPS = 16
@@ -38,6 +38,8 @@ class Compaction:
         """Plan the run. It may start once the log is synced up to `high_watermark`."""
         self.high_watermark = high_watermark
         self.passes = self.read_bytes = self.removed_bytes = 0
+        self.is_between_passes = False
+        """It holds no map and no unfinished output, so it may wait for other logs."""
         self._log = log
         self._cuts = log.cuts
         self._now_ms = now_ms
@@ -120,6 +122,10 @@ class Compaction:
             self.passes += 1
             if not current.full:
                 return
+            del current
+            self.is_between_passes = True
+            yield file.save
+            self.is_between_passes = False
 
     def _segments(self, start: int, end: int) -> list[Segment]:
         """Return the compactable segments that overlap these offsets."""

@@ -5,11 +5,10 @@ This code runs in a worker thread. It reads closed segments and changes nothing 
 
 from bisect import bisect_right
 from collections.abc import Iterator
-from hashlib import blake2b
-from threading import Event
 
 import msgspec
 
+from orderwire.broker.compaction.offset_map import OffsetMap, Records
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.log.checking import checked
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch
@@ -37,14 +36,6 @@ CHUNK_BYTES = 256 << 10
 """Read in one step, unless a single batch is larger."""
 _SYNC_BYTES = 32 << 20
 """The output is synced this often, so that no long sync delays a group commit."""
-_KEY_BYTES_MAX = 32
-"""A longer key is mapped by a digest, which is longer than this and so equals no short key."""
-_RECORDS_PER_PAUSE = 200
-_PAUSE_S = 0.00005
-"""Lets the event loop take the interpreter lock without waiting for a forced switch."""
-
-_Record = tuple[int, bytes | None, bool, int, bytes]
-"""Offset, key in the map, whether it is a tombstone, timestamp, and the encoded record."""
 
 
 def read_chunks(segment: Segment, epochs: EpochHistory) -> Iterator[bytes]:
@@ -134,8 +125,7 @@ class Pass:
         """The last tombstone or marker that was kept."""
         self.changes = 0
         """Batches that were rewritten or left out."""
-        self._latest: dict[bytes, int] = {}
-        self._keys_max = keys_max
+        self._latest = OffsetMap(max(min(keys_max, limit - self.end), 1))
         self._producer_batches = log.producers.latest_batches()
         fencing = {(key, each.epoch) for key, each in log.producers.transactions.producers.items()}
         self._fencing = fencing - {row[:2] for row in log.producers.describe()}
@@ -144,7 +134,6 @@ class Pass:
         self._aborted: dict[int, list[Aborted]] = {}
         for each in log.aborted_transactions(0, limit):
             self._aborted.setdefault(each.producer_id, []).append(each)
-        self._until_pause = _RECORDS_PER_PAUSE
 
     def map(self, chunk: bytes) -> None:
         """Note the last offset of each key, until the map is full."""
@@ -158,23 +147,11 @@ class Pass:
             self.end = header.last_offset + 1
 
     def _map_batch(self, header: BatchHeader, packed: bytes) -> None:
-        latest = self._latest
-        found: dict[bytes, int] = {}
-        room = self._keys_max - len(latest)
-        stop = None
         try:
-            for offset, key, _, _, _ in self._records(header, packed):
-                if key is None or offset < self.end or stop is not None:
-                    continue
-                room -= key not in latest and key not in found
-                if room < 0:
-                    stop = offset
-                else:
-                    found[key] = offset
+            stop = self._latest.add(_records(header, packed), self.end)
         except RemoteProtocolError:
             return  # no consumer can read it, so it supersedes nothing
-        latest.update(found)
-        if stop is not None:
+        if stop >= 0:
             self.end, self.full = stop, True
 
     def copy(self, chunk: bytes, writer: SegmentWriter, *, purge_markers: bool) -> None:
@@ -209,19 +186,11 @@ class Pass:
     def _filter(self, header: BatchHeader, batch: bytes) -> bytes | None:
         """Return a data batch without its obsolete records; None if nothing of it is needed."""
         packed = batch[HEADER_BYTES:]
-        body = bytearray()
-        count, newest = 0, NO_TIMESTAMP
-        latest, end = self._latest.get, self.end
+        count = 0
         try:
-            records = () if self._is_aborted(header) else self._records(header, packed)
-            for offset, key, tombstone, timestamp, record in records:
-                if offset < end and (
-                    key is None or latest(key, -1) > offset or (tombstone and self._expires(offset))
-                ):
-                    continue
-                body += record
-                count += 1
-                newest = max(newest, timestamp)
+            if header.count and not self._is_aborted(header):
+                records = _records(header, packed)
+                runs, count, time_delta = self._latest.survivors(records, self.end, self._expires)
         except RemoteProtocolError:
             return batch  # stored by a release that did not validate records
         if count == 0:
@@ -232,7 +201,8 @@ class Pass:
                 header.base_offset, header.last_offset, header.leader_epoch, producer
             )
         if count < header.count:
-            packed = compress(Compression(header.attributes & COMPRESSION_MASK), bytes(body))
+            packed = compress(Compression(header.attributes & COMPRESSION_MASK), b"".join(runs))
+            newest = max(header.base_timestamp + time_delta, NO_TIMESTAMP)
             if header.attributes & LOG_APPEND_TIME:
                 newest = header.max_timestamp
             header = msgspec.structs.replace(header, count=count, max_timestamp=newest)
@@ -249,44 +219,8 @@ class Pass:
         at = bisect_right(aborted, header.base_offset, key=lambda each: each.marker_offset)
         return at < len(aborted) and aborted[at].first_offset <= header.base_offset
 
-    def _records(self, header: BatchHeader, packed: bytes) -> Iterator[_Record]:
-        """Raises RemoteProtocolError if the batch is malformed."""
-        data = bytes(decompress(header.attributes, packed))
-        start = 0
-        for _ in range(header.count):
-            try:
-                size, at = _varint(data, start)
-                end = at + size
-                time_delta, at = _varint(data, at + 1)
-                delta, at = _varint(data, at)
-                key_size, key_at = _varint(data, at)
-                value_size, at = _varint(data, key_at + max(key_size, 0))
-            except IndexError:
-                raise RemoteProtocolError("a record is truncated") from None
-            if not (at < end <= len(data) and 0 <= delta <= header.last_offset_delta):
-                raise RemoteProtocolError("a record has an invalid length or offset")
-            key = None if key_size < 0 else data[key_at : key_at + key_size]
-            if key is not None and key_size > _KEY_BYTES_MAX:
-                key = blake2b(key, digest_size=_KEY_BYTES_MAX + 1).digest()
-            timestamp = header.base_timestamp + time_delta
-            yield header.base_offset + delta, key, value_size < 0, timestamp, data[start:end]
-            start = end
-            self._until_pause -= 1
-            if not self._until_pause:
-                self._until_pause = _RECORDS_PER_PAUSE
-                Event().wait(_PAUSE_S)
-        if start != len(data):
-            raise RemoteProtocolError("bytes follow the last record")
 
-
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """Return a zigzag varint and the position after it."""
-    value = data[at]
-    if value >= 0x80:
-        value &= 0x7F
-        for shift in range(7, 70, 7):
-            at += 1
-            value |= (data[at] & 0x7F) << shift
-            if data[at] < 0x80:
-                break
-    return (value >> 1) ^ -(value & 1), at + 1
+def _records(header: BatchHeader, packed: bytes) -> Records:
+    """Raises RemoteProtocolError if the batch is malformed."""
+    data = bytes(decompress(header.attributes, packed))
+    return Records(data, header.count, header.base_offset, header.last_offset_delta)

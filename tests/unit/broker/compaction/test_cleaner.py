@@ -97,6 +97,25 @@ def test_a_small_map_takes_several_passes_even_inside_a_batch():
     assert topic.broker.cleaner.status()["passes"] == 4
 
 
+@pytest.mark.parametrize("other_is_small", [False, True])
+def test_a_large_log_does_not_starve_another(monkeypatch, other_is_small):
+    monkeypatch.setattr("orderwire.broker.compaction.cleaner._SMALL_BYTES", 500 * other_is_small)
+    topic = Topic({"cleaner_keys_max": 1_000 if other_is_small else 10})
+    node = topic.node
+    node.create("u")
+    topic.write(*(f"k{number}=1" for number in range(100)))
+    for pairs in ("a=1", "a=2", "end=1"):
+        node.produce("u", keyed(pairs, at_ms=node.now // NS_PER_MS))
+        node.commit()
+        node.advance(NS_PER_MS)
+    node.now += NS_PER_S
+    while list(visible(topic.broker.partition("u", 0).log)) != [1, 2]:
+        topic.broker.wake(node.now)
+    assert topic.log.compaction.state.cleaned <= 10
+    topic.after(2)
+    assert topic.log.compaction.state.cleaned == 99
+
+
 def test_young_records_wait_for_the_minimum_lag():
     topic = Topic(min_compaction_lag_ms=10_000)
     topic.write("a=1", "a=2", "end=1")

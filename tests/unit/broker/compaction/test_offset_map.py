@@ -1,0 +1,55 @@
+"""The cleaner's map and record parser, compared with a dictionary and the wire codec."""
+
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from orderwire.broker.compaction.offset_map import OffsetMap, Records
+from orderwire.broker.wire.batch import HEADER_BYTES
+from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kernel.errors import RemoteProtocolError
+
+
+def body(records):
+    return bytes(build_batch(records)[HEADER_BYTES:])
+
+
+def parsed(records, base_offset=0):
+    return Records(body(records), len(records), base_offset, len(records) - 1)
+
+
+def test_the_last_record_of_each_key_survives_while_the_map_grows(monkeypatch):
+    monkeypatch.setattr("orderwire.broker.compaction.offset_map._FIRST_SLOTS", 4)
+    rng, base = Random(1), 1 << 40
+    keys = [None, b"", b"\0", b"\0\0", *(rng.randbytes(rng.randrange(200)) for _ in range(900))]
+    records = [
+        Record(rng.choice([b"v", None]), rng.choice(keys), rng.randrange(1 << 45))
+        for _ in range(3_000)
+    ]
+    last = {each.key: index for index, each in enumerate(records) if each.key is not None}
+    offsets, batch = OffsetMap(len(last)), parsed(records, base)
+    assert offsets.add(batch, 0) == -1
+    runs, count, time_delta = offsets.survivors(batch, base + 3_000, lambda offset: offset % 2)
+    kept = [records[at] for at in last.values() if records[at].value or not at % 2]
+    assert count == len(kept)
+    assert records[0].timestamp + time_delta == max(each.timestamp for each in kept)
+    assert Records(b"".join(runs), count, base, 2_999).count == count
+
+
+def test_the_map_is_full_at_its_number_of_keys_or_its_range_of_offsets():
+    offsets = OffsetMap(2)
+    assert offsets.add(parsed([Record(b"", key) for key in (b"a", b"b", b"a", b"c")]), 0) == 3
+    assert offsets.add(parsed([Record(b"", b"a")], 1 << 32), 0) == 1 << 32
+
+
+def test_malformed_records_are_refused():
+    rng, good = Random(2), body([Record(b"value", b"key")] * 3)
+    for data, count in ((good, 2), (good, 4), (good, 1 << 30), (good[:-1], 3), (b"\xff" * 30, 1)):
+        with pytest.raises(RemoteProtocolError):
+            Records(data, count, 0, 2)
+    for _ in range(2_000):
+        at, size = rng.randrange(len(good)), rng.randrange(10)
+        damaged = good[:at] + b"\xfe" * size + rng.randbytes(1) + good[at + size + 1 :]
+        with suppress(RemoteProtocolError):
+            assert OffsetMap(3).add(Records(damaged, 3, 0, 2), 0) == -1
