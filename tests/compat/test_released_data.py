@@ -211,7 +211,7 @@ def test_typed_ingest_continues_from_its_commit_record(tmp_path):
     row = {"id": 8, "price": 8.25, "at": "2026-01-09T12:00:00Z", "place": {"shelf": 8}}
     with BrokerProcess.start(folder / "broker", "--topic-config=retention.ms=-1") as broker:
         source = ("--bootstrap", broker.address)
-        run("topic", "write", "sales", *source, stdin=f"{json.dumps(row)}\n[]\n")
+        run("topic", "write", "sales", *source, stdin=f"{json.dumps(row)}\n[\n")
         ingest = released.spawn("ingest", *source, "--lake", folder / "lake", *released.TYPED)
         assert set(expected("typed", "0.2.0")["ingest"]) <= json_keys(released.finish(ingest))
     lake = Lake(folder / "lake")
@@ -221,4 +221,4 @@ def test_typed_ingest_continues_from_its_commit_record(tmp_path):
         for n in range(9)
     ]
     dead = lake.read_arrow("sales_dead_letters").sort_by("offset")["value"].to_pylist()
-    assert dead == [b"not JSON\n", b'{"id": "x"}\n', b"[]\n"]
+    assert dead == [b"not JSON\n", b'{"id": "x"}\n', b"[\n"]

@@ -1,5 +1,6 @@
 """Where an ingest continues, on a real broker and real Delta tables. Arrow stands in for Spark."""
 
+import json
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -237,6 +238,11 @@ def test_starting_offsets_apply_only_to_the_first_run(topic: Topic) -> None:
     topic.ingest(4, "latest")
     topic.ingest(2, "latest")
     assert topic.landed == [4, 5]
+
+
+def test_starting_offsets_may_name_other_topics_too(topic: Topic) -> None:
+    topic.ingest(4, json.dumps({topic.name: {"0": 3, "1": -2}, "other": {"0": 9}}))
+    assert topic.landed == [3]
 
 
 @pytest.mark.parametrize("expired", [False, True])

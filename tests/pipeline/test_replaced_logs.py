@@ -1,6 +1,7 @@
 """A log that was replaced below a reader's position is noticed, also after it has grown again."""
 
 import json
+import time
 from contextlib import closing
 from functools import partial
 
@@ -27,13 +28,14 @@ from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamRe
 from orderwire.pipeline.tables import TABLES
 
 SCHEMA = StructType().add("value", "binary")
+NOW_MS = time.time_ns() // 1_000_000
 
 
 def write(servers, topic, values):
     """All records have one timestamp, so that only the leader epoch distinguishes equal values."""
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     for value in values:
-        producer.produce(topic, value, partition=0, timestamp=1_700_000_000_000)
+        producer.produce(topic, value, partition=0, timestamp=NOW_MS)
     assert producer.flush(60) == 0
 
 

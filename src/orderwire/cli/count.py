@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.text import TextResult, TextWindow
 
 _EMPTY_BATCHES = "spark.sql.streaming.noDataMicroBatches.enabled"
-_TOPIC = re.compile(r"([A-Za-z0-9._-]{1,249})@(.+:\d+)")
+_TOPIC = re.compile(r"([A-Za-z0-9._-][A-Za-z0-9._/-]{0,248})@(.+:\d+)")
 
 
 @click.command()

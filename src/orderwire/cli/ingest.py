@@ -2,7 +2,9 @@
 
 import re
 from contextlib import closing
+from datetime import UTC, datetime
 from functools import partial
+from typing import Any
 
 import click
 import msgspec
@@ -18,6 +20,10 @@ from orderwire.persistence.names import kafka_name
 FOLLOW_SECONDS = 1
 _SKIP = "Pass --skip-bad-records to save such records in LAKE/_rejected and continue"
 _ADVICE = {"TraceError": _SKIP, "TraceVersionError": _SKIP}
+_TYPED_OPTIONS = (
+    *("declared_only", "epoch_unit", "base64_decimals", "dead_letters_max"),
+    *("retry_dead_letters", "partition_by", "upsert"),
+)
 _UNITS_MS = {
     "ms|milliseconds?": 1,
     "|s|seconds?": 1_000,
@@ -34,6 +40,28 @@ def _interval_ms(_context: click.Context, _option: click.Parameter, text: str | 
         if found and (interval := round(float(found[1]) * scale)):
             return interval
     raise click.BadParameter(f"{text!r} is not a positive interval, such as 500ms, 30s, 5m or 1h")
+
+
+def _time_ms(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    try:
+        if re.fullmatch(r"\d{12,15}|0", text):
+            return int(text)
+        if re.fullmatch(r"\d{4}-\d\d-\d\d([T ].+)?", text):
+            moment = datetime.fromisoformat(text)
+            return max(0, round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000))
+    except ValueError:
+        pass
+    raise click.BadParameter(
+        f"{text!r} is neither a time such as 2024-03-09T10:00:00Z nor milliseconds since 1970"
+    )
+
+
+def _units(
+    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
+) -> dict[str, str]:
+    return {field: unit for field, _, unit in (each.rpartition("=") for each in given)}
 
 
 def _kafka_topic(name: str, settings: dict[str, str]) -> str:
@@ -65,6 +93,24 @@ def _kafka_topic(name: str, settings: dict[str, str]) -> str:
     help="Copy this topic into table raw_messages, or decode it into --table. Repeatable.",
 )
 @click.option(
+    "--topic-pattern",
+    metavar="REGEX",
+    help="Also every topic whose whole name matches. With --table and --follow, new ones too.",
+)
+@click.option(
+    "--starting-offsets",
+    metavar="WHERE",
+    help="Where a topic that was never ingested begins: earliest (the default), latest, or JSON "
+    'such as {"orders": {"0": 5}}.',
+)
+@click.option(
+    "--starting-time",
+    "starting_ms",
+    metavar="TIME",
+    callback=_time_ms,
+    help="Begin such a topic at this time: ISO 8601 (UTC by default) or milliseconds since 1970.",
+)
+@click.option(
     "--table",
     metavar="NAME",
     help="Decode JSON records into this table. Undecodable ones go to NAME_dead_letters.",
@@ -73,6 +119,35 @@ def _kafka_topic(name: str, settings: dict[str, str]) -> str:
     "--schema",
     metavar="DDL",
     help="Field types for --table, such as 'id long, price decimal(9,2)'. Others are inferred.",
+)
+@click.option("--declared-only", is_flag=True, help="Ignore the fields that are not declared.")
+@click.option(
+    "--epoch-unit",
+    metavar="[FIELD=]UNIT",
+    multiple=True,
+    callback=_units,
+    help="Read numbers in declared timestamps and dates as d, s, ms, us or ns since 1970. "
+    "Repeatable.",
+)
+@click.option(
+    "--base64-decimals", is_flag=True, help="Read declared decimals as Kafka Connect encodes them."
+)
+@click.option(
+    "--dead-letters-max",
+    type=click.IntRange(0),
+    help="Fail, without committing the batch, beyond this many dead letters in this run.",
+)
+@click.option(
+    "--retry-dead-letters", is_flag=True, help="First decode the topics' dead letters again."
+)
+@click.option(
+    "--partition-by",
+    metavar="COLUMN",
+    multiple=True,
+    help="Partition a new --table by this field, or by _date, the record's day. Repeatable.",
+)
+@click.option(
+    "--upsert", is_flag=True, help="Keep one row per record key in --table; tombstones delete it."
 )
 @click.option(
     "--trace-topic",
@@ -136,7 +211,10 @@ def command(
     table: str | None = None,
     schema: str | None = None,
     trigger_ms: int | None = None,
-    **allowed: bool,
+    topic_pattern: str | None = None,
+    starting_offsets: str | None = None,
+    starting_ms: int | None = None,
+    **allowed: Any,
 ) -> None:
     """Copy topics into a lake of Delta tables, every record exactly once.
 
@@ -149,12 +227,18 @@ def command(
     Example: orderwire ingest --bootstrap localhost:9092 --topic orders --table orders --format json
              orderwire ingest --bootstrap localhost:9092 --lake lake --trace-topic conference.trace
     """
-    if not topics and not trace_topics:
+    typed_options = {name: allowed.pop(name) for name in _TYPED_OPTIONS if name in allowed}
+    if not topics and not trace_topics and topic_pattern is None:
         raise click.UsageError("name at least one topic, with --topic or --trace-topic")
+    if starting_offsets is not None and starting_ms is not None:
+        raise click.UsageError("give --starting-offsets or --starting-time, not both")
     if source_format == "json" and table is None and len(topics) == 1:
         table = topics[0].replace("/", ".")
     if table is None and (source_format == "json" or schema is not None):
         raise click.UsageError("--format json and --schema need --table NAME")
+    for name, value in typed_options.items():
+        if table is None and (value or type(value) is int):
+            raise click.UsageError(f"--{name.replace('_', '-')} needs --table NAME")
     if table is not None and source_format not in ("json", "orderwire"):
         raise click.UsageError(f"--table needs --format json, not {source_format!r}")
     if table is not None and trace_topics:
@@ -168,14 +252,25 @@ def command(
         from orderwire.pipeline.typed.dead_letters import SUFFIX
         from orderwire.pipeline.typed.ingest import ingest_table
 
-        source = TopicSource(bootstrap=bootstrap, rows_max=rows_max, client=client_config)
+        source = TopicSource(
+            bootstrap=bootstrap,
+            rows_max=rows_max,
+            client=client_config,
+            starting=starting_offsets or "earliest",
+            starting_ms=starting_ms,
+        )
         lake, recovery = Lake(lake_path), Recovery(**allowed)
         if source_format != "kafka":
             settings = source.native_settings()
             topics = tuple(_kafka_topic(topic, settings) for topic in topics)
         if follow:
-            progress(f"following {', '.join((*topics, *trace_topics))}; press Ctrl-C to stop")
+            named = filter(None, (*topics, topic_pattern, *trace_topics))
+            progress(f"following {', '.join(named)}; press Ctrl-C to stop")
         if table is None:
+            if topic_pattern is not None:
+                if not (matched := source.matching(topic_pattern)):
+                    raise click.UsageError(f"no topic matches {topic_pattern!r} as a whole")
+                topics += tuple(matched)
             source = msgspec.structs.replace(source, format=source_format)
             run = partial(follow_ingest, every=f"{trigger_ms} milliseconds") if follow else ingest
             raw = run(
@@ -193,6 +288,8 @@ def command(
                 schema=schema,
                 interval_s=trigger_ms / 1_000 if follow else None,
                 recovery=recovery,
+                topic_pattern=topic_pattern,
+                **typed_options,
             )
             added, skipped = {table: typed.rows, table + SUFFIX: typed.dead_letters}, typed.skipped
         versions = {name: lake.delta(name).version() for name in lake.tables()}

@@ -17,6 +17,7 @@ from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
+from orderwire.persistence.names import any_name
 
 REQUEST_SECONDS = 15.0
 """How long an administrative request may take."""
@@ -28,6 +29,7 @@ _BROKERS_DEFAULT = -1
 """As many copies as brokers give topics that do not say."""
 
 C = TypeVar("C")
+_topic_argument = click.argument("topic", callback=lambda _context, _argument, name: any_name(name))
 T = TypeVar("T")
 Wrapped = Callable[..., Any]
 
@@ -109,7 +111,7 @@ def command() -> None:
 
 
 @command.command(epilog="Example:  orderwire topic create frames --partitions 3")
-@click.argument("topic")
+@_topic_argument
 @click.option(
     "--partitions",
     default=1,
@@ -172,7 +174,7 @@ def list_(servers: Servers, as_json: bool) -> None:
 
 
 @command.command(epilog="Example:  orderwire topic describe frames")
-@click.argument("topic")
+@_topic_argument
 @_servers
 @_json
 def describe(topic: str, servers: Servers, as_json: bool) -> None:
@@ -210,7 +212,7 @@ def describe(topic: str, servers: Servers, as_json: bool) -> None:
 
 
 @command.command(epilog="Example:  orderwire topic delete frames")
-@click.argument("topic")
+@_topic_argument
 @_servers
 @_json
 def delete(topic: str, servers: Servers, as_json: bool) -> None:
@@ -225,7 +227,7 @@ def delete(topic: str, servers: Servers, as_json: bool) -> None:
 
 
 @command.command(epilog="Example:  orderwire topic write book --file alice29.txt")
-@click.argument("topic")
+@_topic_argument
 @click.option(
     "--file",
     "source",
@@ -307,7 +309,7 @@ def _pieces(source: BinaryIO, message_bytes: int | None) -> Iterator[bytes]:
 
 
 @command.command(epilog="Example:  orderwire topic read book --out copy.txt")
-@click.argument("topic")
+@_topic_argument
 @click.option("--partition", type=int, help="Read this partition only.")
 @click.option(
     "--out",

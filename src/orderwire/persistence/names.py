@@ -25,6 +25,11 @@ def kafka_name(topic: str) -> str:
     return name[: _LENGTH_MAX - len(suffix)] + suffix
 
 
+def any_name(name: str) -> str:
+    """Return the Kafka topic that a user means by either name, `shop/orders` or `shop.orders`."""
+    return kafka_name(name) if "/" in name else name
+
+
 def topic_name(kafka_topic: str) -> str | None:
     """Return the topic that maps to this Kafka topic, if its name shows that."""
     escaped = kafka_topic.replace(".", "/").encode()

@@ -1,1 +1,63 @@
-"""The data pipeline on Apache Spark: source, lake, ingest, audit, metrics, count."""
+"""The data pipeline on Apache Spark: source, lake, ingest, audit, metrics, count.
+
+Names are imported on first use, because Spark's workers import this package for every task.
+`ingest` is a module; its function for raw records is `ingest.ingest`.
+"""
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from orderwire.pipeline.errors import (
+        DataLossError,
+        DeadLetterLimitError,
+        LakeError,
+        OptionError,
+        PipelineError,
+        TopicChangedError,
+    )
+    from orderwire.pipeline.ingest import (
+        Ingested,
+        Recovery,
+        TopicSource,
+        follow_ingest,
+        start_ingest,
+    )
+    from orderwire.pipeline.lake import Lake
+    from orderwire.pipeline.session import SessionSettings, spark_session
+    from orderwire.pipeline.storage.maintenance import optimize, repair, status, vacuum
+    from orderwire.pipeline.typed.ingest import TableIngested, ingest_table
+
+__all__ = [
+    "DataLossError",
+    "DeadLetterLimitError",
+    "Ingested",
+    "Lake",
+    "LakeError",
+    "OptionError",
+    "PipelineError",
+    "Recovery",
+    "SessionSettings",
+    "TableIngested",
+    "TopicChangedError",
+    "TopicSource",
+    "follow_ingest",
+    "ingest_table",
+    "optimize",
+    "repair",
+    "spark_session",
+    "start_ingest",
+    "status",
+    "vacuum",
+]
+_MODULES = ("errors", "lake", "storage.maintenance", "session", "ingest", "typed.ingest")
+"""Where the names are defined. Those that need no Spark come first."""
+
+
+def __getattr__(name: str) -> Any:
+    for module in _MODULES if name in __all__ else ():
+        if (
+            found := getattr(importlib.import_module(f"{__name__}.{module}"), name, None)
+        ) is not None:
+            return found
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

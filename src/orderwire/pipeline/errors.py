@@ -27,6 +27,10 @@ class TopicChangedError(DataLossError):
     """The topic is not the one that was ingested: it was recreated or truncated."""
 
 
+class DeadLetterLimitError(PipelineError):
+    """More records are undecodable than the ingest allows. Their batch was not committed."""
+
+
 class TopicAccessError(PipelineError):
     """The broker denies this client access to a topic."""
 

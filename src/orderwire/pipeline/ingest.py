@@ -10,6 +10,7 @@ Tracers publish at least once, so events are also deduplicated by (run, process,
 
 import json
 import logging
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
@@ -25,10 +26,11 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
 
+from orderwire.persistence.names import any_name, topic_name
 from orderwire.pipeline.checkpoints import CHECKPOINTS as CHECKPOINTS
 from orderwire.pipeline.checkpoints import application_of as application_of
 from orderwire.pipeline.checkpoints import end_offsets, release_after
-from orderwire.pipeline.errors import InterferenceError
+from orderwire.pipeline.errors import InterferenceError, OptionError
 from orderwire.pipeline.executors import source_format
 from orderwire.pipeline.failures import WORKER_TIMEOUT, cause_of
 from orderwire.pipeline.ingestion.log import IngestLog, Skipped
@@ -38,6 +40,8 @@ from orderwire.pipeline.ingestion.writer import TopicWriter, Totals, open_writer
 from orderwire.pipeline.lake import Lake, spark_schema
 from orderwire.pipeline.lake_files import read_parquet, reset_folder, spark_path, write_parquet
 from orderwire.pipeline.source.java_settings import translate
+from orderwire.pipeline.source.kafka_client import KafkaClient
+from orderwire.pipeline.source.offsets import encode, refuse_unanswered
 from orderwire.pipeline.source.options import CLIENT_PREFIX
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.trace_records import (
@@ -80,6 +84,8 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """`maxOffsetsPerTrigger`: bounds the memory of a micro-batch."""
     client: Mapping[str, str] = {}
     """More settings of the source's client: `kafka.…` of its options."""
+    starting_ms: int | None = None
+    """In place of `starting`: begin with the first records from this time, in ms since 1970."""
 
     def __repr__(self) -> str:
         shown = msgspec.structs.asdict(self) | {"client": dict.fromkeys(self.client, "***")}
@@ -98,9 +104,12 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def _given(self, topic: str) -> dict[str, str]:
         given = {
             "kafka.bootstrap.servers": self.bootstrap,
-            "subscribe": topic,
+            "subscribe": topic if self.format == OWN_FORMAT else any_name(topic),
             "startingOffsets": self.starting,
         }
+        if self.starting_ms is not None:
+            given["startingTimestamp"] = str(self.starting_ms)
+            given["startingOffsetsByTimestampStrategy"] = "latest"
         return given | {CLIENT_PREFIX + name: value for name, value in self._settings().items()}
 
     def _format(self, spark: SparkSession) -> str:
@@ -120,8 +129,38 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             given["maxOffsetsPerTrigger"] = str(self.rows_max)
         return spark.readStream.format(self._format(spark)).options(**given).load(schema=schema)
 
+    def start_of(self, topic: str) -> str:
+        """Return the `startingOffsets` of a topic. Raises PipelineError."""
+        if self.starting_ms is None:
+            return self.starting
+        with closing(KafkaClient(self.native_settings().items())) as client:
+            bounds = client.bounds(names := client.partitions([topic]))
+            found = (
+                client.offsets_for_times(dict.fromkeys(names, self.starting_ms)) if names else {}
+            )
+        refuse_unanswered(names, {name: found[name] for name in bounds if name in found})
+        return json.dumps(encode({p: bounds[p].high if at < 0 else at for p, at in found.items()}))
+
+    def matching(self, pattern: str) -> list[str]:
+        """Return the topics of which either name matches a regular expression as a whole.
+
+        Only a pattern that starts with an underscore matches topics that do.
+        """
+        try:
+            matches = re.compile(pattern).fullmatch
+        except re.error as error:
+            raise OptionError(
+                f"topic pattern {pattern!r} is not a regular expression: {error}"
+            ) from None
+        with closing(KafkaClient(self.native_settings().items())) as client:
+            topics = [
+                t for t in client.topics() if pattern.startswith("_") or not t.startswith("_")
+            ]
+        return [topic for topic in topics if matches(topic) or matches(topic_name(topic) or topic)]
+
     def probe(self, spark: SparkSession, topic: str) -> TopicProbe:
         """Connect the driver to a topic, with the client library that the format uses."""
+        topic = any_name(topic)
         if self.format == "kafka":
             settings = {"bootstrap.servers": self.bootstrap, **self._settings()}
             return JavaProbe(spark._jvm, topic, settings)
@@ -139,7 +178,7 @@ class Ingested(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def landed_messages(spark: SparkSession, lake: Lake, topic: str) -> DataFrame:
     """The messages of a topic that are in the lake, as rows of `raw_messages`."""
-    return lake.read(spark, "raw_messages").where(F.col("topic") == topic)
+    return lake.read(spark, "raw_messages").where(F.col("topic") == any_name(topic))
 
 
 def raw_rows(messages: DataFrame) -> DataFrame:
@@ -341,13 +380,13 @@ class _Run:
         return [
             IngestLog(self.lake, topic, trace=trace)
             for names, trace in ((topics, False), (trace_topics, True))
-            for topic in dict.fromkeys(names)
+            for topic in dict.fromkeys(map(any_name, names))
         ]
 
     def open(self, log: IngestLog, held: ExitStack) -> TopicWriter:
         probe = held.enter_context(closing(self.source.probe(self.spark, log.topic)))
         writer = held.enter_context(
-            open_writer(log, probe, self.source.starting, self.recovery, self.totals)
+            open_writer(log, probe, self.source.start_of(log.topic), self.recovery, self.totals)
         )
         if log.trace:
             with trace_lock(self.lake):
@@ -371,7 +410,7 @@ class _Run:
                 self.land(writer, messages, ends)
 
         starting = json.dumps({log.topic: writer.offsets})
-        source = msgspec.structs.replace(self.source, starting=starting)
+        source = msgspec.structs.replace(self.source, starting=starting, starting_ms=None)
         query = (
             source.stream(
                 self.spark,

@@ -14,7 +14,7 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -31,7 +31,7 @@ from deltalake.transaction import AddAction, RemoveAction
 from orderwire.kernel.files import make_directories
 from orderwire.kernel.paths import UnsupportedLocationError, local_path
 from orderwire.pipeline import lake_files
-from orderwire.pipeline.errors import LakeError, LakeLocationError, OptionError
+from orderwire.pipeline.errors import InterferenceError, LakeError, LakeLocationError, OptionError
 from orderwire.pipeline.storage import parts, statistics
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.statistics import file_statistics as file_statistics
@@ -41,7 +41,6 @@ from orderwire.trace.locations import (
     S3Access,
     S3Path,
     locate,
-    parquet_dataset,
     put,
 )
 
@@ -67,10 +66,12 @@ CHECKPOINT_COMMITS = 10
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
-_PLAIN_PATH = re.compile(r"[A-Za-z0-9._/-]+")
+_PLAIN_PATH = re.compile(r"[A-Za-z0-9._/=-]+")
 """Writers escape other paths differently, and a second spelling would count as a second file."""
 _COLUMN_RULES = ("delta.invariants", "delta.generationExpression", "delta.identity.", "__CHAR_VAR")
 REPAIR_ATTEMPTS_MAX = 10
+_ALONE = CommitProperties(max_commit_retries=0)
+"""Fails if there has been any commit since the table was opened."""
 _FOOTER_THREADS = 8
 _REFUSED_FEATURES = {"deletionVectors", "columnMapping"}
 """With these a data file alone does not say which rows or columns are the table's."""
@@ -182,6 +183,10 @@ class Lake:
         actions = pa.table(table.get_add_actions(flatten=True)).to_pylist()
         return {self._local(name, action["path"]): action for action in actions}
 
+    def partitions(self, name: str, version: int | None = None) -> dict[str, parts.PartitionValues]:
+        """Return the values of the partition columns per data file."""
+        return {path: _partition(file) for path, file in self.statistics(name, version).items()}
+
     def history(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the `commitInfo` and `version` of the commits that have not expired, newest first.
 
@@ -255,7 +260,12 @@ class Lake:
             _check_columns(name, frame.schema, spark_schema(name))
             frame = frame.select(*settings.schema.names).sortWithinPartitions(*settings.sorted_by)
         schema = settings.schema if settings else lake_files.arrow_columns(frame)
-        write = partial(lake_files.write_parquet, frame)
+        self.declare(name)
+        existing = self._open(name)
+        partition_by = existing.metadata().partition_columns if existing is not None else ()
+        if missing := set(partition_by) - set(frame.columns):
+            raise LakeError(f"the rows lack {min(missing)}, by which table {name} is partitioned")
+        write = partial(lake_files.write_parquet, frame, partition_by=partition_by)
         return self.append_files(
             name, schema, write, application, batch, describe=describe, replace=replace
         )
@@ -277,6 +287,48 @@ class Lake:
             return done
         files = write(self.batch_folder(name, application, batch))
         return self._commit(name, table, application, batch, files, describe, replace)
+
+    def rewrite(
+        self,
+        name: str,
+        table: DeltaTable,
+        files: Sequence[Location],
+        application: str,
+        batch: int,
+        *,
+        removed: Sequence[str] = (),
+        schema: pa.Schema | None = None,
+        describe: Describe | None = None,
+    ) -> Appended:
+        """Commit files in place of `removed`, or of all files together with a new `schema`.
+
+        Raises InterferenceError if the table has changed since `table` was opened.
+        """
+        listed = statistics.listed_columns(table) or []
+        if schema is not None and (inexact := set(listed) - set(statistics.exact_columns(schema))):
+            kept = ",".join(column for column in listed if column not in inexact)
+            with _alone(name):
+                table.alter.set_table_properties(
+                    {statistics.PROPERTY: kept}, True, commit_properties=_ALONE
+                )
+            self.sync_log(name, [table.version()])
+        stored = self.statistics(name, table.version())
+        removals = [
+            statistics.removal_action(self.path(name), path, file["size_bytes"], _partition(file))
+            for path, file in ((path, stored[path]) for path in removed)
+        ]
+        with _alone(name):
+            return self._commit(
+                name,
+                table,
+                application,
+                batch,
+                files,
+                describe,
+                schema is not None,
+                removals,
+                schema,
+            )
 
     def append_table(
         self,
@@ -320,14 +372,18 @@ class Lake:
     ) -> "DataFrame":
         """The table, or some files of it, as a DataFrame."""
         chosen = self.files(name, version) if files is None else list(files)
-        return lake_files.read_parquet(spark, self.schema(name, version), chosen)
+        stored = {} if name in TABLES else self.partitions(name, version)
+        ours = f"{self.path(name)}/data/"  # these files hold their partition columns
+        lacking = any(values and not file.startswith(ours) for file, values in stored.items())
+        schema = self.schema(name, version)
+        return lake_files.read_parquet(spark, schema, chosen, stored if lacking else None)
 
     def read_arrow(
         self, name: str, *, version: int | None = None, columns: list[str] | None = None
     ) -> pa.Table:
         """The table as Arrow, without Spark; for results, not for big tables."""
-        files, schema = self.files(name, version), self.schema(name, version)
-        return parquet_dataset(files, schema).to_table(columns)
+        partitions, schema = self.partitions(name, version), self.schema(name, version)
+        return parts.dataset(sorted(partitions), schema, partitions).to_table(columns)
 
     def clean(self, name: str, application: str) -> list[str]:
         """Remove what a crash left: folders of this application's batches that never committed.
@@ -365,17 +421,23 @@ class Lake:
         files: Sequence[Location],
         describe: Describe | None,
         replace: bool = False,
+        removals: Sequence[RemoveAction] | None = None,
+        schema: pa.Schema | None = None,
     ) -> Appended:
         """Make the files of a written batch part of the table.
 
         `table` is as it was before the batch was written: a commit of the same application in
-        between, by a writer that should be dead, is noticed as a conflict.
+        between, by a writer that should be dead, is noticed as a conflict. With `removals`, any
+        commit in between is one.
         """
-        actions: list[AddAction | RemoveAction] = []
+        actions: list[AddAction | RemoveAction] = [*(removals or ())]
         added: dict[str, dict[str, Any]] = {}
         columns = statistics.listed_columns(table) or []
+        partition_by = table.metadata().partition_columns
         for file in files:
-            actions.append(action := statistics.add_action(self.path(name), file, columns))
+            actions.append(
+                action := statistics.add_action(self.path(name), file, columns, partition_by)
+            )
             found = json.loads(action.stats)
             added[str(file)] = {"num_records": found["numRecords"]} | {
                 f"{bound}.{column}": value
@@ -388,13 +450,17 @@ class Lake:
             table.create_write_transaction(
                 actions,
                 mode="overwrite" if replace else "append",
-                schema=table.schema(),
+                schema=table.schema() if schema is None else schema,
+                partition_by=partition_by,
                 commit_properties=CommitProperties(
                     custom_metadata={COMMIT_KEY: metadata},
+                    max_commit_retries=None if removals is None else 0,
                     app_transactions=[Transaction(application, batch)],
                 ),
             )
         except DeltaError as error:
+            if removals is not None and isinstance(error, CommitFailedError):
+                raise
             raise LakeError(
                 f"batch {batch} of {application!r} was not committed to {self.path(name)}: {error}."
                 " Is another writer using the same application id?"
@@ -421,14 +487,25 @@ class Lake:
         assert batch >= 0, f"batch {batch}"
         return self.path(name) / "data" / application / str(batch)
 
-    def create(self, name: str, schema: pa.Schema) -> DeltaTable:
-        """Create a table, or add the fields that it lacks. Raises LakeError if a type differs."""
+    def create(
+        self,
+        name: str,
+        schema: pa.Schema,
+        *,
+        partition_by: Sequence[str] = (),
+        properties: Mapping[str, str] | None = None,
+    ) -> DeltaTable:
+        """Create a table, or add the fields that it lacks. Raises LakeError if a type differs.
+
+        `partition_by` applies to a new table, and `properties` also to an existing one.
+        """
         self.declare(name)
         try:
             wanted = Schema.from_arrow(schema)
         except Exception as error:  # deltalake raises the base class
             raise LakeError(f"table {name} cannot store these columns: {error}") from None
         if (table := self._open(name)) is None:
+            _check_partition_columns(name, schema, partition_by)
             with self.lock("create", "creation of a table", CREATE_SECONDS):
                 if isinstance(path := self.path(name), Path):
                     make_directories(path / "_delta_log")
@@ -437,15 +514,23 @@ class Lake:
                     schema=wanted,
                     mode="ignore",
                     name=name,
+                    partition_by=list(partition_by) or None,
+                    raise_if_key_not_exists=False,
                     configuration={
+                        **(properties or {}),
                         "delta.checkpointInterval": str(CHECKPOINT_COMMITS),
-                        statistics.PROPERTY: ",".join(_default_statistics(name, wanted)),
+                        statistics.PROPERTY: ",".join(
+                            _default_statistics(name, wanted, partition_by)
+                        ),
                     },
                 )
                 self.sync_log(name, [0])
             table = self.delta(name)
         have, want = (pa.struct(pa.schema(each.to_arrow())) for each in (table.schema(), wanted))
         _check_unconstrained(name, table)
+        if properties and not properties.items() <= table.metadata().configuration.items():
+            table.alter.set_table_properties(dict(properties), raise_if_not_exists=False)
+            self.sync_log(name, [table.version()])
         if _adds_fields(have, want, name):
             table.alter.add_columns(wanted.fields)
             self.sync_log(name, [table.version()])
@@ -459,12 +544,14 @@ class Lake:
 
         No row or data file changes. Returns the number of files whose statistics were rewritten.
         """
-        root, alone = self.path(name), CommitProperties(max_commit_retries=0)
+        root = self.path(name)
         known: dict[tuple[str, ...], AddAction] = {}
 
-        def describe(columns: list[str], path: str) -> AddAction:
+        def describe(columns: list[str], file: dict[str, Any]) -> AddAction:
+            path = file["path"]
             if (key := (path, *columns)) not in known:
                 known[key] = statistics.add_action(root, root / path, columns, data_change=False)
+                known[key].partition_values = statistics.partition_strings(_partition(file))
             return known[key]
 
         for _ in range(REPAIR_ATTEMPTS_MAX):
@@ -473,20 +560,20 @@ class Lake:
             before, listed = table.version(), statistics.listed_columns(table)
             if (columns := _wanted_statistics(name, table)) == listed and not force:
                 return 0
-            paths = pa.table(table.get_add_actions())["path"].to_pylist()
+            files = self.statistics(name, before).values()
             with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
-                plain = filter(_PLAIN_PATH.fullmatch, paths)
+                plain = [file for file in files if _PLAIN_PATH.fullmatch(file["path"])]
                 actions = list(pool.map(partial(describe, columns), plain))
             # Any commit in between may have removed one of the files, or added another.
             try:
                 if actions:
                     table.create_write_transaction(
-                        [*actions], "append", table.schema(), commit_properties=alone
+                        [*actions], "append", table.schema(), commit_properties=_ALONE
                     )
                     table = self.delta(name, before + 1)
                 if columns != listed:
                     table.alter.set_table_properties(
-                        {statistics.PROPERTY: ",".join(columns)}, commit_properties=alone
+                        {statistics.PROPERTY: ",".join(columns)}, commit_properties=_ALONE
                     )
             except CommitFailedError:
                 continue
@@ -514,7 +601,7 @@ class Lake:
         refused = sorted(features & _REFUSED_FEATURES)
         if mapping != "none" and "columnMapping" not in refused:
             refused.append("columnMapping")
-        if table.metadata().partition_columns:
+        if name in TABLES and table.metadata().partition_columns:
             refused.append("partition columns")
         if refused:
             raise LakeError(
@@ -581,15 +668,43 @@ def _delta_arguments(path: Location) -> dict[str, Any]:
     return {"table_uri": f"s3://{quote(path.key)}", "storage_options": given}
 
 
-def _default_statistics(name: str, schema: Schema) -> list[str]:
+@contextmanager
+def _alone(name: str) -> Iterator[None]:
+    try:
+        yield
+    except CommitFailedError as error:
+        raise InterferenceError(
+            f"table {name} was changed while its files were rewritten ({error}); run again"
+        ) from None
+
+
+def _partition(file: Mapping[str, Any]) -> parts.PartitionValues:
+    named = ((key.partition("."), value) for key, value in file.items())
+    return {column: value for (prefix, _, column), value in named if prefix == "partition"}
+
+
+def _check_partition_columns(name: str, schema: pa.Schema, columns: Sequence[str]) -> None:
+    kinds = {field.name: field.type for field in schema}
+    for column in columns:
+        kind = kinds.pop(column, pa.null())
+        if not (pa.types.is_integer(kind) or kind in (pa.string(), pa.date32(), pa.bool_())):
+            raise OptionError(
+                f"table {name} cannot be partitioned by {column!r}; name a column of type string, "
+                "date, boolean or integer, and each only once"
+            )
+
+
+def _default_statistics(name: str, schema: Schema, partition_by: Sequence[str]) -> list[str]:
     if name in TABLES:
         return list(TABLES[name].statistics)
-    return statistics.default_columns(pa.schema(schema.to_arrow()))
+    columns = statistics.default_columns(pa.schema(schema.to_arrow()))
+    return [column for column in columns if column not in partition_by]
 
 
 def _wanted_statistics(name: str, table: DeltaTable) -> list[str]:
     """Return the columns to list. A table with files gains none: these would lack the bounds."""
-    listed, default = statistics.listed_columns(table), _default_statistics(name, table.schema())
+    listed = statistics.listed_columns(table)
+    default = _default_statistics(name, table.schema(), table.metadata().partition_columns)
     if listed is None or listed == default:
         return default
     exact = statistics.exact_columns(pa.schema(table.schema().to_arrow()))

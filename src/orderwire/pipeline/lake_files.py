@@ -19,6 +19,7 @@ from orderwire.pipeline.errors import LakeError, WriterConflictError
 from orderwire.pipeline.storage.parts import (
     COMPRESSION,
     ROW_GROUP_ROWS,
+    PartitionValues,
     read_batches,
     write_batches,
 )
@@ -46,8 +47,16 @@ def spark_path(path: Path | str) -> str:
     return f"file://{Path(path).absolute()}"
 
 
-def read_parquet(spark: "SparkSession", schema: pa.Schema, files: Sequence[str]) -> "DataFrame":
-    """Read exactly these files: brackets, braces and stars in their names are not patterns."""
+def read_parquet(
+    spark: "SparkSession",
+    schema: pa.Schema,
+    files: Sequence[str],
+    partitions: Mapping[str, PartitionValues] | None = None,
+) -> "DataFrame":
+    """Read exactly these files: brackets, braces and stars in their names are not patterns.
+
+    `partitions` supplies the partition columns of files that lack them.
+    """
     from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 
     from orderwire.pipeline.executors import prepare_executors
@@ -56,9 +65,14 @@ def read_parquet(spark: "SparkSession", schema: pa.Schema, files: Sequence[str])
     columns = from_arrow_schema(schema, prefer_timestamp_ntz=True)
     if not files:
         return spark.createDataFrame([], columns)
-    if isinstance(locate(files[0]), S3Path):
+    if partitions or isinstance(locate(files[0]), S3Path):
         tasks = min(len(files), TASKS_PER_CORE * spark.sparkContext.defaultParallelism)
-        read = partial(read_batches, files=files, schema=to_arrow_schema(columns, timezone="UTC"))
+        read = partial(
+            read_batches,
+            files=files,
+            schema=to_arrow_schema(columns, timezone="UTC"),
+            partitions=partitions,
+        )
         return spark.range(len(files), numPartitions=tasks).mapInArrow(read, columns)
     literal = (re.sub(r"[\\*?\[\]{}]", r"\\\g<0>", spark_path(file)) for file in files)
     return spark.read.schema(columns).parquet(*literal)
@@ -81,7 +95,9 @@ def reset_folder(folder: Location) -> None:
         make_directories(folder)
 
 
-def write_parquet(frame: "DataFrame", folder: Location) -> Sequence[Location]:
+def write_parquet(
+    frame: "DataFrame", folder: Location, partition_by: Sequence[str] = ()
+) -> Sequence[Location]:
     """Write a DataFrame durably and return its non-empty files.
 
     Raises LakeError unless the driver finds exactly what the tasks report to have written.
@@ -94,9 +110,12 @@ def write_parquet(frame: "DataFrame", folder: Location) -> Sequence[Location]:
     reset_folder(folder)
     # The JVM writes timestamps as INT96, which Arrow misreads outside the years 1678 to 2261.
     timestamps = any("timestamp" in kind for _, kind in frame.dtypes)
-    if isinstance(folder, S3Path) or timestamps or "_task" in map(str.lower, frame.columns):
+    taken = "_task" in map(str.lower, frame.columns)
+    if isinstance(folder, S3Path) or timestamps or taken or partition_by:
         prepare_executors(frame.sparkSession)
-        write = partial(write_batches, folder=folder, schema=arrow_columns(frame))
+        write = partial(
+            write_batches, folder=folder, schema=arrow_columns(frame), partition_by=partition_by
+        )
         reports = frame.mapInArrow(write, "name string, rows long").collect()
         return reported_files(folder, {report.name: report.rows for report in reports})
     observation = Observation()

@@ -7,6 +7,7 @@ from typing import TypeAlias
 import msgspec
 
 from orderwire.kernel.paths import UnsupportedLocationError
+from orderwire.persistence.names import any_name
 from orderwire.pipeline.lake import Lake
 from orderwire.trace.errors import TraceError
 from orderwire.trace.locations import (
@@ -16,7 +17,9 @@ from orderwire.trace.locations import (
 
 EVENTS = "events"
 _LOG = "_delta_log"
-_TOPIC = re.compile(r"(?P<topic>[A-Za-z0-9._-]{1,249})@(?P<servers>[^@/]+:\d+(,[^@/]+:\d+)*)")
+_TOPIC = re.compile(
+    r"(?P<topic>[A-Za-z0-9._-][A-Za-z0-9._/-]{0,248})@(?P<servers>[^@/]+:\d+(,[^@/]+:\d+)*)"
+)
 
 
 class NamedTopic(msgspec.Struct, frozen=True):
@@ -57,7 +60,7 @@ def named_source(source: str | Named, more: Mapping[str, str] | None = None) -> 
     found = _TOPIC.fullmatch(text)
     if found is None:
         raise TraceError(f"{text!r} is neither a file or folder that exists nor TOPIC@HOST:PORT")
-    return NamedTopic(found["topic"], found["servers"], dict(more or {}))
+    return NamedTopic(any_name(found["topic"]), found["servers"], dict(more or {}))
 
 
 def _lake_at(path: Location) -> Lake | None:

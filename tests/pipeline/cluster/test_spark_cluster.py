@@ -39,8 +39,8 @@ def lake(bucket):
 def orders(servers, new_topic):
     topic = new_topic("orders", 2)
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
-    for number in range(RECORDS):
-        value = f"{number}\n" if number in BAD else f'{{"id":{number}}}\n'
+    for number in range(RECORDS):  # a number with a leading zero is not JSON
+        value = f"{number:04}\n" if number in BAD else f'{{"id":{number}}}\n'
         producer.produce(topic, value, str(number), partition=number % 2)
     assert producer.flush(30) == 0
     return topic

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import partial
 from threading import Event
 
 import msgspec
@@ -19,8 +20,10 @@ from loopback import free_members
 from pyspark.sql import functions as F
 
 from orderwire import Fifo, Persistent, Topic
+from orderwire.persistence.names import topic_name
 from orderwire.pipeline.errors import (
     DataLossError,
+    DeadLetterLimitError,
     LakeError,
     OptionError,
     TopicChangedError,
@@ -34,6 +37,9 @@ from orderwire.sync import Participant
 
 pytestmark = pytest.mark.spark
 TABLE, DEAD = "orders", "orders_dead_letters"
+NOW_MS = time.time_ns() // 1_000_000
+EARLIER_MS = NOW_MS - 86_400_000
+"""Recent enough for the broker's retention."""
 
 
 class Orders:
@@ -50,7 +56,7 @@ class Orders:
         assert producer.flush(30) == 0
 
     def write_pair(self):
-        self.write({"id": self.pairs}, b"%d" % self.pairs)
+        self.write({"id": self.pairs}, b"0%d" % self.pairs)  # JSON has no leading zeros
         self.pairs += 1
 
     def ingest(self, **more):
@@ -177,8 +183,95 @@ def test_new_fields_evolve_the_table(orders):
 def test_tasks_agree_on_the_inferred_types(orders):
     orders.write({"id": "x"}, {"id": 0, "price": 1.5, "E": 1})
     orders.write({"id": 1, "price": 1, "e": 2}, {"id": 2}, partition=1)
-    assert orders.ingest() == TableIngested(3, 1)
-    assert orders.rows("id", "price", "e", "E_2")[:2] == [(0, 1.5, None, 1), (1, 1.0, 2, None)]
+    assert orders.ingest() == TableIngested(4, 0)
+    assert orders.rows("id", "price", "E", "e_2") == [
+        ('"x"', None, None, None),
+        ("0", 1.5, 1, None),
+        ("1", 1.0, None, 2),
+        ("2", None, None, None),
+    ]
+
+
+def crashing(monkeypatch, doomed, attempt):
+    """Run an ingest that dies before its commit for which `doomed(table, application)` holds."""
+    commit = Lake._commit
+
+    def dying(lake, name, table, application, *more):
+        if doomed(name, application):
+            raise KeyboardInterrupt
+        return commit(lake, name, table, application, *more)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Lake, "_commit", dying)
+        with pytest.raises(KeyboardInterrupt):
+            attempt()
+
+
+def test_types_widen_exactly_once(orders, monkeypatch):
+    orders.write({"id": 0, "celsius": 20, "big": 2**53 + 1, "n": 1})
+    orders.ingest(schema="id long")
+    orders.write({"id": 1, "celsius": 20.5, "big": 0.5}, {"id": 1.5})
+    for doomed in ("widen", "ingest"):
+        crashing(monkeypatch, lambda _, by, doomed=doomed: by.startswith(doomed), orders.ingest)
+        vacuum(orders.lake, TABLE, 0)
+    assert orders.ingest() == TableIngested(1, 1)  # the table remembers the declaration
+    assert orders.rows("id", "celsius", "big") == [(0, 20.0, str(2**53 + 1)), (1, 20.5, "0.5")]
+    orders.ingest(schema="n decimal(5, 2)")
+    assert orders.rows("id", "n") == [(0, Decimal("1.00")), (1, None)]
+
+
+def test_dead_letters_are_limited_and_retried_exactly_once(orders, monkeypatch):
+    orders.write({"id": 0, "at": "2024-03-09"}, {"id": 1, "at": 1_000, "more": 1}, "junk")
+    options = {"schema": "id long, at timestamp", "declared_only": True}
+    with pytest.raises(DeadLetterLimitError, match=r"limit of 1, such as .* offset 1 \(\$\.at"):
+        orders.ingest(**options, dead_letters_max=1)
+    assert orders.ingest(**options, dead_letters_max=2) == TableIngested(1, 2)
+    before = orders.lake.version(TABLE)
+    retry = partial(orders.ingest, **options, epoch_unit="ms", retry_dead_letters=True)
+    for doomed in (TABLE, DEAD):
+        crashing(monkeypatch, lambda name, _, doomed=doomed: name == doomed, retry)
+    assert retry().rows == 0
+    assert orders.rows("id", "at")[1:] == [(1, datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC))]
+    assert orders.rows("value", table=DEAD) == [(b"junk",)]
+    assert "more" not in orders.lake.schema(TABLE).names
+    orders.lake.delta(TABLE).restore(before)
+    with pytest.raises(LakeError, match="restored to a version before dead letters"):
+        orders.ingest()
+
+
+def test_upserts_into_partitions_exactly_once(orders, monkeypatch):
+    for key, value in (("a", {"n": 1, "Site": "x"}), ("b", {"n": 2, "Site": "x"}), ("c", {"n": 3})):
+        orders.write(value, key=key, timestamp=EARLIER_MS)
+    orders.ingest(upsert=True, partition_by=["site", "_date"])
+    for key, value in (("a", {"n": 4.5, "Site": "y"}), ("b", None), (None, {"n": 5})):
+        orders.write(value, key=key, timestamp=NOW_MS)
+    crashing(monkeypatch, lambda _, by: by.startswith("ingest"), orders.ingest)
+    assert orders.ingest() == TableIngested(1, 1)
+    today, yesterday = (
+        datetime.fromtimestamp(ms // 1_000, UTC).date() for ms in (NOW_MS, EARLIER_MS)
+    )
+    expected = [(b"a", 4.5, "y", today), (b"c", 3.0, None, yesterday)]
+    columns = ("_key", "n", "site", "_date")
+    assert orders.rows(*columns) == expected
+    orders.write({"n": 6, "Site": "y"}, key="d", timestamp=NOW_MS)
+    orders.ingest()
+    assert optimize(orders.lake, TABLE).files_removed == 2
+    found = orders.lake.read(orders.spark, TABLE).where("n < 6").select(*columns).orderBy("_key")
+    assert [(bytes(key), *rest) for key, *rest in found.collect()] == expected
+
+
+def test_a_pattern_finds_topics_by_either_name_from_a_time(orders, new_topic):
+    orders.topic = first = new_topic(prefix := f"{orders.topic}.site", 1)
+    for number in range(3):
+        orders.write({"id": number}, timestamp=EARLIER_MS + number)
+    orders.source = msgspec.structs.replace(orders.source, starting_ms=EARLIER_MS + 2)
+    pattern = f"{topic_name(prefix)}-.*"
+    assert orders.ingest(topics=(), topic_pattern=pattern, partition_by="_topic").rows == 1
+    orders.topic = new_topic(prefix, 1)
+    orders.write({"id": 3}, timestamp=EARLIER_MS)
+    assert orders.ingest(topics=(), topic_pattern=pattern).rows == 1  # a later topic, whole
+    assert orders.rows("id", "_topic") == [(2, first), (3, orders.topic)]
+    assert orders.ingest(topics=topic_name(first)).rows == 0
 
 
 def test_topics_share_a_table(orders, new_topic):
@@ -205,21 +298,14 @@ def test_a_transform_sees_each_record_once(orders):
         (2, "a", until),
         (3, None, until),
     ]
+    orders.write({"lines": [3.5]})
+    orders.ingest(transform=lines)
+    assert orders.rows("line") == [(1.0,), (2.0,), (3.0,), (3.5,)]
 
 
 def test_a_crash_at_either_commit_loses_nothing(orders, monkeypatch):
-    commit = Lake._commit
     for doomed in (TABLE, DEAD, DEAD):
-
-        def dying(lake, name, *more, doomed=doomed):
-            if name == doomed:
-                raise KeyboardInterrupt
-            return commit(lake, name, *more)
-
-        with monkeypatch.context() as patch:
-            patch.setattr(Lake, "_commit", dying)
-            with pytest.raises(KeyboardInterrupt):
-                orders.step()
+        crashing(monkeypatch, lambda name, _, doomed=doomed: name == doomed, orders.step)
         vacuum(orders.lake, DEAD, 0)
     orders.step()
     orders.check()
@@ -305,6 +391,7 @@ def test_maintenance_runs_beside_a_following_ingest(orders, monkeypatch):
         ({"schema": "long"}, "names no fields"),
         ({"schema": "id long not null"}, "without NOT NULL"),
         ({"schema": "m map<int, int>"}, "cannot be decoded as"),
+        ({"declared_only": True, "epoch_unit": "ms"}, "declare a field"),
         ({"interval_s": 0}, "must be positive"),
     ],
 )

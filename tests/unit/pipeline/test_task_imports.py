@@ -1,5 +1,6 @@
 """Code that runs on executors imports only libraries that they have or receive."""
 
+import subprocess
 import sys
 
 import grimp
@@ -13,6 +14,7 @@ TASK_MODULES = (
     "pipeline.metrics",
     "pipeline.sweep",
     "pipeline.text",
+    "pipeline.typed.rewrites",
     "pipeline.typed.task",
     "verify.replicated.audit",
 )
@@ -28,3 +30,13 @@ def test_tasks_need_no_other_library():
             name.partition(".")[0] for name in graph.find_upstream_modules(f"orderwire.{module}")
         }
         assert used - sys.stdlib_module_names - allowed == set(), module
+
+
+def test_the_package_exports_its_api_without_importing_it():
+    program = """
+import sys, orderwire.pipeline as pipeline
+assert "pyarrow" not in sys.modules
+assert pipeline.Lake and "pyspark" not in sys.modules
+assert [getattr(pipeline, name).__name__ for name in pipeline.__all__] == pipeline.__all__
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -96,7 +96,7 @@ def changed_partitions(
     return {p.partition: f"partition {p.partition} {why}" for p, why in changed.items()}
 
 
-class TypedBatch(msgspec.Struct, frozen=True):
+class TypedBatch(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a commit to a typed table records in addition."""
 
     batch: int
@@ -104,6 +104,9 @@ class TypedBatch(msgspec.Struct, frozen=True):
     """Rows per file that the batch adds to the dead-letter table."""
     record: Kind | None
     """The type of the records, if a transform keeps the table's columns from showing it."""
+    retried: bool = False
+    """The batch decoded the topic's dead letters again, and replaces them with its own."""
+    upsert: bool = False
 
 
 class IngestCommit(msgspec.Struct, frozen=True, kw_only=True):

@@ -130,6 +130,8 @@ def _initial(
         start = reached
     else:
         named = {TopicPartition(log.topic, number): marks for number, marks in bounds.items()}
+        if not isinstance(wanted, str):  # it may name other topics too
+            wanted = {p: offset for p, offset in wanted.items() if p.topic == log.topic}
         resolved = offsets.resolve("startingOffsets", wanted, named)
         start = {name.partition: offset for name, offset in resolved.items()}
     positions = {number: Position(offset, offset, offset) for number, offset in start.items()}

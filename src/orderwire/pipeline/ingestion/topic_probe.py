@@ -151,7 +151,7 @@ class JavaProbe:
     def digest(self, partition: int, offset: int) -> RecordDigest | None:
         """Return the digest of one record."""
         found = self._last_record(OffsetRange(self._topic, partition, offset, offset + 1))
-        return found and RecordDigest(offset, found.sha256)
+        return None if found is None else RecordDigest(offset, found.sha256)
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one."""

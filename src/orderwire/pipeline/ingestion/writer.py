@@ -119,7 +119,8 @@ class TopicWriter:
                 events = lake.rows("events") + sum(rows.values())
                 state = replace(state, table_rows={"events": events, "dests": lake.rows("dests")})
             elif log.typed:
-                total = lake.rows(log.table) + sum(rows.values())
+                shrinks = isinstance(typed, TypedBatch) and typed.upsert
+                total = 0 if shrinks else lake.rows(log.table) + sum(rows.values())
                 state = replace(state, table_rows={log.table: total})
             else:
                 state = replace(state, tallies=tally_files(log.topic, files, state.tallies))

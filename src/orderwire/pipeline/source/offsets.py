@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import msgspec
 
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.names import any_name
 from orderwire.pipeline.errors import OptionError, PipelineError
 
 EARLIEST = -2
@@ -83,7 +84,7 @@ def encode(offsets: Offsets) -> _Nested:
 def decode(nested: Mapping[str, Mapping[str, int]]) -> dict[TopicPartition, int]:
     """Offsets from the form of the checkpoint."""
     return {
-        TopicPartition(topic, int(partition)): offset
+        TopicPartition(any_name(topic), int(partition)): offset
         for topic, partitions in nested.items()
         if topic != LOGS_KEY
         for partition, offset in partitions.items()

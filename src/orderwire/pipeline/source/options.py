@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import msgspec
 
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.names import any_name
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.java_settings import translate
 from orderwire.pipeline.source.offsets import Offsets, TopicPartition, Wanted, decode, parse_wanted
@@ -165,11 +166,14 @@ def _subscription(
             ) from None
     if "assign" in given:
         named = _json(given, "assign", dict[str, list[_Natural]], '{"topic": [0, 1]}')
-        assigned = frozenset(TopicPartition(t, number) for t in named for number in named[t])
+        assigned = frozenset(
+            TopicPartition(any_name(t), number) for t in named for number in named[t]
+        )
         if not assigned:
             raise OptionError(f"option assign={given['assign']!r} names no partition")
         return tuple(sorted({p.topic for p in assigned})), None, assigned
-    topics = tuple(dict.fromkeys(filter(None, map(str.strip, given["subscribe"].split(",")))))
+    names = filter(None, map(str.strip, given["subscribe"].split(",")))
+    topics = tuple(dict.fromkeys(map(any_name, names)))
     if not topics:
         raise OptionError(
             f"option subscribe={given['subscribe']!r} names no topic; expected NAME,…"

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
 from urllib.parse import unquote
@@ -16,6 +16,7 @@ from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import sync_files
 from orderwire.pipeline.storage.map_evolution import rewrite_outdated
 from orderwire.pipeline.storage.parts import ROW_GROUP_ROWS
+from orderwire.pipeline.typed.target import UPSERT
 from orderwire.trace.locations import Location, files_under, locate, remove_folder
 
 ATTEMPTS_MAX = 5
@@ -70,7 +71,7 @@ def status(lake: Lake, name: str) -> TableStatus:
 def optimize(lake: Lake, name: str, target_bytes: int | None = None) -> Optimized:
     """Merge small files in this process. The replaced files remain until a vacuum."""
     parquet = WriterProperties(compression="ZSTD", max_row_group_size=ROW_GROUP_ROWS)
-    with _maintaining(lake, name):
+    with _maintaining(lake, name), _between_upserts(lake, name):
         for attempt in range(1, ATTEMPTS_MAX + 1):
             try:
                 lake.repair(name)
@@ -90,7 +91,7 @@ def optimize(lake: Lake, name: str, target_bytes: int | None = None) -> Optimize
 
 def repair(lake: Lake, name: str) -> Repaired:
     """Rewrite the statistics of all files from their Parquet footers. No row changes."""
-    with _maintaining(lake, name):
+    with _maintaining(lake, name), _between_upserts(lake, name):
         return Repaired(lake.repair(name, force=True))
 
 
@@ -145,6 +146,12 @@ def vacuum(lake: Lake, name: str, retain_hours: int, *, dry_run: bool = False) -
 def _batch_folders(root: Location) -> Iterator[Location]:
     for application in (root / "data").glob("*"):
         yield from application.glob("*")
+
+
+def _between_upserts(lake: Lake, name: str) -> AbstractContextManager[None]:
+    """An upsert replaces files too, so one of the two commits would fail."""
+    upserts = UPSERT in lake.delta(name).metadata().configuration
+    return lake.files_lock(name) if upserts else nullcontext()
 
 
 def _maintaining(lake: Lake, name: str) -> AbstractContextManager[None]:

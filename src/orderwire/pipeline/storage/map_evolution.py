@@ -1,6 +1,5 @@
 """Rewrite the files in which a map's values lack newer fields: deltalake cannot compact them."""
 
-import time
 from collections.abc import Iterator
 
 import pyarrow as pa
@@ -9,9 +8,9 @@ from deltalake.transaction import AddAction, RemoveAction
 
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
-from orderwire.pipeline.storage.parts import READ_ROWS, PartWriter
-from orderwire.pipeline.storage.statistics import add_action, listed_columns
-from orderwire.trace.locations import locate, open_input, parquet_dataset
+from orderwire.pipeline.storage.parts import READ_ROWS, PartWriter, dataset
+from orderwire.pipeline.storage.statistics import add_action, listed_columns, removal_action
+from orderwire.trace.locations import locate, open_input
 
 _Path = tuple[str, ...]
 
@@ -24,20 +23,25 @@ def rewrite_outdated(lake: Lake, name: str) -> None:
     if not any((wanted := _map_fields(schema)).values()):
         return
     actions: list[AddAction | RemoveAction] = []
-    for file in lake.files(name, before):
+    partition_by, partitions = table.metadata().partition_columns, lake.partitions(name, before)
+    for file in partitions:
         with open_input(locate(file)) as opened:
             stored, size = _map_fields(pq.read_schema(opened)), opened.size()
         if all(wanted.get(path) == fields for path, fields in stored.items()):
             continue
         writer = PartWriter(root)
-        for batch in parquet_dataset([file], schema).to_batches(batch_size=READ_ROWS):
+        for batch in dataset([file], schema, {file: partitions[file]}).to_batches(
+            batch_size=READ_ROWS
+        ):
             writer.write(pa.table(batch))
-        rows, now = writer.close(), time.time_ns() // 1_000_000
-        actions.append(RemoveAction(file.removeprefix(f"{root}/"), False, now, size, {}))
+        rows = writer.close()
+        actions.append(removal_action(root, file, size, partitions[file], data_change=False))
         for new in reported_files(root, rows):
-            actions.append(add_action(root, new, listed_columns(table) or [], data_change=False))
+            actions.append(
+                add_action(root, new, listed_columns(table) or [], partition_by, data_change=False)
+            )
     if actions:
-        table.create_write_transaction(actions, mode="append", schema=table.schema())
+        table.create_write_transaction(actions, "append", table.schema(), partition_by)
         lake.sync_log(name, range(before, lake.delta(name).version() + 1))
 
 

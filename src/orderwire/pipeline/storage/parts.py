@@ -1,13 +1,17 @@
 """Parquet files that tasks write and read through Arrow, so that Spark needs no extra jars."""
 
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
+import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from orderwire.kernel.files import make_directories
+from orderwire.pipeline.errors import LakeError
 from orderwire.trace.locations import Location, open_output, parquet_dataset
 
 ROW_GROUP_ROWS = 131_072
@@ -16,6 +20,10 @@ DICTIONARY_BYTES = 64 << 10
 """A column with more distinct values than fit here is stored without a dictionary."""
 READ_ROWS = 16_384
 COMPRESSION = "zstd"
+PARTITIONS_MAX = 10_000
+"""Most partitions among the rows that a task writes at once."""
+
+PartitionValues = Mapping[str, Any]
 
 
 class PartWriter:
@@ -72,11 +80,74 @@ class PartWriter:
             self._waiting, self._rows, self._bytes = [], 0, 0
 
 
+class PartitionWriter:
+    """Like `PartWriter`, but a file has rows of one partition, with their partition columns."""
+
+    def __init__(self, folder: Location, columns: Sequence[str]) -> None:
+        self._writer, self._columns = PartWriter(folder), list(columns)
+        self._waiting: list[pa.Table] = []
+        self._bytes = 0
+
+    def write(self, rows: pa.Table) -> None:
+        """Append rows. Raises LakeError if they have too many partitions."""
+        if not self._columns:
+            self._writer.write(rows)
+        elif rows.num_rows:
+            if self._bytes > ROW_GROUP_BYTES or (
+                self._waiting and self._waiting[0].schema != rows.schema
+            ):
+                self._flush()
+            self._waiting.append(rows)
+            self._bytes += rows.get_total_buffer_size()
+
+    def close(self) -> dict[str, int]:
+        """Finish the files, and return the rows per file name."""
+        if self._waiting:
+            self._flush()
+        return self._writer.close()
+
+    def _flush(self) -> None:
+        rows, self._waiting, self._bytes = pa.concat_tables(self._waiting), [], 0
+        keys = [str(number) for number in range(len(self._columns))]
+        indexed = pa.table(
+            [*rows.select(self._columns).columns, np.arange(len(rows))], [*keys, "row"]
+        )
+        groups = indexed.group_by(keys, use_threads=False).aggregate([("row", "list")])["row_list"]
+        if len(groups) > PARTITIONS_MAX:
+            raise LakeError(
+                f"one task has rows of {len(groups)} partitions, more than {PARTITIONS_MAX}; "
+                f"partition a new table by fewer distinct values than {', '.join(self._columns)}"
+            )
+        ordered, at = rows.take(pc.list_flatten(groups)), 0
+        for count in pc.list_value_length(groups).to_pylist():
+            self._writer.write(ordered.slice(at, count))
+            self._writer.close()
+            at += count
+
+
+def dataset(
+    files: Sequence[str], schema: pa.Schema, partitions: Mapping[str, PartitionValues] | None = None
+) -> Any:
+    """Open files as a dataset. Other writers leave the values of partition columns to the log."""
+    rows = parquet_dataset(files, schema)
+    if not partitions or not any(partitions.values()):
+        return rows
+    known = [pc.scalar(True)] * len(files)
+    for at, file in enumerate(files):
+        for name, value in partitions.get(file, {}).items():
+            column, scalar = pc.field(name), pa.scalar(value, schema.field(name).type)
+            known[at] &= column.is_null() if value is None else column == scalar
+    return type(rows).from_paths(rows.files, schema, rows.format, rows.filesystem, known)
+
+
 def write_batches(
-    batches: Iterable[pa.RecordBatch], folder: Location, schema: pa.Schema
+    batches: Iterable[pa.RecordBatch],
+    folder: Location,
+    schema: pa.Schema,
+    partition_by: Sequence[str] = (),
 ) -> Iterator[pa.RecordBatch]:
-    """Write a task's rows, and yield `name` and `rows` of its file."""
-    writer = PartWriter(folder)
+    """Write a task's rows, and yield `name` and `rows` of each file."""
+    writer = PartitionWriter(folder, partition_by)
     for batch in batches:
         writer.write(pa.table(batch).cast(schema))
     for name, rows in writer.close().items():
@@ -84,9 +155,12 @@ def write_batches(
 
 
 def read_batches(
-    indexes: Iterable[pa.RecordBatch], files: Sequence[str], schema: pa.Schema
+    indexes: Iterable[pa.RecordBatch],
+    files: Sequence[str],
+    schema: pa.Schema,
+    partitions: Mapping[str, PartitionValues] | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Yield the rows of the files whose indexes a task receives."""
     for batch in indexes:
-        chosen = parquet_dataset([files[at] for at in batch.column(0).to_pylist()], schema)
+        chosen = dataset([files[at] for at in batch.column(0).to_pylist()], schema, partitions)
         yield from chosen.to_batches(batch_size=READ_ROWS, batch_readahead=1, fragment_readahead=1)

@@ -8,15 +8,17 @@ property, the columns with exact bounds, and each file has bounds for all of the
 import json
 import re
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, datetime
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
-from deltalake.transaction import AddAction
+from deltalake.transaction import AddAction, RemoveAction
 
+from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.storage.parts import PartitionValues
 from orderwire.trace.locations import Location, open_input
 
 PROPERTY = "delta.dataSkippingStatsColumns"
@@ -81,15 +83,37 @@ def add_action(
     root: Location,
     file: Location,
     columns: Sequence[str],
-    partition: Mapping[str, str | None] | None = None,
+    partition_by: Sequence[str] = (),
     *,
     data_change: bool = True,
 ) -> AddAction:
-    """Describe a Parquet file below a table's folder."""
+    """Describe a Parquet file below a table's folder. It must hold its partition columns."""
     with open_input(file) as opened:
         statistics, size = file_statistics(pq.read_metadata(opened), columns), opened.size()
+        partition = {name: _partition_value(opened, file, name) for name in partition_by}
     path, now = str(file).removeprefix(f"{root}/"), time.time_ns() // 1_000_000
-    return AddAction(path, size, partition or {}, now, data_change, json.dumps(statistics))
+    return AddAction(path, size, partition, now, data_change, json.dumps(statistics))
+
+
+def removal_action(
+    root: Location, file: str, size: int, partition: PartitionValues, *, data_change: bool = True
+) -> RemoveAction:
+    """Describe the removal of a file below a table's folder."""
+    values, now = partition_strings(partition), time.time_ns() // 1_000_000
+    return RemoveAction(file.removeprefix(f"{root}/"), data_change, now, size, values)
+
+
+def partition_strings(partition: PartitionValues) -> dict[str, Any]:
+    """Spell the values of partition columns as the log does."""
+    return {name: pa.scalar(each).cast(pa.string()).as_py() for name, each in partition.items()}
+
+
+def _partition_value(opened: pa.NativeFile, file: Location, column: str) -> str | None:
+    rows = pq.ParquetFile(opened).read([column], use_threads=False)
+    values = rows[column].unique().cast(pa.string()).to_pylist() if rows.num_columns else [None]
+    if len(values) != 1:
+        raise LakeError(f"{file} has {len(values)} values of partition column {column}, not one")
+    return values[0] or None  # Delta has no empty value
 
 
 def _bound(value: Any, *, upper: bool) -> Any:

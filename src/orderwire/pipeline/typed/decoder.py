@@ -1,6 +1,8 @@
 """Many records at a time: Arrow's JSON parser where it is exact, and `values` for the rest."""
 
+import re
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
@@ -8,35 +10,47 @@ import pyarrow.compute as pc
 import pyarrow.json
 
 from orderwire.pipeline.typed.kinds import (
+    EPOCH_MICROSECONDS,
     FIELDS_MAX,
-    JSON,
     SCALARS,
     Kind,
     arrow_fields,
     field_count,
     merge,
+    widen,
 )
 from orderwire.pipeline.typed.numbers import may_round
-from orderwire.pipeline.typed.values import Converter, UndecodableError, infer, parse
+from orderwire.pipeline.typed.values import (
+    Converter,
+    UndecodableError,
+    infer,
+    parse,
+    parse_leniently,
+)
 
+VALUE = "value"
+"""The field of a record that is an array or a scalar."""
 _PIECES = 8
 _BULK_ROWS_MIN = 64
 _PARSED_AS = {
     **{name: SCALARS[name] for name in ("boolean", "byte", "short", "int", "long", "double")},
     **dict.fromkeys(("string", "date", "timestamp", "timestamp_ntz"), pa.string()),
+    "float": pa.float64(),
     "unknown": pa.null(),
 }
+_DECIMAL_DIGITS = 38
 
 
 class Decoder:
     """Decodes record values, and extends `kind` with the fields of those that it accepts."""
 
-    def __init__(self, kind: Kind) -> None:
+    def __init__(self, kind: Kind, *, declared_only: bool = False) -> None:
+        self._declared_only = declared_only
         self._use(kind)
 
     def declare(self, kind: Kind) -> None:
         """Add the fields of a writer's schema."""
-        if field_count(merged := merge(self.kind, kind)) <= FIELDS_MAX:
+        if not self._declared_only and field_count(merged := merge(self.kind, kind)) <= FIELDS_MAX:
             self._use(merged)
 
     def decode(self, values: pa.Array) -> tuple[pa.Table, dict[int, str]]:
@@ -49,16 +63,27 @@ class Decoder:
                 return pa.concat_tables(pieces), reasons
 
     def _use(self, kind: Kind) -> None:
-        self.kind, self._converter = kind, Converter(kind)
+        self.kind, self._converter = kind, self._converter_of(kind)
         self._schema = pa.schema([*arrow_fields(kind), ("_raw", pa.binary())])
         self._configure_parser()
+
+    def _converter_of(self, kind: Kind) -> Converter:
+        if self._declared_only:
+            return Converter(kind, "ignore")
+        return Converter(kind, "refuse" if field_count(kind) < FIELDS_MAX else "raw")
 
     def _configure_parser(self) -> None:
         parsed = _parsed_type(self.kind, "$", self._converter.respelled)
         self._has_doubles = "double" in str(parsed)
+        # Arrow does not notice if scaling a number overflows a decimal's 128 bits.
+        scales = [int(scale) for scale in re.findall(r"decimal128\(\d+, (\d+)\)", str(parsed))]
+        self._overflows = _overflowing(max(scales)) if scales else None
         self._options = parsed and pyarrow.json.ParseOptions(
-            explicit_schema=pa.schema(list(parsed)), unexpected_field_behavior="error"
+            explicit_schema=pa.schema(list(parsed)),
+            unexpected_field_behavior="ignore" if self._declared_only else "error",
         )
+        names = "|".join(map(re.escape, _names(parsed))) if parsed and self._declared_only else ""
+        self._names = names and rf'"(?:{names})"\s*:'
 
     def _pieces(self, values: pa.Array, first: int, reasons: dict[int, str]) -> Iterator[pa.Table]:
         """Narrow down the records that the bulk parser refuses."""
@@ -75,6 +100,8 @@ class Decoder:
         if not self._options or values.null_count:
             return None
         try:
+            if pc.all(pc.starts_with(values, "\0\0")).as_py():
+                values = pc.binary_replace_slice(values, 0, 5, b"")  # schema registry framing
             text = pc.ascii_trim(values.cast(pa.string()), " \t\r\n")
             # "}\n{" cannot occur inside a JSON value, so no object spans two records.
             if not pc.all(pc.and_(pc.starts_with(text, "{"), pc.ends_with(text, "}"))).as_py():
@@ -82,6 +109,12 @@ class Decoder:
             joined = pc.binary_join(pa.ListArray.from_arrays([0, len(text)], text), "\n")
             if self._has_doubles and may_round(joined):
                 return None
+            if self._overflows and pc.match_substring_regex(joined, self._overflows)[0].as_py():
+                return None
+            if self._names:  # the parser would ignore a name in another case
+                count = partial(pc.count_substring_regex, joined, self._names)
+                if count() != count(ignore_case=True):
+                    return None
             content = joined[0].as_buffer()
             reading = pyarrow.json.ReadOptions(use_threads=False, block_size=content.size + 1)
             parsed = pyarrow.json.read_json(pa.BufferReader(content), reading, self._options)
@@ -89,7 +122,7 @@ class Decoder:
                 return None
             parsed.validate(full=True)
             columns = _stored_fields([c.combine_chunks() for c in parsed.columns], self.kind)
-        except (pa.ArrowException, ValueError):
+        except (pa.ArrowException, ValueError, OverflowError):
             return None
         return pa.table([*columns, pa.nulls(len(values), pa.binary())], self._schema)
 
@@ -108,26 +141,44 @@ class Decoder:
         return pa.Table.from_pylist(rows, self._schema)
 
     def _row(self, value: bytes) -> dict[str, Any]:
-        record = parse(value)
-        if isinstance(record, list) and self.kind.fields == {"value": ("value", JSON)}:
-            record = {"value": record}
-        if not isinstance(record, dict):
-            raise UndecodableError("the value is not a JSON object")
         try:
-            row, complete = self._converter.convert(record)
-        except UndecodableError:
-            grown = merge(self.kind, infer(record, self.kind))
-            if grown == self.kind:
-                raise
-            if field_count(grown) > max(FIELDS_MAX, field_count(self.kind)):
-                raise UndecodableError(
-                    f"the table would have more than {FIELDS_MAX} fields; declare objects with "
-                    "arbitrary keys as map<string, ...> in a new table"
-                ) from None
-            converter = Converter(grown)
-            row, complete = converter.convert(record)
-            self.kind, self._converter = grown, converter
-        return row if complete else row | {"_raw": value}
+            record, exact = parse(value), True
+        except UndecodableError as error:
+            try:
+                record, exact = parse_leniently(value), False
+            except ValueError:
+                raise error from None
+        if not isinstance(record, dict):
+            if self._declared_only and VALUE not in self.kind.fields:
+                raise UndecodableError(f"not a JSON object, and the field {VALUE} is not declared")
+            record, exact = {VALUE: record}, exact and record is not None
+        kind, converter = self.kind, self._converter
+        while True:
+            try:
+                row, complete = converter.convert(record)
+            except UndecodableError:
+                if self._declared_only:
+                    raise
+                if (wider := widen(kind, infer(record, kind), FIELDS_MAX)) == kind:
+                    raise
+                kind, converter = wider, self._converter_of(wider)
+            else:
+                self.kind, self._converter = kind, converter
+                return row if complete and exact else row | {"_raw": value}
+
+
+def _overflowing(scale: int) -> str:
+    """Return a pattern for the numbers with an exponent, or too many digits at this scale."""
+    whole, total = _DECIMAL_DIGITS + 1 - scale, _DECIMAL_DIGITS + 1
+    number = rf"[\d.]+[eE][-+]?\d+|\d{{{whole},}}[\d.]*|[\d.]{{{total},}}"
+    return rf"""[:,\[]\s*"?[-+]?({number})"?\s*[,}}\]]"""
+
+
+def _names(parsed: pa.DataType) -> Iterator[str]:
+    for field in map(parsed.field, range(parsed.num_fields)):
+        if pa.types.is_struct(parsed):
+            yield field.name
+        yield from _names(field.type)
 
 
 def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.DataType | None":
@@ -141,7 +192,9 @@ def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.Dat
             for name, (_, each) in kind.fields.items()
         ]
         return None if any(parsed is None for _, parsed in fields) else pa.struct(fields)
-    return _PARSED_AS.get(kind.name)
+    if kind.name == "decimal":
+        return None if kind.encoding else pa.decimal128(*kind.digits)
+    return pa.int64() if kind.encoding in EPOCH_MICROSECONDS else _PARSED_AS.get(kind.name)
 
 
 def _stored_fields(columns: list[pa.Array], struct: Kind) -> list[pa.Array]:
@@ -162,6 +215,24 @@ def _stored(parsed: pa.Array, kind: Kind) -> pa.Array:
         )
     if kind.name == "double" and pc.all(pc.less(pc.abs(parsed), 2.0**53)).as_py() is False:
         raise ValueError("an integer may have been rounded")
+    if kind.name == "decimal":
+        return parsed
+    if kind.name == "float":
+        single = parsed.cast(pa.float32())
+        printed = single.cast(pa.string()).cast(pa.float64())
+        if not printed.equals(parsed) or pc.any(pc.greater(pc.abs(parsed), 2.0**24)).as_py():
+            raise ValueError("a number has been rounded")
+        return single
+    if kind.encoding:
+        numerator, denominator = EPOCH_MICROSECONDS[kind.encoding].as_integer_ratio()
+        scaled = pc.multiply_checked(parsed, numerator)
+        micros = pc.divide(scaled, denominator)
+        moments = micros.cast(SCALARS["timestamp" if kind.name == "timestamp" else "timestamp_ntz"])
+        pc.min_max(moments).as_py()  # raises OverflowError outside the years 1 to 9999
+        stored = moments.cast(SCALARS[kind.name])
+        if not pc.multiply(stored.cast(moments.type).cast(pa.int64()), denominator).equals(scaled):
+            raise ValueError("a time has been rounded")
+        return stored
     if pa.types.is_temporal(SCALARS[kind.name]):
         years = pc.min_max(parsed)
         if years["min"].is_valid and (

@@ -6,20 +6,26 @@ position, so no streaming query or checkpoint is involved.
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from threading import Event
+from typing import Any
 
 import msgspec
 import pyarrow as pa
-from pyspark.errors import AnalysisException, PySparkException
+from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType
 
-from orderwire.pipeline.errors import InterferenceError, OptionError
+from orderwire.persistence.names import any_name
+from orderwire.pipeline.errors import (
+    DeadLetterLimitError,
+    InterferenceError,
+    LakeError,
+    OptionError,
+)
 from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingest import OWN_FORMAT, TopicSource, restarting
 from orderwire.pipeline.ingestion.log import IngestLog, Skipped, TypedBatch
@@ -27,19 +33,30 @@ from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.topic_probe import TopicProbe
 from orderwire.pipeline.ingestion.writer import Append, TopicWriter, Totals
 from orderwire.pipeline.lake import Lake
-from orderwire.pipeline.lake_files import TASKS_PER_CORE, read_parquet, reported_files, reset_folder
+from orderwire.pipeline.lake_files import (
+    TASKS_PER_CORE,
+    arrow_columns,
+    read_parquet,
+    reported_files,
+    reset_folder,
+)
 from orderwire.pipeline.source import offsets
 from orderwire.pipeline.source.offsets import OffsetRange, TopicPartition
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed import dead_letters, kinds
+from orderwire.pipeline.typed.declarations import declared_kind, with_partition_columns
 from orderwire.pipeline.typed.kinds import Kind
-from orderwire.pipeline.typed.task import Decoded, DecodeTask
-from orderwire.trace.locations import Location, remove_folder
+from orderwire.pipeline.typed.rewrites import ColumnPath
+from orderwire.pipeline.typed.target import Target
+from orderwire.pipeline.typed.task import DEAD_LETTERS, Decoded, DecodeTask, Retry
+from orderwire.trace.locations import Location, parquet_dataset, remove_folder
 
 _LOG = logging.getLogger(__name__)
 BATCH_ROWS_PER_CORE = 2_000_000
 """Default size of a batch: the work that a crash can undo."""
 TASK_ROWS_MIN = 100_000
+UPSERT_ROWS = 2_000_000
+"""Default size of a batch of upserts. Every task holds its keys."""
 
 Transform = Callable[[DataFrame], DataFrame]
 
@@ -57,23 +74,31 @@ def ingest_table(
     source: TopicSource,
     lake: Lake,
     *,
-    topics: Iterable[str] | str,
+    topics: Iterable[str] | str = (),
     table: str,
     schema: StructType | str | None = None,
     transform: Transform | None = None,
     interval_s: float | None = None,
     stop: Event | None = None,
     recovery: Recovery | None = None,
+    topic_pattern: str | None = None,
+    declared_only: bool = False,
+    epoch_unit: Mapping[str, str] | str | None = None,
+    base64_decimals: bool = False,
+    dead_letters_max: int | None = None,
+    retry_dead_letters: bool = False,
+    partition_by: Iterable[str] | str = (),
+    upsert: bool = False,
 ) -> TableIngested:
     """Decode the JSON records that a table lacks and append them, each exactly once.
 
-    Records that do not fit the table's types go to the table `<table>_dead_letters`.
+    Records that are not JSON or violate a declared type go to the table `<table>_dead_letters`.
 
     Args:
         spark: A session with its own JVM, not Spark Connect.
         source: The brokers.
         lake: The lake that holds the table.
-        topics: One or more Kafka topics.
+        topics: One or more topics, by either of their names.
         table: Name of the table. It is created if necessary, and gains new fields as columns.
         schema: Types of fields, such as `"id long, price decimal(9, 2)"`. The types of other
             fields come from the table, then from a typed topic's writers, then from the values.
@@ -83,6 +108,15 @@ def ingest_table(
             after the records that exist now.
         stop: Once set, return after the current batch.
         recovery: Conditions under which to continue instead of failing.
+        topic_pattern: Also ingest the topics that match this regular expression, new ones too.
+        declared_only: Ignore the fields that no `schema` has declared for this table.
+        epoch_unit: Read numbers in declared dates and timestamps as `d`, `s`, `ms`, `us` or `ns`
+            since 1970. A mapping gives the unit per field (`"source.ts"`), with `""` for the rest.
+        base64_decimals: Read text in declared decimals as Kafka Connect's unscaled bytes.
+        dead_letters_max: Fail, without committing the batch, beyond this many in this call.
+        retry_dead_letters: First decode the topics' dead letters again.
+        partition_by: Columns by which to partition a new table. `_date` is the record's day.
+        upsert: Keep one row per topic and record key. A tombstone deletes it.
 
     Raises:
         PipelineError: An argument is invalid, or a topic cannot be continued exactly once.
@@ -97,29 +131,32 @@ def ingest_table(
             raise OptionError(f"{name}={value} must be positive")
     for name in (table, table + dead_letters.SUFFIX):
         lake.declare(name)
-    names = [topics] if isinstance(topics, str) else dict.fromkeys(topics)
-    if not (logs := [IngestLog(lake, name, trace=False, table=table) for name in names]):
+    if dead_letters_max is not None and dead_letters_max < 0:
+        raise OptionError(f"dead_letters_max={dead_letters_max} must not be negative")
+    names = dict.fromkeys(map(any_name, [topics] if isinstance(topics, str) else topics))
+    logs = [IngestLog(lake, name, trace=False, table=table) for name in names]
+    if not logs and topic_pattern is None:
         raise OptionError("topics is empty; name at least one topic")
-    run = _Run(spark, source, lake, table, _declared(schema), transform, recovery or Recovery())
+    run = _Run(
+        spark,
+        source,
+        lake,
+        table,
+        declared=declared_kind(schema, epoch_unit, base64_decimals=base64_decimals),
+        transform=transform,
+        recovery=recovery or Recovery(),
+        pattern=topic_pattern,
+        declared_only=declared_only,
+        dead_letters_max=dead_letters_max,
+        retry=retry_dead_letters,
+        partition_by=(partition_by,) if isinstance(partition_by, str) else tuple(partition_by),
+        upsert=upsert,
+    )
     prepare_executors(spark)
     with lake.lock(f"table.{table}", f"ingest into table {table}"):
         restarting(partial(run.attempt, logs, interval_s, stop or Event()), run.totals)
     rows = run.totals.rows
     return TableIngested(rows[table], rows[run.dead_table], tuple(run.totals.skipped))
-
-
-def _declared(schema: StructType | str | None) -> Kind:
-    if schema is None:
-        return kinds.EMPTY
-    try:
-        parsed = StructType.fromDDL(schema) if isinstance(schema, str) else schema
-        if isinstance(parsed, StructType):
-            columns = pa.struct(to_arrow_schema(parsed, timezone="UTC"))
-            return kinds.as_declared(kinds.from_arrow(columns))
-        problem = "it names no fields"
-    except PySparkException as error:
-        problem = str(error).strip().splitlines()[0]
-    raise OptionError(f"invalid schema {schema!r}: {problem}; expected e.g. 'id long, item string'")
 
 
 @dataclass
@@ -131,8 +168,18 @@ class _Run:
     declared: Kind
     transform: Transform | None
     recovery: Recovery
+    pattern: str | None
+    declared_only: bool
+    dead_letters_max: int | None
+    retry: bool
+    partition_by: tuple[str, ...]
+    upsert: bool
+    target: Target = field(init=False)
     totals: Totals = field(default_factory=Totals)
     kind: Kind = kinds.EMPTY
+    """The type with which the next batch starts."""
+    committed: Kind = kinds.EMPTY
+    """The type of the records that a transform has received so far."""
 
     @property
     def dead_table(self) -> str:
@@ -143,58 +190,105 @@ class _Run:
         return tuple(self.source.native_settings().items())
 
     def attempt(self, logs: list[IngestLog], interval_s: float | None, stop: Event) -> None:
+        self.open_target()
         with ExitStack() as held:
-            probes = [
-                held.enter_context(closing(self.source.probe(self.spark, log.topic)))
-                for log in logs
-            ]
-            with self.lake.files_lock(self.table), self.lake.files_lock(self.dead_table):
-                writers = list(map(self.open, logs, probes))
+            opened: dict[str, tuple[TopicWriter, TopicProbe]] = {}
+            matched = self.matched({log.topic for log in logs})
+            if not logs and not matched and interval_s is None:
+                raise OptionError(f"no topic matches {self.pattern!r}; it must match a whole name")
+            # A topic that has appeared since the first run would otherwise lose its beginning.
+            later = any(log.was_used() for log in matched)
+            starts = [(log, self.source.start_of(log.topic)) for log in logs]
+            starts += [(m, "earliest" if later else self.source.start_of(m.topic)) for m in matched]
+            writers = self.open(starts, opened, held)
             self.use(self.initial_kind(writers))
-            for writer in writers:
-                plan = writer.plan
-                # A plain start does not justify creating a table whose fields are unknown.
-                matters = (
-                    self.kind.fields or plan.state.skipped or self.source.starting != "earliest"
-                )
-                if plan.must_commit and (matters or self.lake.version(self.table) is not None):
-                    self.land(writer, [], plan.state.skipped)
+            self.start(writers)
+            self.retry = False
             while not stop.is_set():
                 began = time.monotonic()
-                for writer, probe in zip(writers, probes, strict=True):
+                for writer, probe in opened.values():
                     self.catch_up(writer, probe, stop)
                 if interval_s is None:
                     return
                 stop.wait(began + interval_s - time.monotonic())
+                if new := [(log, "earliest") for log in self.matched(opened)]:
+                    self.start(self.open(new, opened, held))
 
-    def open(self, log: IngestLog, probe: TopicProbe) -> TopicWriter:
-        writer = TopicWriter(log, probe, self.source.starting, self.recovery, self.totals)
-        self.totals.rows[self.dead_table] += dead_letters.reconcile(writer)
-        self.lake.clean(self.dead_table, log.application)
-        writer.batch = max(writer.batch, log.last_batch(self.dead_table))
-        return writer
+    def open_target(self) -> None:
+        partition_by = self.partition_by
+        if self.transform is None and self.lake.version(self.table) is None:
+            self.declared, partition_by = with_partition_columns(self.declared, partition_by)
+        self.target = Target(self.lake, self.table, self.run_tasks, partition_by, self.upsert)
+        if self.target.upsert and (self.transform is not None or self.retry):
+            raise OptionError(
+                f"upserts into table {self.table} exclude a transform and a retry of dead letters, "
+                "which could leave a key with an outdated row; omit that option"
+            )
+
+    def matched(self, known: Iterable[str]) -> list[IngestLog]:
+        topics = [] if self.pattern is None else self.source.matching(self.pattern)
+        new = sorted(set(topics).difference(known))
+        return [IngestLog(self.lake, topic, trace=False, table=self.table) for topic in new]
+
+    def open(
+        self,
+        starts: list[tuple[IngestLog, str]],
+        opened: dict[str, tuple[TopicWriter, TopicProbe]],
+        held: ExitStack,
+    ) -> list[TopicWriter]:
+        accept = self.recovery.accept_deleted_rows
+        with self.lake.files_lock(self.table), self.lake.files_lock(self.dead_table):
+            for log, starting in starts:
+                probe = held.enter_context(closing(self.source.probe(self.spark, log.topic)))
+                writer = TopicWriter(log, probe, starting, self.recovery, self.totals)
+                added = dead_letters.reconcile(writer, accept_deleted_rows=accept)
+                self.totals.rows[self.dead_table] += added
+                self.lake.clean(self.dead_table, log.application)
+                writer.batch = max(writer.batch, log.last_batch(self.dead_table))
+                opened[log.topic] = writer, probe
+        return [opened[log.topic][0] for log, _ in starts]
+
+    def start(self, writers: list[TopicWriter]) -> None:
+        """Record new starting positions and declarations, and retry dead letters."""
+        for writer in writers:
+            plan, exists = writer.plan, self.lake.version(self.table) is not None
+            # A plain start does not justify creating a table whose fields are unknown.
+            plain = self.source.starting == "earliest" and self.source.starting_ms is None
+            if plan.must_commit and (self.kind.fields or plan.state.skipped or exists or not plain):
+                self.land(writer, [], plan.state.skipped)
+            if self.retry and (files := dead_letters.files_of(writer.log)):
+                self.land(writer, [Retry(writer.log.topic, file) for file in files])
+        if self.declared.fields and self.transform is None and self.target.columns:
+            self.prepare(kinds.row_schema(self.kind), self.kind)
 
     def initial_kind(self, writers: list[TopicWriter]) -> Kind:
         if self.transform is not None:
-            earlier = [typed.record for w in writers if (typed := w.state.typed) and typed.record]
-            kind = kinds.EMPTY
-            for each in (self.declared, *earlier):
-                kind = kinds.merge(kind, each)
-            return kind
-        columns = [] if self.lake.version(self.table) is None else self.lake.schema(self.table)
-        own = [column for column in columns if column.name not in kinds.METADATA.names]
-        stored = kinds.from_arrow(pa.struct(own))
-        try:
-            return kinds.declare(stored, self.declared)
-        except OptionError as error:
-            raise OptionError(
-                f"the schema contradicts table {self.table}, in which ${error}; correct the "
-                "schema, or ingest into a new table"
-            ) from None
+            for typed in (writer.state.typed for writer in writers):
+                if typed and typed.record:
+                    earlier = kinds.as_inferred(typed.record)
+                    self.committed = kinds.widen(self.committed, earlier, kinds.FIELDS_MAX)
+            kind = kinds.merge(kinds.merge(kinds.EMPTY, self.declared), self.committed)
+        else:
+            try:
+                kind = kinds.declare(self.target.stored_kind(), self.declared)
+            except OptionError as error:
+                raise OptionError(
+                    f"the schema contradicts table {self.table}, in which ${error}; correct the "
+                    "schema, or ingest into a new table"
+                ) from None
+        if self.declared_only and not (kind := kinds.declared_part(kind)).fields:
+            raise OptionError("decoding only the declared fields needs a schema")
+        return kind
 
     def use(self, kind: Kind) -> None:
         for each in sorted(set(kinds.shadowed(kind)) - set(kinds.shadowed(self.kind))):
             _LOG.warning("table %s: %s", self.table, each)
+        if kinds.field_count(kind) >= kinds.FIELDS_MAX > kinds.field_count(self.kind):
+            _LOG.warning(
+                "table %s has %d fields, so records with further ones are kept in _raw. In a new "
+                "table, declare maps or variants, or use --declared-only",
+                *(self.table, kinds.FIELDS_MAX),
+            )
         self.kind = kind
 
     def catch_up(self, writer: TopicWriter, probe: TopicProbe, stop: Event) -> None:
@@ -208,49 +302,95 @@ class _Run:
                 return
             if any(target[name] < offset for name, offset in start.items()):
                 raise InterferenceError(f"topic {topic} was truncated during the ingest; run again")
-            end = offsets.admit(start, target, self.source.rows_max or BATCH_ROWS_PER_CORE * cores)
+            rows_max = UPSERT_ROWS if self.target.upsert else BATCH_ROWS_PER_CORE * cores
+            end = offsets.admit(start, target, self.source.rows_max or rows_max)
             tasks = min(cores, (sum(end.values()) - sum(start.values())) // TASK_ROWS_MIN)
             self.land(writer, offsets.split(offsets.ranges(start, end), tasks))
 
     def land(
-        self, writer: TopicWriter, ranges: list[OffsetRange], skipped: tuple[Skipped, ...] = ()
+        self,
+        writer: TopicWriter,
+        parts: Sequence[OffsetRange | Retry],
+        skipped: tuple[Skipped, ...] = (),
     ) -> None:
-        lake, log, batch = self.lake, writer.log, writer.batch + 1
+        lake, log, batch, target = self.lake, writer.log, writer.batch + 1, self.target
         folder = lake.batch_folder(self.table, log.application, batch)
         dead_folder = lake.batch_folder(self.dead_table, log.application, batch)
         writer.check_fence()
-        writer.begin(ends := {each.partition: each.end for each in ranges})
+        ends = {each.partition: each.end for each in parts if isinstance(each, OffsetRange)}
+        writer.begin(ends)
         with ExitStack() as held:
-            if self.transform is not None:
+            if self.transform is not None or target.upsert:
                 folder = lake.path(self.table) / "_staging"
                 held.callback(remove_folder, folder)
             reset_folder(folder)
-            kind, done = self.decode(
-                DecodeTask(self.client, self.kind, batch, folder, dead_folder), ranges
-            )
+            partition_by = () if self.transform else target.partition_by
+            task = DecodeTask(
+                self.client, self.kind, batch, folder, dead_folder,
+                self.declared_only, partition_by, target.upsert,
+            )  # fmt: skip
+            while True:
+                kind, done = self.decode(task, parts)
+                dead = {name: rows for each in done for name, rows in each.dead_letters.items()}
+                self.check_limit(log.topic, sum(dead.values()), reported_files(dead_folder, dead))
+                if self.transform or not (inexact := self.prepare(task.schema(kind), kind)):
+                    break
+                task = replace(task, kind=_as_text(kind, inexact))
             files = reported_files(folder, {n: rows for d in done for n, rows in d.files.items()})
-            dead = {name: rows for each in done for name, rows in each.dead_letters.items()}
-            reported_files(dead_folder, dead)
-            typed = TypedBatch(batch, dead, kind if self.transform else None)
-            writer.commit(self.appender(kinds.row_schema(kind), files), ends, skipped, typed)
+            retried = bool(parts) and not ends
+            typed = TypedBatch(
+                batch, dead, kind if self.transform else None, retried, target.upsert
+            )
+            writer.commit(
+                self.appender(log.topic, kind, task.schema(kind), files), ends, skipped, typed
+            )
         self.use(kind)
+        self.committed = kind
         self.totals.rows[self.dead_table] += dead_letters.publish(log, writer.state)
 
-    def decode(self, task: DecodeTask, ranges: list[OffsetRange]) -> tuple[Kind, list[Decoded]]:
-        """Run the tasks, and repeat those whose inferred types lost against another task's.
+    def check_limit(self, topic: str, count: int, files: Sequence[Location]) -> None:
+        total = self.totals.rows[self.dead_table] + count
+        if count and self.dead_letters_max is not None and total > self.dead_letters_max:
+            (first,) = parquet_dataset([str(files[0])], DEAD_LETTERS).head(1).to_pylist()
+            raise DeadLetterLimitError(
+                f"{total} records are undecodable, more than the limit of {self.dead_letters_max}, "
+                f"such as {topic}/{first['partition']} at offset {first['offset']} "
+                f"({first['reason']}). Their batch was not committed; correct the schema, or raise "
+                "--dead-letters-max"
+            )
+
+    def prepare(self, schema: pa.Schema, kind: Kind) -> ColumnPath:
+        """Give the table these columns; or return an inferred field whose values prevent that."""
+        if not (inexact := self.target.widen(schema)):
+            self.target.create(schema, kinds.declared_part(kind))
+        elif _as_text(kind, inexact) == kind:
+            raise OptionError(
+                f"column {'.'.join(inexact)} of table {self.table} has values that its declared "
+                "type cannot hold; declare a wider type, or variant"
+            )
+        return inexact
+
+    def run_tasks(self, task: Callable[[list[Any]], Any], items: Sequence[Any]) -> list[Any]:
+        context = self.spark.sparkContext
+        count = min(len(items), TASKS_PER_CORE * context.defaultParallelism)
+        groups = [list(items[at::count]) for at in range(count)]
+        return context.parallelize(groups, count).map(task).collect() if groups else []
+
+    def decode(
+        self, task: DecodeTask, parts: Sequence[OffsetRange | Retry]
+    ) -> tuple[Kind, list[Decoded]]:
+        """Run the tasks, and repeat those whose types another task has widened.
 
         Each round that repeats a task has extended the type, so the rounds end.
         """
         context, kind = self.spark.sparkContext, task.kind
-        done: dict[OffsetRange, Decoded] = {}
-        while left := [each for each in ranges if each not in done]:
+        done: dict[OffsetRange | Retry, Decoded] = {}
+        while left := [each for each in parts if each not in done]:
             slices = min(len(left), TASKS_PER_CORE * context.defaultParallelism)
             reports = context.parallelize(left, slices).map(replace(task, kind=kind)).collect()
             done.update(zip(left, reports, strict=True))
             for report in sorted(reports, key=lambda r: (not r.declared, -sum(r.files.values()))):
-                merged = kinds.merge(kind, report.kinds[-1])
-                if kinds.field_count(merged) <= max(kinds.FIELDS_MAX, kinds.field_count(kind)):
-                    kind = merged
+                kind = kinds.widen(kind, report.kinds[-1], kinds.FIELDS_MAX)
             done = {
                 each: report
                 for each, report in done.items()
@@ -258,8 +398,12 @@ class _Run:
             }
         return kinds.settled(kind), list(done.values())
 
-    def appender(self, schema: pa.Schema, files: Sequence[Location]) -> Append:
+    def appender(
+        self, topic: str, kind: Kind, schema: pa.Schema, files: Sequence[Location]
+    ) -> Append:
         lake, table = self.lake, self.table
+        if self.target.upsert and files:
+            return self.target.upserter(topic, files)
         if self.transform is None:
             return partial(lake.append_files, table, schema, lambda _: files)
         if not files and lake.version(table) is not None:
@@ -267,10 +411,27 @@ class _Run:
         try:
             rows: object = self.transform(read_parquet(self.spark, schema, [*map(str, files)]))
         except AnalysisException:
-            if files:
+            if files or self.target.partition_by:
                 raise
             # No record has shown the fields that the transform uses.
             return partial(lake.append_files, table, kinds.METADATA, lambda _: ())
         if not isinstance(rows, DataFrame):
             raise OptionError(f"the transform must return a DataFrame, not {type(rows).__name__}")
+        # Text in place of another type is the transform's mistake, unless the records caused it.
+        to_text = kinds.conflict(self.committed, kind, columns=False) is not None
+        if inexact := self.target.widen(arrow_columns(rows), to_text=to_text):
+            raise LakeError(
+                f"column {'.'.join(inexact)} of table {table} has values that the transform's new "
+                "type cannot hold; cast it, or declare the field in the schema"
+            )
+        self.target.create(arrow_columns(rows), kinds.EMPTY)
         return partial(lake.append_batch, table, rows if files else rows.limit(0))
+
+
+def _as_text(kind: Kind, column: ColumnPath) -> Kind:
+    """Make an inferred double JSON text."""
+
+    def change(each: Kind, path: ColumnPath) -> Kind:
+        return kinds.JSON if (path, each.name) == (column, "double") and each.widens else each
+
+    return kinds.transformed(kind, change)

@@ -1,7 +1,8 @@
 """The type of a topic's records, and how it maps to columns and evolves."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from decimal import Decimal
 from itertools import count
 from typing import Any
 
@@ -31,6 +32,16 @@ METADATA = pa.schema(
     ]
 )
 """The columns that every row has in addition to the record's fields."""
+DATE = pa.field("_date", pa.date32())
+"""The day of `_timestamp_ms` in UTC. Only a table that is partitioned by it has this column."""
+EPOCH_MICROSECONDS: dict[str, int | Decimal] = {
+    "d": 86_400_000_000,
+    "s": 1_000_000,
+    "ms": 1_000,
+    "us": 1,
+    "ns": Decimal("0.001"),
+}
+BASE64 = "base64"
 SCALARS = {
     "boolean": pa.bool_(),
     "byte": pa.int8(),
@@ -45,8 +56,11 @@ SCALARS = {
     "timestamp": pa.timestamp("us", "UTC"),
     "timestamp_ntz": pa.timestamp("us"),
 }
+_INFERABLE = ("boolean", "long", "double", "string", "array", "struct")
+_INTEGERS = ("byte", "short", "int", "long")
 _RESERVED = {
     *METADATA.names,
+    DATE.name,
     *("", "_change_type", "_commit_version", "_commit_timestamp", "__delta_rs_file_id__"),
     *("__batch_index", "__filename", "__fragment_index", "__last_in_fragment"),  # Arrow's scanner
 }
@@ -69,6 +83,10 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     """An inferred type that no commit holds yet."""
     declared: bool = False
     """The user specified this type."""
+    widens: bool = False
+    """A value that does not fit changes the type, instead of being rejected."""
+    encoding: str = ""
+    """The unit in which a time may be a number, or `base64` for a decimal of Kafka Connect."""
 
 
 UNKNOWN, EMPTY, JSON = Kind("unknown"), Kind("struct"), Kind("json")
@@ -81,35 +99,101 @@ def struct_of(fields: Iterable[tuple[str, Kind]]) -> Kind:
 
 def merge(old: Kind, new: Kind, reserved: Iterable[str] = _RESERVED) -> Kind:
     """Add the fields of `new` to `old`, whose types win. Column names differ in more than case."""
+    return _merge(old, new, reserved, None)
+
+
+def widen(old: Kind, new: Kind, fields_max: int, reserved: Iterable[str] = _RESERVED) -> Kind:
+    """Like `merge`, but widen the types that allow it, and add fields only up to a total."""
+    return _merge(old, new, reserved, iter(range(fields_max - field_count(old))))
+
+
+def _merge(old: Kind, new: Kind, reserved: Iterable[str], room: Iterator[int] | None) -> Kind:
     if old.name == "unknown":
         old = replace(new, element=new.element and UNKNOWN, fields={})
     if old.name != new.name:
-        return new if old.provisional and (old.name, new.name) == ("long", "double") else old
+        if room is None or not old.widens or new.name == "unknown":
+            return new if old.provisional and (old.name, new.name) == ("long", "double") else old
+        if {old.name, new.name} == {"long", "double"}:
+            return replace(old, name="double")
+        # A stored string column takes any value as text; quotes would change its rows.
+        return old if old.name == "string" and not old.provisional else JSON
     if old.element and new.element:
-        return replace(old, element=merge(old.element, new.element, [""]))
+        return replace(old, element=_merge(old.element, new.element, [""], room))
+    if not new.fields:
+        return old
     fields = dict(old.fields)
     taken = {*reserved, *(column.lower() for column, _ in fields.values())}
     for name, (_, kind) in new.fields.items():
         if name not in fields:
+            if room is not None and next(room, None) is None:
+                continue
             candidates = (f"{name}_{number}" if number > 1 else name for number in count(1))
             fields[name] = next(each for each in candidates if each.lower() not in taken), UNKNOWN
             taken.add(fields[name][0].lower())
-        fields[name] = fields[name][0], merge(fields[name][1], kind, [""])
+        fields[name] = fields[name][0], _merge(fields[name][1], kind, [""], room)
     return replace(old, fields=fields)
 
 
+def transformed(
+    kind: Kind, change: Callable[[Kind, tuple[str, ...]], Kind], path: tuple[str, ...] = ()
+) -> Kind:
+    """Apply a function to a type and all its parts, each with its path of column names."""
+    fields = {
+        name: (column, transformed(each, change, (*path, column)))
+        for name, (column, each) in kind.fields.items()
+    }
+    element = kind.element and transformed(kind.element, change, path)
+    return change(replace(kind, element=element, fields=fields), path)
+
+
 def settled(kind: Kind) -> Kind:
-    """Return the type after a commit, when it can only gain fields."""
-    fields = {name: (column, settled(each)) for name, (column, each) in kind.fields.items()}
-    element = kind.element and settled(kind.element)
-    return replace(kind, provisional=False, element=element, fields=fields)
+    """Return the type after a commit."""
+    return transformed(kind, lambda each, _: replace(each, provisional=False))
 
 
 def as_declared(kind: Kind) -> Kind:
     """Mark a type and all its parts as declared."""
-    fields = {name: (column, as_declared(each)) for name, (column, each) in kind.fields.items()}
-    element = kind.element and as_declared(kind.element)
-    return replace(kind, declared=True, element=element, fields=fields)
+    return transformed(kind, lambda each, _: replace(each, declared=True))
+
+
+def as_inferred(kind: Kind) -> Kind:
+    """Let the parts of a type widen that are not declared, and that inference can produce."""
+    return transformed(
+        kind, lambda each, _: replace(each, widens=each.name in _INFERABLE and not each.declared)
+    )
+
+
+def declared_part(kind: Kind) -> Kind:
+    """Leave out the fields that are not declared."""
+
+    def change(each: Kind, _: object) -> Kind:
+        return replace(each, fields={n: f for n, f in each.fields.items() if f[1].declared})
+
+    return transformed(kind, change)
+
+
+def holds(wider: Kind, kind: Kind) -> bool:
+    """Return whether a column can change to another type, provided that its numbers fit."""
+    if wider.name == "json" or (wider.name == "string" and kind.name in _INFERABLE):
+        return True
+    if kind.name in _INTEGERS:
+        return wider.name in (*_INTEGERS[_INTEGERS.index(kind.name) :], "double", "decimal")
+    return kind.name == wider.name == "decimal" and wider.digits[1] >= kind.digits[1]
+
+
+def retyped(stored: Kind, wanted: Kind, *, to_text: bool) -> Kind:
+    """Give the fields of `stored` the wider types that they have in `wanted`."""
+    if (stored.name, stored.digits) != (wanted.name, wanted.digits):
+        allowed = to_text or wanted.name not in ("json", "string")
+        return wanted if allowed and holds(wanted, stored) else stored
+    if stored.element and wanted.element:
+        return replace(stored, element=retyped(stored.element, wanted.element, to_text=to_text))
+    others = dict(wanted.fields.values())
+    fields = {
+        name: (column, retyped(each, others.get(column, each), to_text=to_text))
+        for name, (column, each) in stored.fields.items()
+    }
+    return replace(stored, fields=fields)
 
 
 def declare(stored: Kind, declared: Kind, reserved: Iterable[str] = _RESERVED) -> Kind:
@@ -117,6 +201,8 @@ def declare(stored: Kind, declared: Kind, reserved: Iterable[str] = _RESERVED) -
     if stored.name == "unknown":
         return merge(stored, declared, reserved)
     if (stored.name, stored.digits) != (declared.name, declared.digits):
+        if holds(declared, stored):
+            return declared
         raise OptionError(f" is {type_name(stored)}, not {type_name(declared)}")
     if stored.element and declared.element:
         with _inside("[]"):
@@ -130,7 +216,8 @@ def declare(stored: Kind, declared: Kind, reserved: Iterable[str] = _RESERVED) -
             continue
         with _inside(f".{name}"):
             fields[name] = fields[name][0], declare(fields[name][1], kind, [""])
-    stored = replace(stored, fields=fields, declared=True)
+    encoding = declared.encoding or stored.encoding
+    stored = replace(stored, fields=fields, declared=True, widens=False, encoding=encoding)
     return merge(stored, struct_of(new), reserved) if new else stored
 
 

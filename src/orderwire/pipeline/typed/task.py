@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -18,17 +19,25 @@ from orderwire.pipeline.source.arrow import UNREADABLE_HEADERS, record_batches
 from orderwire.pipeline.source.client import ReadLimits, fewer_collections
 from orderwire.pipeline.source.kafka_client import CLIENTS
 from orderwire.pipeline.source.offsets import OffsetRange
-from orderwire.pipeline.storage.parts import PartWriter
+from orderwire.pipeline.storage.parts import READ_ROWS, PartitionWriter, PartWriter
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed.decoder import Decoder
-from orderwire.pipeline.typed.kinds import Kind, from_json_schema, row_schema
-from orderwire.trace.locations import Location
+from orderwire.pipeline.typed.kinds import DATE, Kind, as_inferred, from_json_schema, row_schema
+from orderwire.trace.locations import Location, parquet_dataset
 
 CLIENT_IDLE_MS = 60_000
+_YEAR_10000_MS = 253_402_300_800_000
 _KEPT = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 _RECORD = pa.schema(map(TABLES["raw_messages"].schema.field, (*_KEPT, "value")))
 _READ = _RECORD.set(_KEPT.index("timestamp_ms"), pa.field("timestampMs", pa.int64()))
 DEAD_LETTERS = pa.schema([*_RECORD, ("reason", pa.string()), ("batch", pa.int64())])
+
+
+class Retry(NamedTuple):
+    """The dead letters of a topic in one file."""
+
+    topic: str
+    file: str
 
 
 @dataclass(frozen=True)
@@ -52,21 +61,31 @@ class DecodeTask:
     batch: int
     folder: Location
     dead_letter_folder: Location
+    declared_only: bool = False
+    partition_by: tuple[str, ...] = ()
+    upsert: bool = False
+    """Records need a key, and are divided into partitions later."""
 
-    def __call__(self, wanted: OffsetRange) -> Decoded:
+    def schema(self, record: Kind) -> pa.Schema:
+        """Return the columns that records of this type are written with."""
+        columns = row_schema(record)
+        return columns.append(DATE) if DATE.name in self.partition_by else columns
+
+    def __call__(self, wanted: OffsetRange | Retry) -> Decoded:
         """Write each record of a range as a row or as a dead letter."""
         if isinstance(self.folder, Path) and not self.folder.is_dir():
             raise LakeError(f"an executor cannot see {self.folder}. {NOT_SHARED}")
-        decoder, kinds = Decoder(self.kind), [self.kind]
+        decoder, kinds = Decoder(self.kind, declared_only=self.declared_only), [self.kind]
         schemas: set[bytes] = set()
-        rows, dead = PartWriter(self.folder), PartWriter(self.dead_letter_folder)
+        rows = PartitionWriter(self.folder, () if self.upsert else self.partition_by)
+        dead = PartWriter(self.dead_letter_folder)
         for records in self._read(wanted):
             for _, schema in _header(records, SCHEMA_HEADER):
                 if schema not in schemas:
                     schemas.add(schema)
                     with suppress(LookupError, TypeError, *UNREADABLE):  # then types are inferred
-                        decoder.declare(from_json_schema(msgspec.json.decode(schema)))
-            fields, reasons = _decode(decoder, records)
+                        decoder.declare(as_inferred(from_json_schema(msgspec.json.decode(schema))))
+            fields, reasons = _decode(decoder, records, keyed=self.upsert)
             if decoder.kind is not kinds[-1]:
                 kinds.append(decoder.kind)
             if reasons:
@@ -75,10 +94,25 @@ class DecodeTask:
                 records = records.take(np.delete(np.arange(len(records)), list(reasons)))
             *own, raw = fields.columns
             metadata = [*records.columns[:-1], *_ordering(records), records["value"].is_null()]
-            rows.write(pa.table([*own, *metadata, raw], row_schema(decoder.kind)))
+            for name in set(self.partition_by) & set(fields.schema.names):
+                if fields[name].type == pa.string():  # Delta reads an empty partition value as null
+                    empty = pc.fill_null(pc.equal(fields[name], ""), False)
+                    raw = pc.if_else(empty, records["value"], raw)
+            day = (
+                [_day(records.column(_KEPT.index("timestamp_ms")))]
+                if DATE.name in self.partition_by
+                else []
+            )
+            rows.write(pa.table([*own, *metadata, raw, *day], self.schema(decoder.kind)))
         return Decoded(kinds, bool(schemas), rows.close(), dead.close())
 
-    def _read(self, wanted: OffsetRange) -> Iterator[pa.RecordBatch]:
+    def _read(self, wanted: OffsetRange | Retry) -> Iterator[pa.RecordBatch]:
+        if isinstance(wanted, Retry):
+            stored = parquet_dataset([wanted.file], _RECORD).filter(
+                pc.field("topic") == wanted.topic
+            )
+            yield from filter(len, stored.to_batches(batch_size=READ_ROWS, batch_readahead=1))
+            return
         client, limits = CLIENTS.borrow(self.client), ReadLimits()
         try:
             with fewer_collections(limits):
@@ -88,12 +122,26 @@ class DecodeTask:
             CLIENTS.give_back(client, CLIENT_IDLE_MS)
 
 
-def _decode(decoder: Decoder, records: pa.RecordBatch) -> tuple[pa.Table, dict[int, str]]:
+def _decode(
+    decoder: Decoder, records: pa.RecordBatch, *, keyed: bool
+) -> tuple[pa.Table, dict[int, str]]:
     values = records["value"]
-    if unreadable := [row for row, _ in _header(records, UNREADABLE_HEADERS)]:
-        values = pc.if_else(np.isin(np.arange(len(values)), unreadable), b"", values)  # invalid
+    refused = {
+        row: "a header's name is not UTF-8" for row, _ in _header(records, UNREADABLE_HEADERS)
+    }
+    if keyed:
+        keyless = pc.indices_nonzero(records["key"].is_null()).to_pylist()
+        refused |= dict.fromkeys(keyless, "an upsert needs a record with a key")
+    if refused:
+        values = pc.if_else(np.isin(np.arange(len(values)), list(refused)), b"", values)  # invalid
     fields, reasons = decoder.decode(values)
-    return fields, reasons | dict.fromkeys(unreadable, "a header's name is not UTF-8")
+    return fields, reasons | refused
+
+
+def _day(timestamps_ms: pa.Array) -> pa.Array:
+    known = pc.and_(pc.greater_equal(timestamps_ms, 0), pc.less(timestamps_ms, _YEAR_10000_MS))
+    days = pc.divide(pc.if_else(known, timestamps_ms, None), 86_400_000)
+    return days.cast(pa.int32()).cast(DATE.type)
 
 
 def _header(records: pa.RecordBatch, name: str) -> Iterable[tuple[int, bytes]]:

@@ -7,25 +7,30 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable
-from datetime import UTC, date, datetime
-from decimal import Context, Decimal, Inexact, InvalidOperation
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import ROUND_FLOOR, Context, Decimal, Inexact, InvalidOperation
 from functools import partial
 from struct import pack, unpack
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
 from msgspec.structs import replace
 
 from orderwire.pipeline.typed.kinds import (
+    BASE64,
     DEPTH_MAX,
+    EPOCH_MICROSECONDS,
+    FIELDS_MAX,
+    JSON,
     SCALARS,
     UNKNOWN,
     Kind,
     is_stored,
-    merge,
     struct_of,
     type_name,
+    widen,
 )
 
 DOUBLE_DIGITS = 17
@@ -41,12 +46,21 @@ _MOMENT = re.compile(
 a second, and the Unix time 1701011212345 as a day in the year 1701."""
 _INFERRED = {
     type(None): UNKNOWN,
-    bool: Kind("boolean", provisional=True),
-    int: Kind("long", provisional=True),
-    Decimal: Kind("double", provisional=True),
-    float: Kind("double", provisional=True),
-    str: Kind("string", provisional=True),
+    **{
+        python: Kind(name, provisional=True, widens=True)
+        for name, *types in (
+            ("boolean", bool),
+            ("long", int),
+            ("double", Decimal, float),
+            ("string", str),
+        )
+        for python in types
+    },
 }
+_NUMBER = re.compile(r"-?\d+(\.\d+)?")
+_NOT_TEXT = re.compile("[\0\ud800-\udfff]")
+_QUOTED = re.compile(r""""(?:[^"\\]|\\.)*+"|'((?:[^'\\]|\\.)*+)'|["'].*""", re.DOTALL)
+_WIDE = Context(60)
 _SHAPES: dict[type, tuple[str, ...]] = {
     bool: ("boolean",),
     int: ("byte", "short", "int", "long", "float", "double", "decimal"),
@@ -56,9 +70,11 @@ _SHAPES: dict[type, tuple[str, ...]] = {
     list: ("array",),
 }
 _CONTAINERS: dict[type, str] = {dict: "an object", list: "an array"}
-_to_json = msgspec.json.Encoder(decimal_format="number").encode
+to_json = msgspec.json.Encoder(decimal_format="number").encode
 
 Convert = Callable[[Any], Any]
+NewFields = Literal["refuse", "raw", "ignore"]
+"""What a field without a column does: raise, keep the record in `_raw`, or nothing."""
 
 
 class UndecodableError(Exception):
@@ -76,6 +92,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 _from_json = json.JSONDecoder(
     object_pairs_hook=_object, parse_float=Decimal, parse_constant=Decimal
 ).decode
+_with_duplicates = json.JSONDecoder(parse_float=Decimal, parse_constant=Decimal).decode
 
 
 def parse(value: bytes) -> Any:
@@ -89,35 +106,70 @@ def parse(value: bytes) -> Any:
             raise UndecodableError(f"NumPy type {array.dtype} has no column type")
         flat = array.ravel().tolist()
         return {"dtype": str(array.dtype), "shape": list(array.shape), "values": flat}
+    text = _unframed(value)
     try:
-        return _from_json(value.decode(json.detect_encoding(value)))
+        return _from_json(text.decode(json.detect_encoding(text)))
     except (ValueError, ArithmeticError, RecursionError) as error:
+        if value.startswith(b"\0\0") and text is value:
+            raise UndecodableError(
+                f"schema registry framing (schema id {int.from_bytes(value[1:5])}) around a "
+                "payload that is not JSON"
+            ) from None
         raise UndecodableError(f"invalid JSON: {error}") from None
 
 
+def parse_leniently(value: bytes) -> Any:
+    """Also accept single quotes and duplicate fields, as Spark does. Raises ValueError."""
+
+    def requoted(found: re.Match[str]) -> str:
+        if found[1] is None:
+            return found[0]
+        swapped = {"\\'": "'", '"': '\\"'}
+        return '"' + re.sub(r'\\.|"', lambda each: swapped.get(each[0], each[0]), found[1]) + '"'
+
+    text = _unframed(value)
+    try:
+        return _with_duplicates(_QUOTED.sub(requoted, text.decode(json.detect_encoding(text))))
+    except (ArithmeticError, RecursionError) as error:
+        raise ValueError(error) from None
+
+
+def _unframed(value: bytes) -> bytes:
+    """Remove Confluent's magic byte and schema id. UTF-32 has a zero where the payload starts."""
+    return value[5:] if value[:2] == b"\0\0" and value[5:6] in (b"{", b"[") else value
+
+
 def infer(value: Any, known: Kind, depth: int = 0) -> Kind:
-    """Return the type of a value, for merging into `known`. Raises UndecodableError."""
+    """Return the type of a value, with which to widen `known`."""
     if known.name == "json":
         return known
-    if depth > DEPTH_MAX:
-        raise UndecodableError(f"nested deeper than {DEPTH_MAX} levels; declare a variant field")
+    if depth >= DEPTH_MAX and isinstance(value, list | dict):
+        return JSON
     if isinstance(value, dict) and known.name != "map":
-        for name in value:
-            if re.search("[\0\ud800-\udfff]", name):
-                raise UndecodableError(f"field name {name[:_SHOWN_MAX]!r} is not valid text")
         spellings = _spellings(known)
         named = {_field_of(name, value, known, spellings) or name: value[name] for name in value}
         fields = (
             (name, infer(each, known.fields.get(name, ("", UNKNOWN))[1], depth + 1))
             for name, each in named.items()
+            if not _NOT_TEXT.search(name)
         )
-        return replace(struct_of(fields), provisional=True)
+        return replace(struct_of(fields), provisional=True, widens=True)
     if isinstance(value, list | dict):
         element = known.element or UNKNOWN
         for each in value.values() if isinstance(value, dict) else value:
-            element = merge(element, infer(each, element, depth + 1), [""])
-        return Kind("map" if isinstance(value, dict) else "array", element, provisional=True)
-    return _INFERRED.get(type(value), UNKNOWN)
+            element = widen(element, infer(each, element, depth + 1), FIELDS_MAX, [""])
+        name = "map" if isinstance(value, dict) else "array"
+        return Kind(name, element, provisional=True, widens=name == "array")
+    if type(value) not in (int, Decimal):
+        return _INFERRED.get(type(value), UNKNOWN)
+    whole = known.name == "long" or (isinstance(value, int) and known.name != "double")
+    with suppress(ArithmeticError, ValueError):
+        if whole:
+            return _INFERRED[type(_integer(1 << 63, value))]
+    with suppress(ArithmeticError):
+        if isinstance(value, Decimal) or known.name == "double":
+            return _INFERRED[type(_nearest(False, value))]
+    return JSON
 
 
 def _spellings(struct: Kind) -> dict[str, str]:
@@ -142,7 +194,8 @@ def _field_of(
 class Converter:
     """Converts parsed records of one type to the values of its columns."""
 
-    def __init__(self, record: Kind) -> None:
+    def __init__(self, record: Kind, new_fields: NewFields = "refuse") -> None:
+        self._new_fields = new_fields
         self._complete = True
         self.respelled: dict[str, str] = {}
         """How records last spelled a declared field, by its path, if in another case."""
@@ -193,7 +246,10 @@ class Converter:
             case "decimal":
                 exact = Context(kind.digits[0], traps=[Inexact, InvalidOperation])
                 unit = Decimal(1).scaleb(-kind.digits[1])
-                return (int, Decimal, str), partial(_decimal, exact, unit)
+                packed = kind.encoding == BASE64
+                return (int, Decimal, str), partial(_decimal, exact, unit, packed)
+            case "timestamp" | "timestamp_ntz" | "date" if kind.encoding:
+                return (str, int, Decimal), partial(self._since_epoch, kind)
             case "timestamp" | "timestamp_ntz":
                 return (str,), partial(self._timestamp, kind.name == "timestamp")
             case "date":
@@ -201,9 +257,10 @@ class Converter:
             case "binary":
                 return (str,), partial(base64.b64decode, validate=True)
             case "string":
-                return (str,), str.encode  # rejects lone surrogates
+                accepted = (str,) if kind.provisional else (*_INFERRED, list, dict)
+                return accepted, partial(self._text, kind)
             case "json":
-                return (*_INFERRED, list, dict), _to_json
+                return (*_INFERRED, list, dict), partial(self._json, kind)
             case name:
                 return (bool,) if name == "boolean" else (), bool
 
@@ -216,7 +273,10 @@ class Converter:
             for given, each in value.items():
                 name = given if given in fields else _field_of(given, value, kind, spellings)
                 if name is None:
-                    raise UndecodableError(f"{path} has the new field {given[:_SHOWN_MAX]!r}")
+                    if self._new_fields == "refuse" and not _NOT_TEXT.search(given):
+                        raise UndecodableError(f"{path} has the new field {given[:_SHOWN_MAX]!r}")
+                    self._complete &= self._new_fields == "ignore"
+                    continue
                 if name not in fields:
                     column, field = kind.fields[name]
                     fields[name] = column, self._of(field, f"{path}.{name}")
@@ -230,16 +290,47 @@ class Converter:
 
         return convert
 
+    def _text(self, kind: Kind, value: Any) -> bytes | None:
+        if not isinstance(value, str):
+            self._complete &= kind.declared
+            return self._json(kind, value)
+        try:
+            return value.encode()
+        except UnicodeEncodeError:  # a lone surrogate
+            if not kind.widens:
+                raise
+            self._complete = False
+            return value.encode(errors="replace")
+
+    def _json(self, kind: Kind, value: Any) -> bytes | None:
+        try:
+            return to_json(value)
+        except (UnicodeEncodeError, RecursionError):
+            if kind.declared:
+                raise
+            self._complete = False
+            return None
+
     def _floating(self, single: bool, value: int | Decimal | float) -> float:
-        nearest: float = unpack("<f", pack("<f", float(value)))[0] if single else float(value)
+        nearest = _nearest(single, value)
         if isinstance(value, Decimal) and value.is_finite():
-            if math.isinf(nearest) or (value and not nearest):
-                raise OverflowError
-            if value != Decimal(str(np.float32(nearest)) if single else repr(nearest)):
-                self._complete = False
-        elif nearest != value and not math.isnan(nearest):
-            raise OverflowError
+            self._complete &= value == Decimal(
+                str(np.float32(nearest)) if single else repr(nearest)
+            )
         return nearest
+
+    def _since_epoch(self, kind: Kind, value: str | int | Decimal) -> date | datetime:
+        if isinstance(value, str) and not _NUMBER.fullmatch(value):
+            if kind.name == "date":
+                return date.fromisoformat(_iso(value, day_only=True))
+            return self._timestamp(kind.name == "timestamp", value)
+        exact = _WIDE.multiply(Decimal(value), Decimal(EPOCH_MICROSECONDS[kind.encoding]))
+        whole = _integer(1 << 63, exact.to_integral_value(ROUND_FLOOR))
+        self._complete &= whole == exact
+        moment = datetime(1970, 1, 1) + timedelta(microseconds=whole)
+        if kind.name == "date" and moment.time() != time():
+            raise ValueError(value)
+        return moment.date() if kind.name == "date" else moment
 
     def _timestamp(self, zoned: bool, text: str) -> datetime:
         moment = datetime.fromisoformat(_iso(text))
@@ -250,13 +341,28 @@ class Converter:
         return moment.astimezone(UTC) if moment.tzinfo else moment
 
 
+def _nearest(single: bool, value: int | Decimal | float) -> float:
+    """Round a number. Raises OverflowError if it is out of range, or an integer would change."""
+    nearest: float = unpack("<f", pack("<f", float(value)))[0] if single else float(value)
+    if isinstance(value, Decimal) and value.is_finite():
+        if math.isinf(nearest) or (value and not nearest):
+            raise OverflowError
+    elif nearest != value and not math.isnan(nearest) and Decimal(repr(nearest)) != value:
+        raise OverflowError
+    return nearest
+
+
 def _integer(bound: int, value: int | Decimal | float) -> int:
     if not -bound <= value < bound or value != int(value):
         raise OverflowError
     return int(value)
 
 
-def _decimal(exact: Context, unit: Decimal, value: int | Decimal | str) -> Decimal:
+def _decimal(exact: Context, unit: Decimal, packed: bool, value: int | Decimal | str) -> Decimal:
+    if packed and isinstance(value, str):
+        if not (unscaled := base64.b64decode(value, validate=True)):
+            raise ValueError(value)
+        value = exact.multiply(Decimal(int.from_bytes(unscaled, signed=True)), unit)
     if (number := exact.quantize(Decimal(value), unit)).is_nan():
         raise ValueError(value)
     return number

@@ -60,3 +60,9 @@ def test_names_are_case_insensitive_and_client_options_pass() -> None:
 def test_wrong_options_are_named(change: dict[str, str], told: str) -> None:
     with pytest.raises(OptionError, match=told):
         parse_options(LEAST | change)
+
+
+def test_a_topic_has_either_name() -> None:
+    given = {"kafka.bootstrap.servers": "h:1", "subscribe": "shop/orders, shop.orders, a_b"}
+    options = parse_options(given | {"startingOffsets": '{"shop/orders": {"0": 5}}'})
+    assert (options.topics, options.starting) == (("shop.orders", "a_b"), {("shop.orders", 0): 5})

@@ -2,6 +2,7 @@
 
 import io
 import json
+import random
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Annotated, Literal
@@ -30,6 +31,7 @@ PADDING = [b"{}"] * 64
 """Enough records for the bulk parser."""
 TYPES = SCALARS | {
     "decimal": pa.decimal128(5, 2),
+    "fine": pa.decimal128(38, 30),
     "array": pa.list_(pa.int64()),
     "map": pa.map_(pa.string(), pa.int64()),
 }
@@ -88,8 +90,8 @@ def test_a_value_keeps_its_meaning(name, text, value):
         "double": ["9007199254740993", "1e400", "1.8e308", "1e-400", '"1.5"', "9" * 400],
         "float": ["1e39", "16777217"],
         "boolean": ["1", '"true"'],
-        "string": ["1", "{}", '"\\ud800"', '"\\udc00"'],
-        "decimal": ["1.005", "1000", '"NaN"', '""'],
+        "string": ['"\\ud800"', '"\\udc00"'],
+        "decimal": ["1.005", "1000", '"NaN"', '""', "1e-400", "1e400", str(2**128 + 1), "true"],
         "date": [
             '"2023-02-29"',
             '"2024-01-01T10:00:00"',
@@ -119,17 +121,16 @@ def test_a_value_that_would_change_is_rejected(name, texts):
     [
         [b"", b'{"a": 1}\n{"a": 2}'],
         [b'{"a": 1}{"a":', b"2}"],
-        [b'{"a": 1, "a": 2}'],
-        [b'{"a": null, "a": 2}'],
         [b'{"a": 1}\0}'],
-        [b"[1]", b"null", b'{"a": "\xff"}', b'{"\\ud800": 1}', b"\x93NUMPY"],
-        [b'{"b":' * depth + b"1" + b"}" * depth for depth in (20, 5_000)],
-        [json.dumps(dict.fromkeys(range(1_001), 1))],
+        [b'{"a": "\xff"}', b"\x93NUMPY", b"{'a: 1}"],
+        [b'{"b":' * 100_000 + b"1" + b"}" * 100_000],
         [b'{"new": 1, "a": "text"}'],
     ],
 )
 def test_a_malformed_record_affects_no_other(bad):
-    rows, reasons = decode([b'{"a": 7}', *bad, b'{"a": 8}'])
+    rows, reasons = decode(
+        [b'{"a": 7}', *bad, b'{"a": 8}'], from_arrow(pa.struct([("a", pa.int64())]))
+    )
     assert rows == [{"a": 7}, {"a": 8}]
     assert list(reasons) == list(range(1, len(bad) + 1))
 
@@ -173,6 +174,19 @@ def test_printed_doubles_and_other_spellings_use_the_bulk_parser(monkeypatch):
     assert decoder.decode(values)[0]["level"].to_pylist() == list(numbers)
 
 
+@pytest.mark.parametrize("name", ["decimal", "fine", "float", "double"])
+def test_both_parsers_agree_on_numbers(name):
+    rng = random.Random(1)
+
+    def digits():
+        return "".join(rng.choices("0019", k=rng.choice([1, 2, 3, 8, 17, 45])))
+
+    for _ in range(60):
+        text = rng.choice(["", "-"]) + str(int(digits())) + rng.choice(["", f".{digits()}"])
+        text += rng.choice(["", "", "e2", "E-50"])
+        as_type(name, rng.choice([text, text, f'"{text}"']))
+
+
 def test_a_declared_name_matches_in_any_case():
     columns = [("orderid", pa.int64()), ("to", pa.list_(pa.struct([("price", TYPES["decimal"])])))]
     kind = as_declared(from_arrow(pa.struct(columns)))
@@ -204,8 +218,8 @@ def test_nanoseconds_are_kept_in_the_raw_record():
 def test_new_keys_are_accepted_up_to_the_limit(monkeypatch):
     monkeypatch.setattr("orderwire.pipeline.typed.decoder.FIELDS_MAX", 70)
     rows, reasons = decode([json.dumps({f"k{n}": n}) for n in (*range(72), 0)])
-    assert rows == [{f"k{n}": n} for n in (*range(70), 0)]
-    assert list(reasons) == [70, 71]
+    beyond = [{"_raw": b'{"k%d": %d}' % (n, n)} for n in (70, 71)]
+    assert (rows, reasons) == ([*({f"k{n}": n} for n in range(70)), *beyond, {"k0": 0}], {})
 
 
 class Reading(msgspec.Struct):
@@ -244,6 +258,8 @@ VALUES = st.recursive(
 
 def original(value, kind):
     """Undo the mapping to columns, or normalise a JSON value if there is no `kind`."""
+    if kind and kind.name == "json" and value is not None:
+        return original(json.loads(value), None)
     if isinstance(value, list):
         return [original(each, kind and kind.element) for each in value]
     if not isinstance(value, dict):
@@ -258,8 +274,8 @@ def test_every_record_can_be_rebuilt_from_its_row(records):
     values, decoder = list(map(json.dumps, records)), Decoder(EMPTY)
     decoder.decode(pa.array(values, pa.binary()))
     rows, reasons = decode(values, settled(decoder.kind))
-    accepted = [record for index, record in enumerate(records) if index not in reasons]
-    for row, record in zip(rows, accepted, strict=True):
+    assert not reasons
+    for row, record in zip(rows, records, strict=True):
         if "_raw" in row:
             assert json.loads(row["_raw"]) == record
         else:

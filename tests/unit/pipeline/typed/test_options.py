@@ -18,6 +18,10 @@ INGEST = "ingest --bootstrap 127.0.0.1:0 --topic t"
         (f"{INGEST} --table t --trace-topic u", "run a separate ingest"),
         (f"{INGEST} --trigger 1.5m", "--trigger needs --follow"),
         (f"{INGEST} --follow --trigger 0s", "not a positive interval"),
+        (f"{INGEST} --upsert", "--upsert needs --table"),
+        (f"{INGEST} --dead-letters-max 0", "--dead-letters-max needs --table"),
+        (f"{INGEST} --starting-time 1710000000", "nor milliseconds since 1970"),
+        (f"{INGEST} --starting-time 2024-03-09 --starting-offsets latest", "not both"),
         ("lake vacuum", "has no tables"),
     ],
 )
