@@ -62,7 +62,7 @@ def read_leases(path: Path, epoch: int) -> dict[int, Holder] | None:
             identity, holder = parsed(decode, line, "lease")
             holders.pop(identity, None)
             if holder is not None:
-                holders[identity] = Holder(*holder, until_ns=0)
+                holders[identity] = Holder(holder[0], holder[1], holder[2], until_ns=0)
     except (OSError, ValueError, RemoteProtocolError):
         return None
     return holders

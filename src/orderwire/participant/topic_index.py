@@ -4,13 +4,13 @@ A pattern can match only names that contain each of its literal levels. Both ind
 level to select candidates, wherever it stands among the wildcards.
 """
 
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Generic, TypeVar
 
 from orderwire.participant.topics import Pattern
 
-K = TypeVar("K", bound=Hashable)
-T = TypeVar("T", bound=Hashable)
+K = TypeVar("K")
+T = TypeVar("T")
 
 
 def _literals(pattern: str) -> list[str]:
