@@ -9,6 +9,7 @@ import sys
 import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,21 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 SOURCES = Path(__file__).parent / "src"
 COMPILED = runpy.run_path(str(SOURCES / "orderwire" / "_compiled.py"))
 # C types come from the .pxd files only: Cython would reject subclasses of annotated types.
-DIRECTIVES = "language_level=3,annotation_typing=False,auto_pickle=False"
+# Bounds checks stay on.
+DIRECTIVES = {
+    "language_level": 3,
+    "annotation_typing": False,
+    "auto_pickle": False,
+    "nonecheck": True,
+}
+# One process translates all modules, because starting Cython costs more than most of them.
+TRANSLATE = f"""
+import sys
+from Cython.Compiler.Main import compile
+for source, output in zip(sys.argv[1::2], sys.argv[2::2]):
+    if compile(source, output_file=output, compiler_directives={DIRECTIVES}).num_errors:
+        sys.exit(1)
+"""
 
 
 def run(*command: object) -> None:
@@ -49,12 +64,6 @@ def build() -> list[Path]:
     missing = [module for module, path in extensions.items() if not path.exists()]
     folder.mkdir(exist_ok=True)
 
-    def compile_module(module: str) -> None:
-        generated = Path(scratch, f"{module}.c")
-        source = COMPILED["source_of"](module).relative_to(SOURCES)
-        run(sys.executable, "-m", "cython", "-X", DIRECTIVES, source, "-o", generated)
-        compile_c(generated).replace(extensions[module])
-
     if missing:
         with (
             tempfile.TemporaryDirectory(dir=folder) as scratch,
@@ -63,7 +72,11 @@ def build() -> list[Path]:
             probe = Path(scratch, "probe.c")
             probe.write_text("#include <Python.h>\n")
             compile_c(probe)  # fails fast without a compiler or headers
-            list(pool.map(compile_module, missing))
+            generated = [Path(scratch, f"{module}.c") for module in missing]
+            sources = [COMPILED["source_of"](module).relative_to(SOURCES) for module in missing]
+            run(sys.executable, "-c", TRANSLATE, *chain(*zip(sources, generated, strict=True)))
+            for module, library in zip(missing, pool.map(compile_c, generated), strict=True):
+                library.replace(extensions[module])
     for path in folder.glob(f"*{sysconfig.get_config_var('EXT_SUFFIX')}"):
         if path not in extensions.values():
             path.unlink(missing_ok=True)

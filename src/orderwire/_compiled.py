@@ -6,6 +6,7 @@ file on its own: it may import only the standard library.
 """
 
 import os
+import re
 from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
 from importlib.util import source_hash, spec_from_file_location
@@ -13,6 +14,7 @@ from pathlib import Path
 from types import ModuleType
 
 MODULES = (
+    "orderwire.aio.pubsub.segments",
     "orderwire.broker.compaction.offset_map",
     "orderwire.ordering.bursts",
     "orderwire.participant.bursts.queue",
@@ -37,11 +39,21 @@ def source_of(module: str) -> Path:
 
 
 @cache
+def _declarations(module: str) -> bytes:
+    """Return a module's C declarations, and those that they import."""
+    path = source_of(module).with_suffix(".pxd")
+    own = path.read_bytes() if path.exists() else b""
+    imported = re.findall(r"^from (orderwire\S+) cimport", own.decode(), re.MULTILINE)
+    return own + b"".join(map(_declarations, imported))
+
+
+@cache
 def extensions() -> dict[str, Path]:
     """Return where each module's extension belongs. Raises OSError if a source is unreadable."""
-    declarations = [source_of(module).with_suffix(".pxd") for module in MODULES]
-    types = b"".join(path.read_bytes() for path in declarations if path.exists())
-    hashes = {module: source_hash(source_of(module).read_bytes() + types) for module in MODULES}
+    hashes = {
+        module: source_hash(source_of(module).read_bytes() + _declarations(module))
+        for module in MODULES
+    }
     return {
         module: FOLDER / f"{module}-{digest.hex()}{EXTENSION_SUFFIXES[0]}"
         for module, digest in hashes.items()

@@ -115,3 +115,24 @@ def test_blocking(callback):
             assert [reader.take(30).number for _ in range(COUNT)] == list(range(COUNT))
         assert calls["LoopThread.run"] == 0
         assert calls["Reader._serve"] == callback
+
+
+@pytest.mark.parametrize("order", [Unordered(), CAUSAL], ids=lambda order: order.label)
+def test_round_trip(order):
+    there, back, members = Topic("there", order), Topic("back", order), free_members("ana", "ben")
+
+    async def test():
+        async with (
+            Participant("ana", members=members, **OPTIONS) as ana,
+            Participant("ben", members=members, **OPTIONS) as ben,
+        ):
+            writer, reader, echo = ana.writer(there), ana.reader(back), ben.writer(back)
+            ben.reader(there, callback=lambda sample: echo.write(sample.data) and None)
+            await asyncio.gather(writer.wait_matched(1, 30), echo.wait_matched(1, 30))
+            with counting() as calls:
+                for _ in range(200):
+                    writer.write(b"ping")
+                    assert (await reader.read()).data == b"ping"
+            assert 1 <= calls.total() / 200 < 270, calls.most_common(8)
+
+    asyncio.run(test())

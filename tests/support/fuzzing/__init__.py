@@ -15,6 +15,7 @@ TARGETS = (
     "records",
     "record_headers",
     "datagrams",
+    "udp_segments",
     "streams",
     "envelopes",
     "ordering",
