@@ -25,7 +25,6 @@ MODULES = (
     "orderwire.participant.persistent.sender",
     "orderwire.participant.persistent.stream",
     "orderwire.participant.transient.history",
-    "orderwire.persistence.past",
 )
 """A `.pxd` file beside a module declares its C types."""
 
