@@ -273,10 +273,10 @@ def up_outputs(files):
     options = ("--listen=127.0.0.1:0", "--web=127.0.0.1:0", "--http=127.0.0.1:0", "--replicas=1")
     with serving("up", "--data", files / "up", *options, f"--web-option=--audit={trace}") as up:
         address = ("--address", up[0]["address"])
+        message = ("pub", "t", "m", "--key=k", "-Hh=v", "--durability=persistent", *address)
+        yield "pub", finish(spawn(*message))  # before the reader starts, so that it is replayed
         reader = spawn("sub", "t", *address, "--position=p", "--count=2")
         try:
-            message = ("pub", "t", "m", "--key=k", "-Hh=v", "--durability=persistent", *address)
-            yield "pub", finish(spawn(*message))
             yield from console_outputs(up[0]["web"], trace)
             finish(spawn(*message))
             yield "sub", finish(reader)
