@@ -499,6 +499,11 @@ class Discovering:
         assert self._core is not None
         return self._shared.intersection(self._earlier or (), self._core.roster.ring)
 
+    def offer(self, endpoints: Iterable[EndpointData]) -> None:
+        """Announce this fixed list of endpoints, in place of `list_endpoints`."""
+        self.list_endpoints = list(endpoints).copy
+        self.offers_changed()
+
     def offers_changed(self) -> None:
         """Announce our endpoints soon, together with the changes that follow until then."""
         self._stale = True
