@@ -31,7 +31,20 @@ def fuzz(name, options):
         "-max_len=2048",
         "-timeout=60",
     ]
-    atheris.Setup([sys.argv[0], str(corpus), *flags], lambda data: accepts(target, data))
+    inputs = [path.read_bytes() for path in sorted(corpus.iterdir())]
+
+    def mutate(_, size_max, seed):
+        """Without coverage, libFuzzer would discard the corpus."""
+        data = inputs[seed % len(inputs)][:size_max]
+        for _ in range(1 + seed // len(inputs) % 3):
+            data = atheris.Mutate(data, size_max)
+        return data
+
+    atheris.Setup(
+        [sys.argv[0], str(corpus), *flags],
+        lambda data: accepts(target, data),
+        **({"custom_mutator": mutate} if options.compiled else {}),
+    )
     atheris.Fuzz()
 
 
