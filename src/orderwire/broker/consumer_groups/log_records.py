@@ -94,7 +94,7 @@ def decode_record(record: Record) -> DurableRecord:
         Instant(ms * NS_PER_MS) for (ms,) in _INT64.iter_unpack(value[at:])
     )
     committed = CommittedOffset(
-        offset, epoch[0] if epoch else -1, metadata, committed_at, *expires_at[:1]
+        offset, epoch[0] if epoch else -1, metadata, committed_at, next(iter(expires_at), None)
     )
     return OffsetRecord(group_id, topic, partition, committed)
 
