@@ -25,14 +25,14 @@ from orderwire.participant import (
 )
 from orderwire.participant.discovery.backbone import GatewayState
 from orderwire.participant.envelopes import HeaderValues, Key
-from orderwire.participant.exits import flush_on_terminate
 from orderwire.participant.loop_thread import LoopThread, new_private_loop
 from orderwire.participant.participant import LINGER_S
+from orderwire.participant.process.exits import flush_on_terminate
+from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order
 from orderwire.participant.samples import DiscoveryCounters, MemberChange
 from orderwire.participant.services.calls import Request
 from orderwire.participant.services.responder import Handler
-from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.writer import write_with_backpressure
 
 __all__ = ["Participant", "Reader", "Responder", "Writer"]

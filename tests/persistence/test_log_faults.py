@@ -6,6 +6,18 @@ from contextlib import closing
 
 import pytest
 from broker_harness.cluster_client import in_sync
+from broker_harness.persistent_topics import (
+    WAIT_S,
+    administer,
+    asynchronous,
+    consume,
+    data,
+    logged,
+    numbers,
+    persistent,
+    produce,
+    take,
+)
 from confluent_kafka import Consumer, ElectionType, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
@@ -21,18 +33,6 @@ from confluent_kafka.admin import (
 )
 from discovered import until
 from loopback import free_members
-from persistent_topics import (
-    WAIT_S,
-    administer,
-    asynchronous,
-    consume,
-    data,
-    logged,
-    numbers,
-    persistent,
-    produce,
-    take,
-)
 
 from orderwire import Participant, PersistenceError, Position, sync
 from orderwire.aio.launch.broker import BrokerProcess

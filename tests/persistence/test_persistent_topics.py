@@ -11,12 +11,7 @@ from contextlib import AsyncExitStack, closing
 from datetime import UTC, datetime
 
 import pytest
-from certificates import Authority
-from confluent_kafka import Producer, TopicPartition
-from confluent_kafka.admin import NewTopic
-from discovered import until
-from loopback import free_members
-from persistent_topics import (
+from broker_harness.persistent_topics import (
     FIFO,
     WAIT_S,
     administer,
@@ -29,6 +24,11 @@ from persistent_topics import (
     produce,
     take,
 )
+from certificates import Authority
+from confluent_kafka import Producer, TopicPartition
+from confluent_kafka.admin import NewTopic
+from discovered import until
+from loopback import free_members
 from view_cluster import views
 
 from orderwire import (

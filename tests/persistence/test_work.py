@@ -4,7 +4,7 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from persistent_topics import WAIT_S, asynchronous, numbers, persistent
+from broker_harness.persistent_topics import WAIT_S, asynchronous, numbers, persistent
 
 from orderwire import Participant, Sample
 from orderwire._compiled import why_interpreted

@@ -38,7 +38,7 @@ from orderwire.ordering.pdu import (
     Sent,
 )
 from orderwire.ordering.recovery import Recovering, create_core
-from orderwire.participant.bursts.receiving import Delivery, route_of, samples_of
+from orderwire.participant.bursts.receiving import ByName, ByNumber, Delivery, route_of, samples_of
 from orderwire.participant.bursts.sending import Coalescer
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.control import PERSISTENT
@@ -52,8 +52,8 @@ from orderwire.participant.matching import Matching, Outlet, Receiver, Route, Ro
 from orderwire.participant.persistent.meta import observe
 from orderwire.participant.qos import Order
 from orderwire.participant.reader import Reader
+from orderwire.participant.routing.senders import Former, Senders
 from orderwire.participant.samples import Counters, Written
-from orderwire.participant.senders import Former, Senders
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import RunSettings
@@ -397,11 +397,9 @@ class Domain(TopicDomain):
             if self._tracer is not None:
                 self._account(burst, burst.payload)
             return
-        name, by_number, by_name = (
-            self.members[source],
-            self._routes.get(source, {}).get,
-            self._route_by_name,
-        )
+        name = self.members[source]
+        by_number: ByNumber = self._routes.get(source, {}).get
+        by_name: ByName = self._route_by_name
         if (former := self._senders.former(source, burst.arrived)) is not None:
             name, by_number = former.name, former.route
             by_name = partial(self._former_route_by_name, former)
@@ -429,7 +427,7 @@ class Domain(TopicDomain):
         self._shorten_drain(cost_ns)
 
     def _route_by_name(self, source: int, name: str, durability: int, _: int) -> Route | None:
-        return self.matching.route_by_name(source, self.key, name, durability)
+        return self.matching.route_by_name(ProcessId(source), self.key, name, durability)
 
     def _former_route_by_name(
         self, former: Former, source: int, name: str, durability: int, number: int

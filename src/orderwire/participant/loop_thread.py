@@ -11,7 +11,7 @@ from weakref import WeakSet
 
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import ClosedError, LocalProtocolError
-from orderwire.participant.shared_loop import SharedLoop
+from orderwire.participant.process.shared_loop import SharedLoop
 
 T = TypeVar("T")
 

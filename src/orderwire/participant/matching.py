@@ -44,11 +44,11 @@ from orderwire.participant.control import (
     decode,
     encode,
 )
-from orderwire.participant.mismatches import Mismatches, is_compatible
 from orderwire.participant.qos import SEATED
+from orderwire.participant.routing.mismatches import Mismatches, is_compatible
+from orderwire.participant.routing.topic_index import NameIndex, PatternIndex
 from orderwire.participant.samples import Sample
 from orderwire.participant.subscriptions import ANY_DOMAIN, Subscriptions, name_prefix
-from orderwire.participant.topic_index import NameIndex, PatternIndex
 from orderwire.participant.topics import Pattern
 
 _LOG = logging.getLogger(__name__)

@@ -43,14 +43,12 @@ from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
 from orderwire.participant.durability import Durability, Persistent, Start, TransientLocal
-from orderwire.participant.exits import Unclosed, flush_at_exit
 from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members, listed
 from orderwire.participant.metrics import serve_metrics
-from orderwire.participant.outbox import Outbox
 from orderwire.participant.permissions import (
     Permissions,
     require_name,
@@ -60,6 +58,7 @@ from orderwire.participant.permissions import (
 from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.endpoints import CLOSE_LINGERS, PersistentEndpoints, reads_log
 from orderwire.participant.persistent.writer import CausalWriter
+from orderwire.participant.process.exits import Unclosed, flush_at_exit
 from orderwire.participant.qos import Order
 from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
 from orderwire.participant.reader import (
@@ -72,6 +71,7 @@ from orderwire.participant.reader import (
 )
 from orderwire.participant.reading import asked_for, check_options, wants_history
 from orderwire.participant.reporting import Reporter
+from orderwire.participant.routing.outbox import Outbox
 from orderwire.participant.samples import Counters, add_counters, add_rejected
 from orderwire.participant.services.exchange import REQUESTS, Exchange
 from orderwire.participant.services.requesting import Requesting

@@ -23,9 +23,9 @@ from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import VOLATILE
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
+from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order
 from orderwire.participant.samples import MemberChange, Sample
-from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.topics import Decode, Pattern
 
 _LOG = logging.getLogger(__name__)
@@ -272,8 +272,8 @@ class Reader(ReaderBase):
             LocalProtocolError: The reader has a callback, or another task is waiting on it.
         """
         self._refuse_mixed_use()
-        sample: Sample | None
-        if self._loop.time() <= self._turn_ends and (sample := self._next()) is not None:
+        sample: Sample | None = self._next() if self._loop.time() <= self._turn_ends else None
+        if sample is not None:
             return sample
         try:
             if timeout_s is None:
@@ -312,7 +312,7 @@ class Reader(ReaderBase):
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
             closed = self.closed  # read first: samples may be queued until it is set
-            if (sample := self._next_in_thread()) is not None:
+            if (sample := self._poll_in_thread()) is not None:
                 return sample
             if closed:
                 raise self._lost_error(self._lost) if self._lost else self._exhausted()

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.participant.control import Subscribe
-from orderwire.participant.topic_index import PatternIndex
+from orderwire.participant.routing.topic_index import PatternIndex
 
 ANY_DOMAIN = "*"
 """Domain key of a subscriber that adopts the order of each writer."""

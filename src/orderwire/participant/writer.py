@@ -14,8 +14,8 @@ from orderwire.participant.envelopes import Envelope, HeaderValues, Key
 from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.lifetimes import delivered_within_ns
 from orderwire.participant.matching import Matching, Outlet
+from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.samples import Written
-from orderwire.participant.shared_loop import SharedLoop
 from orderwire.participant.topics import Topic
 
 T = TypeVar("T")

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.participant.topic_index import NameIndex, PatternIndex
+from orderwire.participant.routing.topic_index import NameIndex, PatternIndex
 from orderwire.participant.topics import Pattern
 
 

@@ -10,8 +10,8 @@ from orderwire.ordering.bursts import BurstBuilder
 from orderwire.ordering.pdu import Sent
 from orderwire.participant.envelopes import Envelope, decode_headers, encode_headers
 from orderwire.participant.lifetimes import TICK_NS
+from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.samples import Counters, Written
-from orderwire.participant.shared_loop import SharedLoop
 
 SPAN_NS_MAX = 1 * NS_PER_MS
 """Longest time from the first write of a burst to its last; at most 1/16 of a lifetime."""

@@ -17,8 +17,8 @@ from orderwire.participant.envelopes import (
     encode_headers,
 )
 from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.samples import Written
-from orderwire.participant.shared_loop import SharedLoop
 
 DATA_BYTES_MAX = _DATA_BYTES_MAX = 64 << 20
 """Maximum payload size, 64 MiB."""
@@ -108,7 +108,8 @@ class WriterBase:
                 f"payload of {len(data)} bytes is too large for one message, at most "
                 f"{DATA_BYTES_MAX} (DATA_BYTES_MAX); split it into smaller messages"
             )
-        return data
+        payload: bytes = data
+        return payload
 
     def _batch(
         self, data: Iterable[Any], key: Key, headers: HeaderValues, keys: Iterable[Key] | None

@@ -114,9 +114,8 @@ class Backpressure:
             total = self._channel.counters(member).missed
             if new := total - self._link_losses.get(member, 0):
                 self._link_losses[member] = total
-                state = self._members.get(member)
-                left = state is not None and state.absent_from
-                self._missed[state.name if state and left else self._names[member]] += new
+                away = self._members.get(member)
+                self._missed[away.name if away and away.absent_from else self._names[member]] += new
         losses = Losses(+self._missed, self._unraised)
         self._missed, self._unraised = Counter(), Counter()
         return losses

@@ -6,12 +6,12 @@ from typing import Any, cast
 
 from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.samples import Sample
 from orderwire.participant.services.calls import REQUEST_TIMEOUT_S, Request
 from orderwire.participant.services.exchange import Exchange
 from orderwire.participant.services.responder import CONCURRENCY, Handler, Responder
 from orderwire.participant.services.service import Service
-from orderwire.participant.shared_loop import SharedLoop
 
 
 class Requesting(ABC):

@@ -17,7 +17,7 @@ from functools import partial
 from typing import NamedTuple
 
 from orderwire.kernel import OrderwireError
-from orderwire.participant.threads import wait_for_calls
+from orderwire.participant.process.threads import wait_for_calls
 
 _LOG = logging.getLogger(__name__)
 

@@ -1,0 +1,1 @@
+"""Threads, blocking callers and the end of the process."""

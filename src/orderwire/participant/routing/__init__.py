@@ -1,0 +1,1 @@
+"""The indexes, messages and checks that match writers with readers."""
