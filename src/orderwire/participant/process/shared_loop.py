@@ -107,13 +107,15 @@ class SharedLoop(asyncio.SelectorEventLoop):
         """Call a blocking function without the lock, before the loop next reads its sockets."""
         self._waiting.pauses.add(pause)
 
-    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
+    def call_soon(  # type: ignore[override]
+        self, callback: Any, *args: Any, context: Any = None
+    ) -> asyncio.Handle:
         """Also wake the loop if a guest calls this."""
         if self.has_guest and self._waiting.wakes_at:
             self._must_wake = True
         return super().call_soon(callback, *args, context=context)
 
-    def call_at(
+    def call_at(  # type: ignore[override]
         self, when: float, callback: Any, *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
         """Also wake the loop if a guest sets a timer that it would sleep through."""
