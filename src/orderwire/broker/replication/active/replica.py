@@ -82,7 +82,7 @@ class ActiveActiveReplica:
             self.files.kept,
             self.links.is_connected,
             self._confirms,
-            lambda: self.settings.min_insync_replicas,
+            self._min_insync_replicas,
         )
         self.out = Outbox(me)
         self.member = self.make_member()
@@ -304,6 +304,9 @@ class ActiveActiveReplica:
         ):
             self.out.extend(self.office.hand_over())
             self._depose("leadership was transferred")
+
+    def _min_insync_replicas(self) -> int:
+        return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
         """Whether, as recovered leader, we are in contact with a member."""

@@ -99,7 +99,7 @@ class ActiveActiveLanes:
             self.store.kept,
             self.links.__contains__,
             self._confirms,
-            lambda: self.settings.min_insync_replicas,
+            self._min_insync_replicas,
         )
         self.lost_at: dict[int, Instant] = {}
         """When a connection that was there broke."""
@@ -511,6 +511,9 @@ class ActiveActiveLanes:
     def leave(self) -> Effects:
         """Nothing of ours is open."""
         return self.office.hand_over() + self._depose("leadership was transferred")
+
+    def _min_insync_replicas(self) -> int:
+        return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
         """Whether, as recovered leader, we know that a member has the committed records."""

@@ -83,7 +83,7 @@ class ActiveStandby:
             self._kept,
             self._connected.__contains__,
             self._confirms,
-            lambda: self.settings.min_insync_replicas,
+            self._min_insync_replicas,
         )
         self._own = Own(self.log, self._kept, settings.flush, now)
         self._waiting = Waiting()
@@ -396,6 +396,9 @@ class ActiveStandby:
         ):
             return []
         return self._office.hand_over() + self._end_term("leadership was transferred")
+
+    def _min_insync_replicas(self) -> int:
+        return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
         """Whether, as recovered leader, we know that a member has the committed records."""
