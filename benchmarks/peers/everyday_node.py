@@ -294,8 +294,11 @@ async def ours_log(case):
         start = time.perf_counter()
         for _ in range(0, case.count, 100):
             for _ in range(100):
-                w.write(data)
-            await w.drain()
+                try:
+                    w.write(data)
+                except ow.BufferFullError:
+                    await w.drain()
+                    w.write(data)
             await asyncio.sleep(0)
         await w.flush()
         if case.kind == "write":

@@ -5,7 +5,7 @@ import contextlib
 import copy
 import inspect
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Self, TypeVar, cast
@@ -339,6 +339,9 @@ class Reader:
     def __init__(self, owner: LoopThread, inner: aio.Reader) -> None:
         self._owner = owner
         self._inner = inner
+        self._poll: Callable[[], Sample | None] = (
+            inner._next_in_thread if inner._callback is None else inner._poll_in_thread
+        )
         self.pattern = inner.pattern
 
     def take(self, timeout_s: float | None = None) -> Sample:
@@ -351,7 +354,7 @@ class Reader:
             TimeoutError: No sample arrived in time.
             ClosedError: The participant is closed, or the reader is closed and its queue is empty.
         """
-        return self._inner._read_in_thread(timeout_s)
+        return self._poll() or self._inner._read_in_thread(timeout_s)
 
     read = take
 
@@ -373,7 +376,7 @@ class Reader:
 
     def __next__(self) -> Sample:
         try:
-            return self._inner._read_in_thread(None)
+            return self._poll() or self._inner._read_in_thread(None)
         except ClosedError:
             raise StopIteration from None
 

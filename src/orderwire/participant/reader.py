@@ -21,7 +21,6 @@ from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
 from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
 from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import VOLATILE
-from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order
@@ -132,10 +131,8 @@ class Reader(ReaderBase):
         self._overflow = overflow
         self._needs_sweep = self._lifetime_ns is not None
         self._abandoned = False
-        self._owner = LoopThread()
         self._wants_changes = False
         self._drop_told_at = self._expiry_told_at = 1
-        self._turn_ends = 0.0
         self._waiter: asyncio.Future[None] | None = None
         self._sleepers: deque[Lock] = deque()
         """Each blocks a thread that waits for a sample."""
@@ -216,11 +213,15 @@ class Reader(ReaderBase):
         Raises:
             MembershipLostError: The participant lost its membership and the queue is empty.
         """
+        sample: Sample = self._next_in_turn() or await self._next_later()
+        return sample
+
+    async def _next_later(self) -> Sample:
         if get_ident() != self._owner.ident:
             self._owner.check()
-        if self._queue and self._loop.time() > self._turn_ends:
+        if self._queue:
             await asyncio.sleep(0)
-            self._turn_ends = self._loop.time() + self._turn_s()
+            self._begin_turn(self._turn_s())
         while True:
             sample: Sample | None = self._next()
             if sample is not None:
@@ -231,7 +232,10 @@ class Reader(ReaderBase):
             if self.closed:
                 raise StopAsyncIteration
             await self._wait()
-            self._turn_ends = self._loop.time() + TURN_S
+            self._begin_turn(TURN_S)
+
+    def _begin_turn(self, seconds: float) -> None:
+        self._turn_ends = self._clock.monotonic_ns() + int(seconds * NS_PER_S)
 
     def events(self) -> AsyncIterator[Sample | MemberChange]:
         """Iterate over samples and subsequent membership changes of a `SelectiveTotal` group.
@@ -272,14 +276,14 @@ class Reader(ReaderBase):
             LocalProtocolError: The reader has a callback, or another task is waiting on it.
         """
         self._refuse_mixed_use()
-        sample: Sample | None = self._next() if self._loop.time() <= self._turn_ends else None
+        sample: Sample | None = self._next_in_turn()
         if sample is not None:
             return sample
         try:
             if timeout_s is None:
-                return await self.__anext__()
+                return await self._next_later()
             async with asyncio.timeout(timeout_s):
-                return await self.__anext__()
+                return await self._next_later()
         except TimeoutError:
             raise self._timed_out(timeout_s) from None
         except StopAsyncIteration:
@@ -306,9 +310,6 @@ class Reader(ReaderBase):
 
     def _read_in_thread(self, timeout_s: float | None) -> Sample:
         """`read` for any thread but the event loop's. It blocks that thread."""
-        sample: Sample | None = self._poll_in_thread()
-        if sample is not None:
-            return sample
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
             closed = self.closed  # read first: samples may be queued until it is set

@@ -4,6 +4,7 @@ import dataclasses
 import io
 import sys
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, get_origin
 
 import msgspec
@@ -26,10 +27,21 @@ def codec_for(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]
             "types, pass encode= and decode="
         )
     try:
-        msgspec.json.Decoder(kind)
+        _decoder_of(kind)
     except (TypeError, NameError) as error:
         raise LocalProtocolError(f"type={kind!r} cannot be decoded from JSON: {error}") from None
     return _JsonEncoder(kind, base), _JsonDecoder(kind)
+
+
+@lru_cache(4_096)
+def _decoder_of(kind: Any) -> Callable[[bytes], Any]:
+    """Outside the codecs, which must stay picklable."""
+    return msgspec.json.Decoder(kind).decode
+
+
+def direct(decode: Callable[[bytes], Any] | None) -> Callable[[bytes], Any] | None:
+    """Return an equivalent of a topic's decoder that runs no Python code, if there is one."""
+    return _decoder_of(decode.kind) if isinstance(decode, _JsonDecoder) else decode
 
 
 class _JsonEncoder(msgspec.Struct, frozen=True):
@@ -37,16 +49,17 @@ class _JsonEncoder(msgspec.Struct, frozen=True):
     base: type
 
     def __call__(self, value: Any) -> bytes:
-        name = self.base.__name__
         if not isinstance(value, self.base):
-            raise PayloadTypeError(f"the topic takes {name}, got {type(value).__name__}")
+            raise PayloadTypeError(
+                f"the topic takes {self.base.__name__}, got {type(value).__name__}"
+            )
         try:
-            data = msgspec.json.encode(value, enc_hook=_from_numpy)
+            data = _encode_json(value)
             # Constructors do not check field types. Fail here rather than at every reader.
-            msgspec.json.decode(data, type=self.kind)
+            _decoder_of(self.kind)(data)
         except (TypeError, ValueError, *UNREADABLE) as error:
             hint = " (JSON writes NaN and infinity as null)" if "got `null`" in str(error) else ""
-            raise PayloadTypeError(f"invalid {name}: {error}{hint}") from None
+            raise PayloadTypeError(f"invalid {self.base.__name__}: {error}{hint}") from None
         return data
 
 
@@ -54,7 +67,7 @@ class _JsonDecoder(msgspec.Struct, frozen=True):
     kind: Any
 
     def __call__(self, data: bytes) -> Any:
-        return msgspec.json.decode(data, type=self.kind)
+        return _decoder_of(self.kind)(data)
 
 
 def _from_numpy(value: Any) -> Any:
@@ -62,6 +75,9 @@ def _from_numpy(value: Any) -> Any:
     if numpy is not None and isinstance(value, numpy.generic):
         return float(value) if isinstance(value, numpy.floating) else value.item()
     raise TypeError(f"JSON cannot hold a field of type {type(value).__name__}")
+
+
+_encode_json = msgspec.json.Encoder(enc_hook=_from_numpy).encode
 
 
 def _encode_array(value: Any) -> bytes:

@@ -2,18 +2,20 @@ cimport cython
 from libc.stdint cimport int64_t
 
 cdef class ReaderBase:
-    cdef public object counters, _queue, _clock, _lifetime_ns, _decode, _gaps, _taking
+    cdef public object counters, _queue, _clock, _lifetime_ns, _decode, _gaps, _taking, _owner
     cdef public object _limit, _bytes_max
-    cdef public int64_t _bytes_in, _bytes_out
+    cdef public int64_t _bytes_in, _bytes_out, _turn_ends
     cdef public bint _has_gaps
-    cdef object _pop, _monotonic_ns
+    cdef object _pop, _monotonic_ns, _acquire, _release_lock
     cdef int64_t _gaps_told
 
-    @cython.locals(stamp=int64_t, elapsed=int64_t, origin=int64_t, lifetime_ns=int64_t)
-    cdef bint _is_expired(self, sample) except -1
+    @cython.locals(stamp=int64_t, origin=int64_t, lifetime_ns=int64_t)
+    cdef bint _is_expired(self, sample, int64_t elapsed) except -1
 
-    @cython.locals(size=int64_t)
-    cdef _take(self)
+    @cython.locals(size=int64_t, expired=bint)
+    cdef _take(self, int64_t elapsed)
+
+    cdef _take_locked(self)
 
     cdef _decoded(self, sample)
     cdef _with_gaps(self, sample)

@@ -3,18 +3,23 @@
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from threading import Lock
+from threading import Lock, get_ident
 from types import CoroutineType
 from typing import Any
 
 from msgspec.structs import replace
 
+from orderwire._compiled import why_interpreted
 from orderwire.aio.net.clock import GroupClock
 from orderwire.kernel import NS_PER_US
 from orderwire.participant.flow.gaps import ReaderGaps
+from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.samples import ReaderCounters, Sample
+from orderwire.participant.serialization import direct
 
 _LOG = logging.getLogger("orderwire.participant.reader")
+
+_COMPILED = why_interpreted() is None
 
 RUN_SAMPLES_MAX = 16
 """Samples between two readings of the clock, while callbacks return quickly."""
@@ -39,7 +44,7 @@ class ReaderBase:
         """Samples, and between them membership changes if they are wanted."""
         self._pop = self._queue.popleft
         self._clock, self._monotonic_ns = clock, clock.monotonic_ns
-        self._lifetime_ns, self._decode = lifetime_ns, decode
+        self._lifetime_ns, self._decode = lifetime_ns, direct(decode)
         self._limit, self._bytes_max = samples_max, bytes_max
         self._bytes_in = self._bytes_out = 0
         """Updated by the loop and by the consumer. The difference is what is queued."""
@@ -49,6 +54,10 @@ class ReaderBase:
         self._gaps_told = 0
         self._taking = Lock()
         """Held by a thread other than the loop's while it takes a sample, and by `expire`."""
+        self._acquire, self._release_lock = self._taking.acquire, self._taking.release
+        self._owner = LoopThread()
+        self._turn_ends = 0
+        """When a task that reads without waiting must yield, on the monotonic clock."""
 
     def _put_tightly(self, samples: Sequence[Sample]) -> None:
         """Apply the overflow policy to samples that exceed a limit."""
@@ -79,25 +88,45 @@ class ReaderBase:
         self._notify()
 
     def _has_expired(self, sample: Sample) -> bool:
-        return self._is_expired(sample)
+        return self._is_expired(sample, self._monotonic_ns())
 
     def _next(self) -> Any:
         """Take the next sample that has not expired and can be decoded, or return None."""
-        return self._take()
+        return self._take(0)
+
+    def _next_in_turn(self) -> Any:
+        """`_next`, unless the caller is in another thread or must yield to the event loop."""
+        elapsed = self._monotonic_ns()
+        if elapsed > self._turn_ends or get_ident() != self._owner.ident:
+            return None
+        return self._take(elapsed)
 
     def _next_in_thread(self) -> Any:
-        with self._taking:
-            return self._take()
+        """`_next` for another thread than the loop's. None in a forked child."""
+        return None if self._owner.ident is None else self._take_locked()
 
-    def _is_expired(self, sample: Sample) -> bool:
+    def _take_locked(self) -> Any:
+        if not _COMPILED:  # Ctrl-C could strike between `acquire` and `try`
+            with self._taking:
+                return self._take(0)
+        self._acquire()
+        try:
+            return self._take(0)
+        finally:
+            self._release_lock()
+
+    def _is_expired(self, sample: Sample, elapsed: int) -> bool:
+        """`elapsed` is the monotonic clock, or 0 if it has not been read."""
         if self._lifetime_ns is None or sample.replayed:
             return False
         own_ns = sample.lifetime_ns
         lifetime_ns = self._lifetime_ns if own_ns is None else own_ns
-        stamp, elapsed, origin = sample.stamp, self._monotonic_ns(), self._clock.origin_ns
+        stamp, origin = sample.stamp, self._clock.origin_ns
+        if not elapsed:
+            elapsed = self._monotonic_ns()
         return stamp < origin + elapsed - lifetime_ns
 
-    def _take(self) -> Any:
+    def _take(self, elapsed: int) -> Any:
         while len(self._queue):
             try:
                 sample = self._pop()
@@ -107,7 +136,8 @@ class ReaderBase:
                 return sample
             size = len(sample.data)
             self._bytes_out += size
-            if self._is_expired(sample) and (sample := self._outlived(sample)) is None:
+            expired, elapsed = self._is_expired(sample, elapsed), 0
+            if expired and (sample := self._outlived(sample)) is None:
                 continue
             if self._decode is not None and (sample := self._decoded(sample)) is None:
                 continue
@@ -157,7 +187,7 @@ class ReaderBase:
         run = 1
         while looked <= until:
             for _ in range(run):
-                sample = self._next_in_thread() if in_thread else self._take()
+                sample = self._take_locked() if in_thread else self._take(0)
                 if sample is None:
                     return None
                 try:

@@ -10,7 +10,7 @@ cdef class Delivery:
     cdef readonly int64_t delivered, unclaimed, late
     cdef object _burst, _by_number, _by_name
 
-    @cython.locals(targets=dict, lists=list, samples=list, field=object, topic=object)
+    @cython.locals(targets=dict, lists=list, samples=list, encoded=bytes, field=object, topic=object)
     cdef _read(self, BurstCursor cursor, source, now, lifetime_ns, int64_t not_before)
 
     cdef tuple _target(self, bytes field)

@@ -54,6 +54,7 @@ class Delivery:
         make: Any = Sample
         targets: dict[bytes, tuple[str, list[list[Sample]]]] = {}
         field, topic = None, ""
+        encoded, headers = b"", NO_HEADERS
         lists: list[list[Sample]] = []
         while cursor.advance():
             if cursor.topic is not field:
@@ -69,6 +70,8 @@ class Delivery:
                 self.unclaimed += len(lists) == 0
             if not len(lists):
                 continue
+            if cursor.headers is not None and (cursor.headers != encoded or not encoded):
+                encoded, headers = cursor.headers, _headers(cursor.headers)  # read-only, so shared
             sample = make(
                 topic,
                 cursor.data(),
@@ -81,7 +84,7 @@ class Delivery:
                 cursor.place,
                 lifetime_ns,
                 cursor.key,
-                NO_HEADERS if cursor.headers is None else _headers(cursor.headers),
+                NO_HEADERS if cursor.headers is None else headers,
                 False,
                 cursor.meta,
             )

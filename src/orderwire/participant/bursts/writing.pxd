@@ -8,7 +8,7 @@ cdef class WriterBase:
     cdef public object _owner
     cdef public Coalescer _coalescer
     cdef public bint _ready
-    cdef object _name, _encode
+    cdef object _name, _encode, _acquire, _release
     cdef OutletState _state
 
     cdef _pass_on(self, bytes data, bytes key, bytes headers, lifetime_ns)
@@ -16,7 +16,7 @@ cdef class WriterBase:
 
 cpdef bytes checked_key(key)
 
-@cython.locals(checked=dict)
+@cython.locals(given=dict, checked=dict)
 cpdef bytes checked_headers(headers)
 
 cdef bytes _as_bytes(value, what, name)

@@ -40,6 +40,11 @@ class WriterBase:
         """None if `_send` must see every sample."""
         self._ready = False
         """Whether the writer is open and has been prepared."""
+        loop = self._owner.loop
+        self._acquire: Any = None
+        self._release: Any = None
+        if isinstance(loop, SharedLoop) and loop.appends_atomically:
+            self._acquire, self._release = loop.lock.acquire, loop.lock.release
 
     def _prepare(self) -> None:
         """Set `_ready`, or raise if this thread cannot write."""
@@ -69,12 +74,15 @@ class WriterBase:
             return self._pass_on(payload, key, headers, lifetime_ns)
         if self._owner.ident is None or _get_running_loop() is loop:
             self._owner.require_guest()
-        if self._coalescer is not None and loop.appends_atomically:
-            with loop.lock:
+        if self._coalescer is not None and self._acquire is not None:
+            self._acquire()
+            try:
                 if self._ready and self._coalescer is not None:
                     written = self._coalescer.append(self._state, payload, key, headers, None)
                     if written is not None:
                         return written
+            finally:
+                self._release()
         return loop.visit(self._prepare_and_pass_on, payload, key, headers, lifetime_ns)
 
     def _prepare_and_pass_on(
@@ -160,16 +168,19 @@ def checked_headers(headers: Any) -> bytes | None:
         raise PayloadTypeError(
             f"headers must be a mapping such as {{'unit': b'bar'}}, got {type(headers).__name__}"
         )
-    checked = {}
-    for name, value in headers.items():
+    given, checked = headers if type(headers) is dict else dict(headers), {}
+    for name, value in given.items():
         if not isinstance(name, str):
             raise PayloadTypeError(f"header name {name!r} must be a str")
-        if type(name) is not str or not name.isascii():
+        if type(name) is not str:
             name = _as_bytes(name, "a header name", None).decode()
         checked[name] = value if type(value) is bytes else _as_bytes(value, "header", name)
     if not checked:
         return None
-    encoded = encode_headers(checked)
+    try:
+        encoded = encode_headers(checked)
+    except UnicodeEncodeError as error:
+        raise PayloadTypeError(f"a header name cannot be encoded as UTF-8: {error}") from None
     if len(encoded) > HEADERS_BYTES_MAX:
         raise MessageTooLargeError(
             f"headers of {len(encoded)} bytes are too large, at most {HEADERS_BYTES_MAX}; move the "
