@@ -43,7 +43,7 @@ def descriptors():
 own = socket.socket()
 before = descriptors()
 domain = f"fork-{os.getpid()}"
-with ow.sync.Participant("ana", domain=domain) as ana:
+with ow.sync.Participant("ana", domain=domain, http="127.0.0.1:0") as ana:
     with ow.sync.Participant("ben", domain=domain) as ben:
         reader, writer = ben.reader(NEWS), ana.writer(NEWS)
         writer.wait_matched()
@@ -113,3 +113,17 @@ with ow.sync.Participant("ana", members=ALONE) as ana:
             assert "KeyboardInterrupt" in program.communicate(timeout=WAIT_S)[1]
         finally:
             program.kill()
+
+
+def test_a_blocking_write_keeps_a_native_librarys_signal_handler():
+    done = python("""
+import faulthandler, signal
+signal.signal(signal.SIGUSR1, lambda *_: print("Python's handler"))
+faulthandler.register(signal.SIGUSR1, chain=True)
+with ow.sync.Participant("ana", members=ALONE) as ana:
+    ana.reader(NEWS)
+    ana.writer(NEWS).write(b"x")
+    signal.raise_signal(signal.SIGUSR1)
+""")
+    assert done.stdout == "Python's handler\n"
+    assert "most recent call first" in done.stderr

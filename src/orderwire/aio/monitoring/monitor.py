@@ -28,6 +28,7 @@ from prometheus_client.samples import Sample
 from orderwire.aio.monitoring.children import FAMILIES_PATH
 from orderwire.aio.monitoring.families import Family, Probe, Source, by, gauge
 from orderwire.aio.net.addresses import is_loopback, join_address, split_address
+from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.renewal import TlsFiles
 
 _LOG = logging.getLogger(__name__)
@@ -189,6 +190,7 @@ class _Server(ThreadingTCPServer):
         self.is_private = is_loopback(host)
         self._free = threading.Semaphore(_CLIENTS_MAX)
         super().__init__((host, port), _Handler)
+        close_on_fork(self.socket)
 
     def serve(self) -> None:
         self.serve_forever(poll_interval=1.0)

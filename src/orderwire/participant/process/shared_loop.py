@@ -5,6 +5,7 @@ guest thread holds it for one call. A blocking write therefore needs no thread s
 """
 
 import asyncio
+import ctypes
 import importlib
 import math
 import selectors
@@ -19,6 +20,9 @@ from orderwire._compiled import why_interpreted
 T = TypeVar("T")
 
 _signal = importlib.import_module("_signal")  # the functions of `signal` take ten times as long
+_sigaction = ctypes.PyDLL(None).sigaction
+_Action = ctypes.c_char * 256
+"""Holds a `struct sigaction`. Libraries such as rclpy install theirs in front of Python's."""
 _DEFERRED = tuple(
     int(getattr(signal, f"SIG{name}"))
     for name in ("INT", "TERM", "HUP", "QUIT", "ALRM", "USR1", "USR2", "CHLD")
@@ -72,14 +76,15 @@ class SharedLoop(asyncio.SelectorEventLoop):
         Signal handlers run afterwards: one that raised would leave a protocol in mid-step, and one
         that used the participant would deadlock.
         """
-        handlers: dict[int, Any] = {}
+        handlers: dict[int, tuple[Any, object]] = {}
         caught: list[tuple[int, object]] = []
         outer = asyncio._get_running_loop()
         try:
             if threading.current_thread() is threading.main_thread():
                 for number in _DEFERRED:
                     if callable(handler := _signal.getsignal(number)):
-                        handlers[number] = handler
+                        _sigaction(number, None, action := _Action())
+                        handlers[number] = handler, action
                         _signal.signal(number, lambda *event: caught.append(event))
             with self.lock:
                 self.has_guest = True
@@ -93,10 +98,11 @@ class SharedLoop(asyncio.SelectorEventLoop):
                         self._must_wake, self._waiting.wakes_at = False, 0.0
                         self.call_soon_threadsafe(int)
         finally:
-            for number, handler in handlers.items():
+            for number, (handler, saved) in handlers.items():
                 _signal.signal(number, handler)
+                _sigaction(number, saved, None)
             for number, frame in caught:
-                handlers[number](number, frame)
+                handlers[number][0](number, frame)
 
     def send_held(self) -> None:
         """Send the open bursts, because a thread is about to wait."""
