@@ -392,9 +392,11 @@ def test_members_that_disagree_on_who_is_there_do_not_mix(
             Participant("ben", members=addresses) as ben,
         ):
             writer = ana.writer(Topic("chat", order=Fifo()))
-            ben.reader("chat", order=Fifo())
+            ben.reader("*", order=Fifo())
             while not (ana.malformed and ben.malformed):
                 await asyncio.sleep(0.001)
+            with pytest.raises(TimeoutError):
+                await ana.writer(Topic("later", order=Fifo())).wait_matched(1, 0.2)
             assert writer.matched == 0
 
     run(test)

@@ -240,6 +240,8 @@ class Matching:
         self._group = group
         self._send = send
         self._connected: set[ProcessId] = set()
+        self._refused: set[ProcessId] = set()
+        """Members with a different member list."""
         self._outlets: dict[tuple[str, str, int, int], Outlet] = {}
         self._numbers: dict[int, Outlet] = {}
         self._next_number = 0
@@ -622,6 +624,7 @@ class Matching:
 
     def forget(self, member: ProcessId) -> None:
         """This member has left: it writes nothing any more, and reads nothing."""
+        self._refused.discard(member)
         self._connected.discard(member)
         self._known.discard(member)
         self._subscriptions.pop(member, None)
@@ -663,6 +666,8 @@ class Matching:
                 raise RemoteProtocolError("a batch of control messages contains another batch")
             case State():
                 self._replace(member, message)
+            case Declare() | Want() if member in self._refused:
+                pass
             case Declare():
                 self._learn(member, message)
             case Withdraw():
@@ -683,7 +688,9 @@ class Matching:
                 assert_never(message)
 
     def _replace(self, member: ProcessId, state: State) -> None:
+        self._refused.discard(member)
         if state.members != self._group:
+            self._refused.add(member)
             raise RemoteProtocolError(
                 f"{self._members[member]} has a different member list: {state.members.split()} "
                 f"there, {self._group.split()} here. Start all participants with the same members"
