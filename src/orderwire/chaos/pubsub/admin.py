@@ -8,7 +8,7 @@ import sys
 import time
 from typing import Any
 
-from confluent_kafka import ElectionType, KafkaException, TopicPartition, admin
+from confluent_kafka import KafkaException, TopicPartition, admin
 
 SURVIVOR = 2
 """The broker that wins unclean elections."""
@@ -29,6 +29,8 @@ def _attempt(client: Any, operation: str, topics: list[str]) -> bool:
     elif operation == "out-of-sync":
         return all(each.leader >= 0 and SURVIVOR not in each.isrs for each in partitions)
     elif operation == "elect":
+        from confluent_kafka import ElectionType  # needs confluent-kafka 2.6
+
         places = [TopicPartition(name, 0) for name in topics]
         client.elect_leaders(ElectionType.UNCLEAN, places).result(_REQUEST_S)
         return all(each.leader == SURVIVOR for each in partitions)
