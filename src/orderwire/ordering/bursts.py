@@ -169,6 +169,8 @@ class BurstCursor:
         table_bytes = self._varint()
         self._last_stamp = stamp
         self.stamp = self._last_stamp - self._varint()
+        if self.stamp < 0:
+            raise RemoteProtocolError(f"burst is older than its timestamp {stamp}")
         if not 0 < table_bytes <= self._table_end - self._entry:
             raise RemoteProtocolError(f"burst of {self._size} bytes has a table of {table_bytes}")
         self._table_end = self._end = self._start = self._entry + table_bytes

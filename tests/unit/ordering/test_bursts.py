@@ -92,6 +92,8 @@ def test_a_truncated_or_extended_burst_is_rejected():
     for payload in (*(burst.payload[:n] for n in range(len(burst.payload))), burst.payload * 2):
         with pytest.raises(RemoteProtocolError):
             messages_of(payload, burst.stamp)
+    with pytest.raises(RemoteProtocolError, match="older than its timestamp"):
+        messages_of(burst.payload, 1)
 
 
 def test_the_all_to_all_path_of_bounded_jang_sends_the_same_pdus(monkeypatch):
