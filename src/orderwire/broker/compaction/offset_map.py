@@ -6,6 +6,7 @@ This module is compiled, and runs in a worker thread.
 import mmap
 from array import array
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2s
 from struct import Struct
 from threading import Event
@@ -13,14 +14,16 @@ from threading import Event
 from orderwire.kernel.errors import RemoteProtocolError
 
 _FIRST_SLOTS = 1 << 16
+_OFFSETS_MAX = 1 << 29
+"""The range of one map. Each offset has a bit, whose page is allocated when it is first set."""
 _RECORD_BYTES_MIN = 7
 _FIELDS = 6
 _END, _KEY_AT, _KEY_SIZE, _DELTA, _TIME_DELTA, _VALUE_SIZE = range(_FIELDS)
 _LOW_31, _LOW_32, _LOW_63 = (1 << 31) - 1, (1 << 32) - 1, (1 << 63) - 1
 _unpack_digest = Struct("<qq16x").unpack
-_WORK_PER_PAUSE = 1_000
-_PAUSE_S = 0.00005
-"""Lets the event loop take the interpreter lock, which compiled loops never give up."""
+_WORK_PER_YIELD = 128
+_yield_interpreter = Event().is_set
+"""Compiled loops keep the interpreter lock. Any interpreted call offers it to the event loop."""
 
 
 class Records:
@@ -38,7 +41,7 @@ class Records:
         self._parse(last_delta)
 
     def _parse(self, last_delta: int) -> None:
-        data = self.data
+        data, previous = self.data, -1
         for number in range(self.count):
             row = number * _FIELDS
             size = self._varint()
@@ -52,9 +55,9 @@ class Records:
             self.fields[row + _KEY_AT] = self._at
             self._at += min(max(key_size, 0), size)
             self.fields[row + _VALUE_SIZE] = self._varint()
-            if self._at >= end or not 0 <= delta <= last_delta:
+            if self._at >= end or not previous < delta <= last_delta:
                 raise RemoteProtocolError("a record has an invalid length or offset")
-            self._at = end
+            self._at, previous = end, delta
         if self._at != len(data):
             raise RemoteProtocolError("bytes follow the last record")
 
@@ -81,13 +84,16 @@ class OffsetMap:
     """A hash table from keys to offsets, with linear probing and 16 bytes per slot.
 
     A slot holds 95 bits of the key's BLAKE2 digest, and the offset relative to the first.
-    The chance that two of 12 million keys collide is below 10⁻¹⁴.
+    The chance that two of 12 million keys collide is below 10⁻¹⁴. A bitmap marks the added records
+    that were superseded, so that their keys are hashed only once.
     """
 
     def __init__(self, keys_max: int) -> None:
         self._keys_max = keys_max
         self._keys = self._capacity = self._origin = self._work = 0
         self._tag = self._hash = 0
+        self._first = _LOW_63
+        self._superseded = memoryview(_zeros(_OFFSETS_MAX // 8))
         self._slots = self._old = memoryview(bytearray(8)).cast("q")
         self._resize(_FIRST_SLOTS)
 
@@ -99,8 +105,8 @@ class OffsetMap:
             if offset < start or records.fields[row + _KEY_SIZE] < 0:
                 continue
             if self._keys == 0:
-                self._origin = records.base_offset - 1
-            if offset - self._origin > _LOW_32:
+                self._first, self._origin = offset, offset - 1
+            if offset - self._origin >= _OFFSETS_MAX:
                 return offset
             if 4 * self._keys > 3 * self._capacity:
                 self._resize(4 * self._capacity)
@@ -110,6 +116,9 @@ class OffsetMap:
                     return offset
                 self._keys += 1
                 self._slots[at] = self._hash
+            else:
+                bit = self._slots[at + 1] & _LOW_32
+                self._superseded[bit >> 3] |= 1 << (bit & 7)
             self._slots[at + 1] = self._tag << 32 | (offset - self._origin)
         return -1
 
@@ -128,7 +137,7 @@ class OffsetMap:
             offset = records.base_offset + records.fields[row + _DELTA]
             if offset < end and (
                 records.fields[row + _KEY_SIZE] < 0
-                or self._latest(records.key(row)) > offset
+                or self._is_superseded(records, row, offset)
                 or (records.fields[row + _VALUE_SIZE] < 0 and expires(offset))
             ):
                 if run_at < at:
@@ -142,17 +151,18 @@ class OffsetMap:
         runs.append(records.data[run_at:at])
         return runs, kept, newest
 
-    def _latest(self, key: bytes) -> int:
-        at = self._find(key)
-        entry = self._slots[at + 1]
-        return self._origin + (entry & _LOW_32) if entry else -1
+    def _is_superseded(self, records: Records, row: int, offset: int) -> bool:
+        if offset < self._first:
+            at = self._find(records.key(row))
+            return self._slots[at + 1] != 0
+        bit = offset - self._origin
+        return bit < _OFFSETS_MAX and self._superseded[bit >> 3] >> (bit & 7) & 1 == 1
 
     def _find(self, key: bytes) -> int:
         """Set `_hash` and `_tag`, and return the index of the key's slot or of an empty one."""
         self._work += 1
-        if self._work >= _WORK_PER_PAUSE:
-            self._work = 0
-            Event().wait(_PAUSE_S)
+        if self._work % _WORK_PER_YIELD == 0:
+            _yield_interpreter()
         self._hash, self._tag = _unpack_digest(blake2s(key).digest())
         self._tag &= _LOW_31
         return self._probe()
@@ -167,8 +177,11 @@ class OffsetMap:
 
     def _resize(self, capacity: int) -> None:
         self._old, old_capacity = self._slots, self._capacity
-        self._capacity = min(capacity, self._keys_max * 4 // 3 + 2)
-        memory = mmap.mmap(-1, 16 * self._capacity, flags=mmap.MAP_PRIVATE)
+        largest = self._keys_max * 4 // 3 + 2
+        self._capacity = largest if 2 * capacity > largest else capacity
+        memory = _zeros(16 * self._capacity)
+        with suppress(AttributeError, OSError):  # random access is faster with Linux's huge pages
+            memory.madvise(mmap.MADV_HUGEPAGE)
         self._slots = memoryview(memory).cast("q")
         for slot in range(old_capacity):
             entry = self._old[2 * slot + 1]
@@ -176,6 +189,10 @@ class OffsetMap:
                 self._hash, self._tag = self._old[2 * slot], entry >> 32
                 at = self._probe()
                 self._slots[at], self._slots[at + 1] = self._hash, entry
-            if slot % (8 * _WORK_PER_PAUSE) == 0:
-                Event().wait(_PAUSE_S)
+            if slot % _WORK_PER_YIELD == 0:
+                _yield_interpreter()
         self._old = self._slots  # frees the smaller table
+
+
+def _zeros(size: int) -> mmap.mmap:
+    return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)

@@ -32,7 +32,7 @@ from orderwire.broker.wire.compression import Compression, compress, decompress
 from orderwire.broker.wire.record_scan import NO_TIMESTAMP
 from orderwire.kernel.errors import RemoteProtocolError
 
-CHUNK_BYTES = 256 << 10
+CHUNK_BYTES = 1 << 20
 """Read in one step, unless a single batch is larger."""
 _SYNC_BYTES = 32 << 20
 """The output is synced this often, so that no long sync delays a group commit."""

@@ -43,6 +43,21 @@ def test_the_map_is_full_at_its_number_of_keys_or_its_range_of_offsets():
     assert offsets.add(parsed([Record(b"", b"a")], 1 << 32), 0) == 1 << 32
 
 
+def test_records_of_earlier_passes_are_superseded_by_key():
+    keys = (b"a", b"b", b"c", b"a", b"d", b"d", b"b")
+    offsets, batch = OffsetMap(2), parsed([Record(b"v", key) for key in keys], 10)
+    end = offsets.add(batch, 13)
+    runs, count, _ = offsets.survivors(batch, end, bool)
+    kept = [body([Record(b"v", key) for key in keys[:n]]) for n in range(1, 8)]
+    assert (end, count) == (16, 5)
+    assert b"".join(runs) == kept[3][len(kept[0]) :] + kept[6][len(kept[4]) :]
+
+
+def test_records_that_share_an_offset_are_refused():
+    with pytest.raises(RemoteProtocolError):
+        Records(body([Record(b"value", b"key")]) * 2, 2, 0, 1)
+
+
 def test_malformed_records_are_refused():
     rng, good = Random(2), body([Record(b"value", b"key")] * 3)
     for data, count in ((good, 2), (good, 4), (good, 1 << 30), (good[:-1], 3), (b"\xff" * 30, 1)):
