@@ -15,8 +15,8 @@ from orderwire.persistence.names import ALIASES_TOPIC
 from orderwire.web.client import REQUEST_S as REQUEST_S
 from orderwire.web.client import Brokers as Brokers
 from orderwire.web.client import Client as Client
+from orderwire.web.direct_requests import UnsupportedMechanismError, committed_offsets, log_sizes
 from orderwire.web.log import opened
-from orderwire.web.log_sizes import log_sizes
 from orderwire.web.messages import Selection, names_of
 from orderwire.web.polling import Row, Snapshot, UnavailableError
 
@@ -66,7 +66,7 @@ class Cluster:
         admin, metadata = client.api, client.metadata()
         admin.poll(0)
         # Committed offsets are read before the log ends, so that lag is never negative.
-        groups, positions = self._groups(admin)
+        groups, positions = self._groups(client)
         partitions = [
             {
                 "topic": name,
@@ -190,8 +190,46 @@ class Cluster:
             row["rate"] = None if unknown else max(0, ends[key] - before[key]) / (now - then)
         return ends
 
-    def _groups(self, admin: Any) -> tuple[list[Row], list[Row]]:
+    def _committed(
+        self, client: Client, described: Mapping[str, Any]
+    ) -> dict[str, dict[_Partition, int]]:
+        """Request the offsets of groups from their coordinators."""
+        served: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
+        for name, group in described.items():
+            served[group.coordinator.host, group.coordinator.port].append(name)
+        with ThreadPoolExecutor() as pool:
+            requests = [
+                pool.submit(committed_offsets, client.settings, *address, names)
+                for address, names in served.items()
+            ]
+        found: dict[str, dict[_Partition, int]] = {}
+        reason = "a coordinator has moved or is loading"
+        for request in requests:
+            try:
+                found |= request.result()
+            except UnsupportedMechanismError:
+                return self._committed_by_admin(client.api, list(described))
+            except (OrderwireError, OSError, ValueError) as error:
+                reason = str(error)
+        if len(found) < len(described):
+            self._warnings[f"Cannot read some committed offsets: {reason}"] = None
+        return found
+
+    def _committed_by_admin(self, admin: Any, names: list[str]) -> dict[str, dict[_Partition, int]]:
+        fetching = {
+            name: admin.list_consumer_group_offsets(
+                [ConsumerGroupTopicPartitions(name)], request_timeout=REQUEST_S
+            )[name]
+            for name in names
+        }
+        return {
+            name: {(each.topic, each.partition): each.offset for each in result.topic_partitions}
+            for name, result in self._results("committed offsets", fetching)
+        }
+
+    def _groups(self, client: Client) -> tuple[list[Row], list[Row]]:
         """Return the groups, and their partitions with committed offset and assigned member."""
+        admin = client.api
         names: list[str] = []
         listing = admin.list_consumer_groups(request_timeout=REQUEST_S)
         for _, result in self._results("groups", {None: listing}):
@@ -204,22 +242,12 @@ class Cluster:
         if not names:
             return [], []
         describing = admin.describe_consumer_groups(names, request_timeout=REQUEST_S)
-        fetching = {
-            name: admin.list_consumer_group_offsets(
-                [ConsumerGroupTopicPartitions(name)], request_timeout=REQUEST_S
-            )[name]
-            for name in names
-        }
         described = dict(self._results("groups", describing))
-        fetched = dict(self._results("committed offsets", fetching))
+        fetched = self._committed(client, described)
         groups, positions = [], []
         for name in names:
             group = described.get(name)
-            offsets = {
-                (each.topic, each.partition): each.offset
-                for each in (fetched[name].topic_partitions if name in fetched else ())
-                if each.offset >= 0
-            }
+            offsets = {key: offset for key, offset in fetched.get(name, {}).items() if offset >= 0}
             owners = {
                 (each.topic, each.partition): f"{member.client_id} ({member.host.lstrip('/')})"
                 for member in (group.members if group else ())

@@ -1,4 +1,8 @@
-"""Partition sizes from DescribeLogDirs, a request that librdkafka does not offer."""
+"""Kafka requests that bypass librdkafka.
+
+It does not offer DescribeLogDirs, and its admin client crashes the process if an OffsetFetch fails
+with NOT_COORDINATOR (https://github.com/confluentinc/librdkafka/issues/5040).
+"""
 
 import hashlib
 import hmac
@@ -6,13 +10,14 @@ import secrets
 import socket
 import ssl
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from struct import pack
-from typing import Any
+from typing import Any, BinaryIO
 
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
 from orderwire.broker.wire.generated.describe_log_dirs import DescribeLogDirsRequest
+from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
 from orderwire.broker.wire.generated.sasl_authenticate import SaslAuthenticateRequest
 from orderwire.broker.wire.generated.sasl_handshake import SaslHandshakeRequest
 from orderwire.web.polling import UnavailableError
@@ -21,30 +26,41 @@ TIMEOUT_S = 2.0
 RESPONSE_BYTES_MAX = 64 << 20
 ITERATIONS_MIN, ITERATIONS_MAX = 4_096, 16_384
 """Kafka's limits for SCRAM."""
-_VERSION = 1
-"""Of all three requests. It has no tagged fields."""
+_MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+_IN_FLIGHT = 50
+
+
+class UnsupportedMechanismError(UnavailableError):
+    """Only librdkafka can log in with this SASL mechanism."""
 
 
 class _Connection:
-    def __init__(self, connected: socket.socket) -> None:
+    def __init__(self, connected: socket.socket, stream: BinaryIO) -> None:
         self._socket = connected
+        self._stream = stream
+
+    def pipeline(self, key: ApiKey, version: int, bodies: Sequence[Any]) -> Iterator[Any]:
+        """Yield the responses. The version must have no tagged fields."""
+        api, header = API_BY_KEY[key], pack(">hhih", key, version, 0, -1)
+        for first in range(0, len(bodies), _IN_FLIGHT):
+            some = bodies[first : first + _IN_FLIGHT]
+            frames = [header + api.encode_request(body, version) for body in some]
+            self._socket.sendall(b"".join(pack(">i", len(frame)) + frame for frame in frames))
+            for _ in frames:
+                size = min(int.from_bytes(self._stream.read(4)), RESPONSE_BYTES_MAX)
+                if not (data := self._stream.read(size)):
+                    raise ConnectionResetError("the broker closed the connection")
+                yield api.decode_response(memoryview(data), 4, version)[0]
 
     def request(self, key: ApiKey, body: Any) -> Any:
-        api = API_BY_KEY[key]
-        frame = pack(">hhih", key, _VERSION, 0, -1) + api.encode_request(body, _VERSION)
-        self._socket.sendall(pack(">i", len(frame)) + frame)
-        with self._socket.makefile("rb") as stream:
-            data = stream.read(min(int.from_bytes(stream.read(4)), RESPONSE_BYTES_MAX))
-        if not data:
-            raise ConnectionResetError("the broker closed the connection")
-        response: Any = api.decode_response(memoryview(data), 4, _VERSION)[0]
+        (response,) = self.pipeline(key, 1, [body])
         if response.error_code:
             raise UnavailableError(f"{key.name} failed with error code {response.error_code}")
         return response
 
     def log_in(self, mechanism: str, user: str, password: str) -> None:
-        if mechanism not in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
-            raise UnavailableError(f"they cannot be requested with SASL {mechanism}")
+        if mechanism not in _MECHANISMS:
+            raise UnsupportedMechanismError(f"they cannot be requested with SASL {mechanism}")
         self.request(ApiKey.SASL_HANDSHAKE, SaslHandshakeRequest(mechanism))
         if mechanism == "PLAIN":
             self._step(f"\0{user}\0{password}")
@@ -88,22 +104,46 @@ def _tls(settings: Mapping[str, Any]) -> ssl.SSLContext:
     return context
 
 
-def log_sizes(settings: Mapping[str, Any], host: str, port: int) -> dict[tuple[str, int], int]:
-    """Return the bytes of each replica on one broker, given librdkafka's properties.
-
-    Blocks. Raises OrderwireError, OSError, ValueError.
-    """
+@contextmanager
+def _connect(settings: Mapping[str, Any], host: str, port: int) -> Iterator[_Connection]:
     protocol = settings.get("security.protocol", "").lower()
     with ExitStack() as stack:
         connected = stack.enter_context(socket.create_connection((host, port), TIMEOUT_S))
         if protocol.endswith("ssl"):
             secured = _tls(settings).wrap_socket(connected, server_hostname=host)
             connected = stack.enter_context(secured)
-        connection = _Connection(connected)
+        connection = _Connection(connected, stack.enter_context(connected.makefile("rb")))
         if protocol.startswith("sasl"):
             mechanism = settings.get("sasl.mechanism") or settings.get("sasl.mechanisms", "GSSAPI")
             login = settings.get("sasl.username", ""), settings.get("sasl.password", "")
             connection.log_in(mechanism, *login)
+        yield connection
+
+
+def committed_offsets(
+    settings: Mapping[str, Any], host: str, port: int, groups: Sequence[str]
+) -> dict[str, dict[tuple[str, int], int]]:
+    """Return the offsets of the groups that this broker serves. Raises as `log_sizes`."""
+    with _connect(settings, host, port) as connection:
+        requests = [OffsetFetchRequest(group, None) for group in groups]
+        responses = connection.pipeline(ApiKey.OFFSET_FETCH, 2, requests)
+        return {
+            group: {
+                (topic.name, each.partition_index): each.committed_offset
+                for topic in response.topics
+                for each in topic.partitions
+            }
+            for group, response in zip(groups, responses, strict=True)
+            if not response.error_code
+        }
+
+
+def log_sizes(settings: Mapping[str, Any], host: str, port: int) -> dict[tuple[str, int], int]:
+    """Return the bytes of each replica on one broker, given librdkafka's properties.
+
+    Blocks. Raises OrderwireError, OSError, ValueError.
+    """
+    with _connect(settings, host, port) as connection:
         response = connection.request(ApiKey.DESCRIBE_LOG_DIRS, DescribeLogDirsRequest(None))
     if not response.results:
         raise UnavailableError("the user lacks the Describe permission on the cluster")
