@@ -43,6 +43,8 @@ SYSTEMS = ("none", "group", "kafka", "jetstream")
 PARTS = ("latency", "users", "backlog", "cost", "spread")
 SIZES = {"100 B": 100, "1 KiB": 1_024}
 PARTITIONS = 200
+WARM_JIT_SHARE = 0.1
+"""Kafka is warm once JIT compilation takes less of its CPU time in every workload."""
 Point = tuple[str, str, int, Workload]
 """Part, row, link speed in Mbit/s or 0, and workload."""
 
@@ -65,20 +67,25 @@ def points(options: argparse.Namespace, *, durable: bool) -> Iterator[Point]:
 
 
 def warm_up(cluster: clusters.Cluster, seconds: int) -> None:
-    """Run each kind of request in turn, so that the JVMs compile all of their paths."""
+    """Run each kind of request in turn, until the JVMs have compiled their paths or time is up."""
     kinds = [
         partial(workloads.cost, 100, "all", False, 1),
         partial(workloads.users, 16),
         partial(workloads.cost, 1_024, "1", False, 1),
+        partial(workloads.cost, 1_024, "1", True, 1),
         partial(workloads.cost, 100, "all", True, 1),
         partial(workloads.latency, False),
     ]
     end = time.monotonic() + seconds
+    shares: list[float] = []
     for work in itertools.cycle(kinds):
-        if time.monotonic() >= end:
+        is_warm = len(shares) >= len(kinds) and max(shares[-len(kinds) :]) < WARM_JIT_SHARE
+        if is_warm or time.monotonic() >= end:
             return
         with cluster.topic(None) as topic:
-            print("warm-up", work(cluster, topic, min(4, seconds)), file=sys.stderr)
+            figures = work(cluster, topic, min(4, seconds))
+        print("warm-up", figures, file=sys.stderr)
+        shares.append(figures.get("jit", 0))
 
 
 def measure_cluster(system: str, options: argparse.Namespace, results: report.Results) -> None:
@@ -90,8 +97,10 @@ def measure_cluster(system: str, options: argparse.Namespace, results: report.Re
             if part not in options.parts or options.rows not in row:
                 continue
             cluster.limit_links(megabits)
-            # Wake-up latency drifts, so the modes take turns and the median turn counts.
-            turns = options.repeats if part == "latency" else 1
+            # Wake-up latency and the cost of new page cache drift, so the modes take turns and the
+            # median turn counts.
+            turns = options.repeats if part == "latency" or row.endswith(", batched") else 1
+            seconds = options.seconds * (2 if part == "users" and megabits else 1) / min(turns, 2)
             found: dict[str | None, list[Figures]] = {}
             modes = [None] if is_kafka else options.modes
             if row == "second":
@@ -99,10 +108,10 @@ def measure_cluster(system: str, options: argparse.Namespace, results: report.Re
             for mode in turns * modes:
                 with cluster.topic(mode, PARTITIONS if part == "spread" else 1) as topic:
                     shrinks = cluster.isr_shrinks()
-                    figures = work(cluster, topic, options.seconds / min(turns, 2))
+                    figures = work(cluster, topic, seconds)
                     figures["isr_shrinks"] = cluster.isr_shrinks() - shrinks
                 found.setdefault(mode, []).append(figures)
-                median = sorted(found[mode], key=lambda each: each.get("p50_ms", 0))
+                median = sorted(found[mode], key=lambda it: it.get("p50_ms") or it.get("cpu_us", 0))
                 key = report.Key(part, row, megabits, mode or system, system == "group")
                 results.save(key, median[len(median) // 2])
 
@@ -132,7 +141,7 @@ def arguments() -> argparse.Namespace:
     add("--producers", nargs="+", type=harness.at_least(1), default=[1, 4, 16, 64], help="of users")
     add("--seconds", type=float, default=2.0, help="measured time per result (default 2)")
     add("--kafka", default="4.1.1", metavar="VERSION", help="from Maven Central (default 4.1.1)")
-    add("--warm-up", type=harness.at_least(0), default=90, metavar="SECONDS", help="of Kafka")
+    add("--warm-up", type=harness.at_least(0), default=420, metavar="SECONDS", help="Kafka's limit")
     add("--results", type=Path, metavar="FILE", help="JSON file that keeps the results")
     add("--chart", type=Path, metavar="FILE", help="draw the users part as SVG or PNG")
     options = parser.parse_args()

@@ -21,14 +21,29 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
+from confluent_kafka import (
+    Consumer,
+    ConsumerGroupTopicPartitions,
+    KafkaException,
+    Producer,
+    TopicPartition,
+)
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 
 GROUP_PARTITIONS = 100
-LIMIT_S = 300
+LIMIT_S = 120
+ROWS = {
+    "listen_s": "Listens after (s)",
+    "served_s": "Serves all data after the first start (s)",
+    "recovery_wait_ms": "Longest wait until then (ms)",
+    "load_wait_ms": "Longest wait under load (ms)",
+    "crash_wait_ms": "Longest wait after a crash under load (ms)",
+    "deletion_wait_ms": "Longest wait during deletions under load (ms)",
+    "isr_exits": "Healthy replicas that left an ISR",
+}
 _API_VERSIONS = struct.pack(">ihhih", 10, 18, 0, 0, -1)
 
 
@@ -92,17 +107,17 @@ def keep_busy(address: str, partitions: int, rate: int) -> None:
         producer.poll(0.01)
 
 
-def watch_isr(address: str, seen: "multiprocessing.Queue[tuple[float, int]]") -> None:
-    """Report the time and the broker whenever a replica has left an ISR."""
+def watch_isr(address: str, seen: "multiprocessing.Queue[tuple[str, int, int]]") -> None:
+    """Report the topic, partition and broker whenever a replica has left an ISR."""
     admin, before = AdminClient(client(address)), dict[tuple[str, int], set[int]]()
     while True:
         with contextlib.suppress(KafkaException):
             for name, topic in admin.list_topics(timeout=5).topics.items():
                 for index, found in topic.partitions.items():
                     for broker in before.get((name, index), set()) - set(found.isrs):
-                        seen.put((time.monotonic(), broker))
+                        seen.put((name, index, broker))
                     before[name, index] = set(found.isrs)
-        time.sleep(0.5)
+        time.sleep(1)
 
 
 def multiply_batch(partition: Path, count: int) -> None:
@@ -128,7 +143,8 @@ class Scenario:
         self.address = ",".join(each.address for each in self.brokers)
         self.admin = AdminClient(client(self.address))
         self._groups = options.offsets // GROUP_PARTITIONS
-        self.listen_s = self.wait_s = 0.0
+        self.listen_s = 0.0
+        self.wait_ms: dict[str, float] = {}
 
     def _start(self, address: str) -> BrokerProcess:
         return BrokerProcess.start(
@@ -151,9 +167,7 @@ class Scenario:
         topics = [NewTopic(name, size, len(self.brokers)) for name, size in sizes.items()]
         results(self.admin.create_topics(topics, request_timeout=LIMIT_S, operation_timeout=60))
         until(self.is_in_sync)
-        producer = Producer(client(self.address, **{"enable.idempotence": False}))
-        producer.produce("large", bytes(100))
-        assert not producer.flush(LIMIT_S)
+        self.append()
         offsets = [TopicPartition("read", index, 0) for index in range(GROUP_PARTITIONS)]
 
         def commit(groups: range) -> bool:
@@ -173,34 +187,44 @@ class Scenario:
                 if segment.stat().st_size < 200:  # not the offsets topic of a standalone broker
                     multiply_batch(segment.parent, self._options.batches)
 
+    def append(self) -> None:
+        """Write one record to the large partition, after which it has a checkpoint."""
+        producer = Producer(client(self.address, **{"enable.idempotence": False}))
+        producer.produce("large", bytes(100))
+        assert not producer.flush(LIMIT_S)
+
     def is_in_sync(self) -> bool:
         """Whether every partition has a leader and all its replicas in the ISR."""
+        time.sleep(1)  # listing all partitions is itself a load
         topics = self.admin.list_topics(timeout=5).topics.values()
         partitions = [each for topic in topics for each in topic.partitions.values()]
         return all(it.leader >= 0 and len(it.isrs) == len(it.replicas) for it in partitions)
 
     def _offset(self, spec: Any) -> int:
+        self.admin.list_topics("large", 5)  # librdkafka caches that a partition has no leader
         return int(results(self.admin.list_offsets({TopicPartition("large", 0): spec}))[0].offset)
 
     def _has_groups(self) -> bool:
-        for group in range(0, self._groups, max(self._groups // 100, 1)):
-            asked = [ConsumerGroupTopicPartitions(f"g{group}")]
-            (found,) = results(self.admin.list_consumer_group_offsets(asked))
-            assert len(found.topic_partitions) == GROUP_PARTITIONS
+        # Not the admin client, which can crash when a coordinator moves during its request.
+        asked = [TopicPartition("read", index) for index in range(GROUP_PARTITIONS)]
+        for group in range(0, self._groups, max(self._groups // 30, 1)):
+            settings = client(self.address, **{"group.id": f"g{group}"})
+            with contextlib.closing(Consumer(settings)) as consumer:
+                assert all(each.offset == 0 for each in consumer.committed(asked, LIMIT_S))
         return True
 
     def wait_served(self) -> None:
         """Wait until all stored data is available."""
         until(lambda: self._offset(OffsetSpec.latest()) >= self._options.batches)
-        until(self._has_groups)
         until(self.is_in_sync)
+        until(self._has_groups)
 
     @contextlib.contextmanager
-    def probing(self) -> Iterator[None]:
+    def probing(self, phase: str) -> Iterator[None]:
         """Measure the running brokers."""
         probes = [Probe(each.address) for each in self.brokers if each.is_running]
         yield
-        self.wait_s = max(self.wait_s, *(each.stop() for each in probes))
+        self.wait_ms[phase] = 1e3 * max(each.stop() for each in probes)
 
     def crash(self) -> int:
         """Kill the leader of the large partition; return its index."""
@@ -223,13 +247,17 @@ class Scenario:
         return leader
 
     def delete(self) -> None:
-        """Delete half of the large partition, search the rest, and delete all offsets."""
+        """Delete half of the large partition, search the rest, and delete the offsets' topic."""
         half = self._options.batches // 2
         until(lambda: results(self.admin.delete_records([TopicPartition("large", 0, half)])))
         until(lambda: self._offset(OffsetSpec.for_timestamp(1)) == half)
         until(lambda: self._offset(OffsetSpec.max_timestamp()) >= half)
         results(self.admin.delete_topics(["read"]))
-        until(lambda: not self.admin.list_consumer_groups().result().valid)
+        for _ in range(LIMIT_S):  # the brokers remove the offsets in equal steps
+            time.sleep(1)
+            if len(self.admin.list_consumer_groups().result().valid) <= 0.9 * self._groups:
+                return
+        raise TimeoutError("the offsets of the deleted topic remain")
 
 
 def measure(replicas: int, options: Any) -> dict[str, float]:
@@ -251,25 +279,26 @@ def measure(replicas: int, options: Any) -> dict[str, float]:
         began = time.monotonic()
         for index in range(replicas):
             scenario.restart(index)
-        run_aside(keep_busy, options.partitions, options.rate)
-        with scenario.probing():
+        with scenario.probing("recovery"):
             scenario.wait_served()
         served_s = time.monotonic() - began
+        scenario.append()
+        run_aside(keep_busy, options.partitions, options.rate)
         run_aside(watch_isr, left := processes.Queue())
-        with scenario.probing():
+        with scenario.probing("load"):
             time.sleep(options.seconds)
-        killed_at, killed = time.monotonic(), scenario.crash()
+        killed = scenario.crash()
         scenario.restart(killed)
-        with scenario.probing():
+        with scenario.probing("crash"):
             scenario.wait_served()
-            back_at = time.monotonic()
+        with scenario.probing("deletion"):
             scenario.delete()
         changes = [left.get() for _ in range(left.qsize())]
-        healthy = sum(broker != killed or not killed_at < at < back_at for at, broker in changes)
+        healthy = len(changes) - len({each for each in changes if each[2] == killed})
     return {
         "listen_s": scenario.listen_s,
         "served_s": served_s,
-        "wait_ms": scenario.wait_s * 1e3,
+        **{f"{phase}_wait_ms": wait_ms for phase, wait_ms in scenario.wait_ms.items()},
         "isr_exits": healthy,
     }
 
@@ -281,7 +310,7 @@ def main() -> None:
     parser.add_argument("--offsets", type=int, default=1_000_000)
     parser.add_argument("--partitions", type=int, default=1_000)
     parser.add_argument("--rate", type=int, default=1_000, help="messages per second in all")
-    parser.add_argument("--seconds", type=float, default=5, help="of steady load")
+    parser.add_argument("--seconds", type=float, default=10, help="of steady load")
     parser.add_argument("--brokers", type=int, nargs="+", choices=(1, 3), default=(1, 3))
     parser.add_argument("--broker-option", action="append", default=[])
     parser.add_argument("--json", action="store_true")
@@ -290,13 +319,10 @@ def main() -> None:
     if options.json:
         print(json.dumps(found))
         return
-    print(
-        "| Brokers | Listens after (s) | Serves all data after (s) | Longest wait (ms) "
-        "| Healthy replicas that left an ISR |\n|--:|--:|--:|--:|--:|"
-    )
-    row = "| {} | {listen_s:.1f} | {served_s:.1f} | {wait_ms:.0f} | {isr_exits} |"
-    for count, figures in found.items():
-        print(row.format(count, **figures))
+    print("| Brokers |", " | ".join(map(str, found)), "|\n|---|" + "--:|" * len(found))
+    for key, label in ROWS.items():
+        digits = 1 if key.endswith("_s") else 0
+        print(f"| {label} |", " | ".join(f"{each[key]:.{digits}f}" for each in found.values()), "|")
 
 
 if __name__ == "__main__":
