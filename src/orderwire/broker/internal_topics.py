@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -32,7 +33,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 
 _READ_BYTES = 256 << 10
-REPLAY_RECORDS = 1_000
+REPLAY_RECORDS = 500
 """A shard is loaded in steps of this many records, with other requests between them."""
 _RECORDS_PER_BATCH_MAX = 10_000
 _BYTES_PER_BATCH = 1 << 20
@@ -409,8 +410,13 @@ class StateShard(ABC):
         safe = partition.high_watermark if partition.replica else partition.log.synced_offset
         if self._snapshot_end is not None and safe >= self._snapshot_end and not self.failed:
             self._snapshot_end = None
-            self._broker.delete_records(partition, self._snapshot_from, now)
+            start = self._snapshot_from
+            self._broker.store_start(partition, start, partial(self._trim, start), now)
         self._write(now)
+
+    def _trim(self, start: int, now: Instant) -> None:
+        if not self.failed and self._broker.has(self.partition):
+            self._broker.delete_records(self.partition, start, now)
 
 
 def _size(record: Record) -> int:
@@ -588,11 +594,15 @@ class StateShards(Generic[S]):
         return soonest
 
     def wake(self, now: Instant) -> None:
-        """Act on every deadline at or before `now`."""
+        """Act on every deadline at or before `now`, and do one step of one replay."""
+        may_replay = True
         for index, shard in list(self._shards.items()):
             if not _leads(shard):
                 self._drop(index)
             elif shard.is_replaying:
+                if not may_replay:
+                    continue
+                may_replay = False
                 try:
                     self._load(shard, now)
                 except (RemoteProtocolError, *UNREADABLE) as error:

@@ -45,6 +45,7 @@ class Partition:
         "log",
         "mode",
         "of",
+        "open_at",
         "readers_turn",
         "replica",
         "sent_bytes",
@@ -78,6 +79,8 @@ class Partition:
         """Parked fetches by the token of their request."""
         self.armed: Instant | None = None
         """For when the replica's next deadline is noted."""
+        self.open_at: set[int] = set()
+        """Brokers whose replica has sent a message over the current connection."""
         self.readers_turn = 0
         """Counts consumers that were sent to in-sync members in turn."""
         self.taken_bytes = 0

@@ -102,6 +102,11 @@ class PartitionOwner(PartitionLookup, Protocol):
     def delete_records(self, partition: Partition, before: int, now: Instant) -> int | Refused:
         """Delete the records below an offset and return the new log start."""
 
+    def store_start(
+        self, partition: Partition, offset: int, then: Callable[[Instant], None], now: Instant
+    ) -> None:
+        """Do the syncs of a later `delete_records` in a thread, and call `then`."""
+
     def damaged(self, partition: Partition, damage: LogDamaged) -> ErrorCode:
         """Report corruption and return the error code for clients."""
 
@@ -138,6 +143,9 @@ class ReplicaHost(PartitionOwner, Protocol):
 
     def advance(self, partition: Partition, end: int) -> None:
         """Raise the high watermark to `end`."""
+
+    def follow_start(self, partition: Partition, now: Instant) -> None:
+        """Apply the log's deferred start offset, with the syncs in a thread."""
 
     def dirty(self, partition: Partition) -> None:
         """Include the partition in the next group commit."""

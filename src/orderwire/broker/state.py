@@ -40,6 +40,8 @@ from orderwire.broker.quotas import Quotas
 from orderwire.broker.replica_manager.flush_gate import FlushGate
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Replicas
+from orderwire.broker.replication.effects import Effects
+from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
@@ -136,6 +138,7 @@ class BrokerState:
         self._told_damage: set[Partition] = set()
         self.parked = ParkedRequests(self)
         self._next_retention = Instant(now + settings.retention_check_ns)
+        self._following_start: set[Partition] = set()
         self._removing: dict[Partition, None] = {}
         """Partitions with files of deleted segments."""
         self._retention_left: deque[Partition] = deque()
@@ -400,9 +403,38 @@ class BrokerState:
         """
         replicas = self.replicas
         leads = replicas is None or replicas.is_original(partition)
-        if not (leads and partition.log.start_offset <= offset <= partition.high_watermark):
+        if leads and partition.log.start_offset <= offset <= partition.high_watermark:
+            self._store_start(partition, offset, then, now)
+        else:
             then(now)
+
+    def follow_start(self, partition: Partition, now: Instant) -> None:
+        """Apply a replica's deferred start offset, with the syncs in a thread."""
+        log, replicas = partition.log, self.replicas
+        if replicas is None or partition in self._following_start or not self.has(partition):
             return
+        start, cuts = min(log.deferred_start or 0, partition.high_watermark), log.cuts
+        log.deferred_start = 0
+
+        def apply(later: Instant) -> None:
+            def delete(replica: Replica) -> Effects:
+                if log.cuts == cuts:  # after a truncation the leader sends its start again
+                    log.delete_records(start, later // NS_PER_MS, replica.high_watermark)
+                    self._start_moved(partition, later)
+                return []
+
+            self._following_start.discard(partition)
+            if self.has(partition) and log.is_usable:
+                replicas.have(partition, delete, later)
+
+        if start > log.start_offset:
+            self._following_start.add(partition)
+            self._store_start(partition, start, apply, now)
+
+    def _store_start(
+        self, partition: Partition, offset: int, then: Callable[[Instant], None], now: Instant
+    ) -> None:
+        replicas = self.replicas
 
         def stored(error: StorageError | None, later: Instant) -> None:
             if replicas is not None:

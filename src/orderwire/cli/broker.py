@@ -340,8 +340,9 @@ def command(
         return 0
 
     # A request needs the interpreter several times, and each time waits for the worker threads.
-    sys.setswitchinterval(0.001)
+    sys.setswitchinterval(0.00025)
     gc.freeze()  # a full collection blocks the event loop; spare it the imported modules
+    gc.set_threshold(2_000, 20, 25)  # and run one only per million new objects
     try:
         with asyncio.Runner(loop_factory=loop_factory(loop)) as runner:
             sys.exit(runner.run(run()))

@@ -186,3 +186,36 @@ def test_a_fetch_verifies_a_bounded_number_of_batches(monkeypatch):
     asked = fetch_request("t", [(index, 0) for index in range(4)], wait_ms=500, min_bytes=10_000)
     found = node.ask(ApiKey.FETCH, 12, asked).responses[0].partitions
     assert [len(each.records) // len(batch()) for each in found] == [3, 3, 0, 0]
+
+
+def test_a_follower_stores_its_leaders_start_in_a_thread():
+    world = World(original=1)
+    threads = world.broker.aside = Threads()
+    log = world.replica.log
+    world.replica.fill(5)
+    world.replica.high_watermark = world.partition.high_watermark = 5
+    for start in (2, 4):
+        log.follow_start(start, NOW_MS)
+        world.tell()
+    assert (log.start_offset, len(threads.jobs)) == (0, 1)
+    for start in (2, 4):
+        job, then = threads.jobs.pop()
+        result = job()
+        assert open_log(world.replica.storage).start_offset == start > log.start_offset
+        then(result, world.now)
+        assert log.start_offset == start
+    assert not threads.jobs
+
+
+def test_a_truncation_cancels_a_followers_deferred_start():
+    world = World(original=1)
+    threads = world.broker.aside = Threads()
+    log = world.replica.log
+    world.replica.fill(5)
+    world.replica.high_watermark = world.partition.high_watermark = 5
+    log.follow_start(4, NOW_MS)
+    world.tell()
+    log.truncate(3, NOW_MS)
+    job, then = threads.jobs.pop()
+    then(job(), world.now)
+    assert log.start_offset == open_log(world.replica.storage).start_offset == 0

@@ -647,6 +647,8 @@ class Groups(World):
             self.replica.log.append(bytearray(records), 3, 0)
         end = self.replica.log.end_offset
         self.tell(Advance(end), Note(Recovered(4, end)))
+        while self.broker.shards.is_replaying:
+            self.wait(0)
 
     def known(self, *groups: str) -> list[int]:
         """Each group's committed offset; −1: there is none."""

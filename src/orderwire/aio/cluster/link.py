@@ -6,6 +6,7 @@ import fcntl
 import socket
 import sys
 import termios
+import time
 from asyncio import BaseTransport, BufferedProtocol, Transport
 from collections.abc import Callable, Hashable
 from typing import cast
@@ -35,6 +36,8 @@ SILENCE_S = 10.0
 """A connection that brings nothing for so long is closed: a broker sends pings more often."""
 DEFER_S = 0.01
 """Longest that a deferred frame waits."""
+TURN_S = 0.01
+"""A link processes frames for this long per event-loop iteration."""
 _JOIN_BYTES_MAX = 128 << 10
 _BUFFER_BYTES_MAX = 10 << 20
 """The receive buffer that a link keeps; it holds a replica's largest usual message."""
@@ -83,6 +86,7 @@ class Link(BufferedProtocol):
         self.deferred: dict[Hashable, Callable[[], bytearray]] = {}
         """Frames that a later one may make unnecessary; the owner removes them then."""
         self._release: asyncio.TimerHandle | None = None
+        self._is_paused = False
         self._why = "closed by the other side"
         self._heard = self._pinged = self._loop.time()
         self._written = 0
@@ -134,11 +138,19 @@ class Link(BufferedProtocol):
             self.close(f"malformed: {error}")
         self._settled()
 
+    def _resume(self) -> None:
+        self._is_paused = False
+        if self._transport is not None and not self._transport.is_closing():
+            self.buffer_updated(0)
+            if not self._is_paused and not self._transport.is_closing():
+                self._transport.resume_reading()
+
     def eof_received(self) -> bool:
         """The peer sends no more: it is over."""
         return False
 
     def _take_frames(self, nbytes: int) -> None:
+        until = time.monotonic() + TURN_S  # uvloop's clock stands still during a callback
         for kind, content in self._buffer.frames(nbytes):
             if self._transport is None:
                 return
@@ -155,6 +167,11 @@ class Link(BufferedProtocol):
                 self._pinged = self._heard
             else:
                 self._received(self, kind, content)
+                if time.monotonic() > until and self._transport is not None:
+                    self._transport.pause_reading()
+                    self._is_paused = True
+                    self._loop.call_soon(self._resume)
+                    return
 
     # -- the owner's calls ------------------------------------------------------------------
 

@@ -56,7 +56,7 @@ TOO_MANY_GROUPS = ErrorCode.POLICY_VIOLATION
 """Refuses a group beyond `groups_max`.  Clients report this code instead of retrying silently."""
 _EMPTY_GRACE_NS = EXPIRY_EVERY_NS // 2
 """Minimum time for which a group without members and offsets stays visible."""
-SWEEP_OFFSETS = 2_000
+SWEEP_OFFSETS = 1_000
 """Work on all groups is done in steps of about this many offsets."""
 _NO_TOPIC = bytes(16)
 _Visit = Callable[[Group, Instant], GroupEffects]

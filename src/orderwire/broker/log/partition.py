@@ -80,6 +80,8 @@ class PartitionLog:
         """Everything before is durable."""
         self.flush_requested = False
         """Makes `must_flush` true until the next `begin_sync`, for files beside the log."""
+        self.deferred_start: int | None = None
+        """From `follow_start`, for the host to apply; 0 if applied, None if the host never defers."""
         self.appended_bytes = 0
         """Written since the log was opened."""
         self.checked_batches = 0
@@ -643,6 +645,13 @@ class PartitionLog:
         if start > self.start_offset or self._segment_of(start) is not self._segments[0]:
             self._advance_start(start, now_ms)
         return self.start_offset
+
+    def follow_start(self, offset: int, now_ms: int) -> None:
+        """Delete committed records that the leader has deleted, unless the host defers that."""
+        if self.deferred_start is None:
+            self.delete_records(offset, now_ms)
+        else:
+            self.deferred_start = offset
 
     def store_start(self, offset: int) -> Callable[[], None]:
         """Return work for any thread, after which `delete_records(offset)` needs no sync."""

@@ -149,11 +149,19 @@ class Questions:
     def delete_records(self, partition: Partition, before: int, done: Told, now: Instant) -> None:
         """As original, forget records; done when every in-sync member that lives has forgotten
         them, too: whoever is elected later does not show them again."""
-        result = self._broker.delete_records(partition, before, now)
-        if isinstance(result, Refused):
-            done(result)
-            return
-        self._spread(_Spreading(partition, result, done, Instant(now + SPREAD_MAX_NS)), now)
+        broker, offset = self._broker, partition.high_watermark if before == -1 else before
+
+        def delete(later: Instant) -> None:
+            result: int | Refused = _NOT_ORIGINAL
+            if broker.has(partition):
+                result = broker.delete_records(partition, offset, later)
+            if isinstance(result, Refused):
+                done(result)
+            else:
+                until = Instant(later + SPREAD_MAX_NS)
+                self._spread(_Spreading(partition, result, done, until), later)
+
+        broker.store_start(partition, offset, delete, now)
 
     def _spread(self, spreading: _Spreading, now: Instant) -> None:
         """Ask who is not known to have it; over the same connection it was told before."""

@@ -28,6 +28,7 @@ from orderwire.broker.replica_manager.lane_ranks import LaneRanks
 from orderwire.broker.replica_manager.lost_replicas import LostReplicas
 from orderwire.broker.replica_manager.maintenance import Upkeep
 from orderwire.broker.replica_manager.metadata_wait import Settling
+from orderwire.broker.replica_manager.peer_progress import PeerProgress
 from orderwire.broker.replica_manager.peer_queries import Questions
 from orderwire.broker.replica_manager.refused_producers import Batch, RefusedProducers
 from orderwire.broker.replica_manager.removed_replicas import RemovedReplicas
@@ -148,6 +149,7 @@ class Replicas:
         """Replicas whose files are damaged, until they are open again."""
         self._suspended = SuspendedReplicas(cluster, self.lost.reopen)
         self._removed = RemovedReplicas(broker, self)
+        self._progress = PeerProgress()
         self._throttle = Throttle(broker, self.me)
         self._making = 0
         """Partitions of topics that are being made."""
@@ -311,6 +313,8 @@ class Replicas:
                         broker.groups_deposed(partition)
         self._depth -= 1
         self._touched[partition] = None
+        if partition.log.deferred_start:
+            self.later(partial(broker.follow_start, partition))
         if self.settling.misses_any:
             self.later(partial(self.settling.look, partition.topic_id, partition.index))
         while self._later and not self._depth:
@@ -374,6 +378,11 @@ class Replicas:
                 due.append(partition)
         for partition in due:
             if partition.replica is not None and self._broker.has(partition):
+                view = partition.replica.view
+                if view is not None and view.original == self.me:
+                    at = self._progress.of(partition, self._connected.intersection(view.isr))
+                    if at is not None:
+                        self.have(partition, methodcaller("congested", at), now)
                 self.have(partition, lambda it: it.wake(now), now)
 
     # -- what the cluster tells -------------------------------------------------------------
@@ -451,6 +460,7 @@ class Replicas:
         if (topic.topic_id, index) in self._removed:
             return
         partition = Partition(topic, index, replica.log, replica, of.mode)
+        partition.log.deferred_start = 0
         self._broker.add(partition)
         if isinstance(effects, LogDamaged):
             self._broker.damaged(partition, effects)
@@ -595,6 +605,7 @@ class Replicas:
         for opening in self._opening.values():
             opening.held = [each for each in opening.held if each[0] != other]
         for partition in self._all():
+            partition.open_at.discard(other)
             if other in partition.of.replicas[partition.index]:
                 self.have(partition, lambda it: it.disconnected(other, now), now)
 
@@ -648,6 +659,7 @@ class Replicas:
     def _take(
         self, partition: Partition, source: BrokerId, message: msgspec.Struct, now: Instant
     ) -> None:
+        self._progress.received(partition, source, message, now)
         space = self._broker.space
         part = message.part if type(message) is LaneRelay else message
         records = getattr(part, "records", None) or getattr(part, "data", None)

@@ -91,7 +91,7 @@ class Office:
 
     def congested(self, now: Instant) -> None:
         """Record that messages between the replicas are queued behind data.  [R5]"""
-        self._congested_until = Instant(now + self.retry_ns)
+        self._congested_until = max(self._congested_until, Instant(now + self.retry_ns))
 
     def postponed(self, due: Instant) -> Instant:
         """Return when a connected member that was expected by `due` counts as late."""

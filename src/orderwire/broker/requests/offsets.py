@@ -236,15 +236,15 @@ def _deletion(
             cluster.ask(original, Question.DELETE_RECORDS, topic, index, before, told)
 
         return begin
+    if (replicas := broker.replicas) is not None:
+        delete_replicated = replicas.questions.delete_records
+        return lambda done: delete_replicated(partition, before, lambda it: done(noted(it)), now)
     offset = partition.high_watermark if before == -1 else before
 
     def delete(done: Done, later: Instant) -> None:
-        if not broker.has(partition):
-            done(Refusal(broker.missing(name, index), ""))
-        elif broker.replicas is None:
+        if broker.has(partition):
             done(noted(broker.delete_records(partition, offset, later)))
         else:
-            questions = broker.replicas.questions
-            questions.delete_records(partition, offset, lambda result: done(noted(result)), later)
+            done(Refusal(broker.missing(name, index), ""))
 
     return lambda done: broker.store_start(partition, offset, partial(delete, done), now)

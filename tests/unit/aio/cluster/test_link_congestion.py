@@ -9,13 +9,13 @@ from orderwire.aio.cluster.frames import VERSION, FrameKind, Hello, hello_frame,
 from orderwire.aio.cluster.link import Link
 
 
-async def connect(reports):
+async def connect(reports, received=lambda *_: None):
     hello = Hello(VERSION, "c", 1, "i", 1, 2)
     greeted = asyncio.Event()
     link = Link(
         hello=hello,
         greeted=lambda *_: greeted.set(),
-        received=lambda *_: None,
+        received=received,
         settled=lambda: None,
         ended=lambda *_: None,
         congested=reports.append,
@@ -72,3 +72,27 @@ def test_receiving_without_pings(kind, congested):
         return bool(reports)
 
     assert asyncio.run(work()) is congested
+
+
+def test_a_backlog_of_frames_is_processed_in_order_between_other_callbacks(monkeypatch):
+    monkeypatch.setattr("orderwire.aio.cluster.link.TURN_S", -1)
+    count = 300
+
+    async def work():
+        loop, events, done = asyncio.get_running_loop(), [], asyncio.Event()
+
+        def received(_link, _kind, content):
+            events.append(int(bytes(content)))
+            loop.call_soon(done.set if events[-1] == count - 1 else lambda: events.append(None))
+
+        link, peer = await connect([], received)
+        with peer:
+            frames = [plain_frame(FrameKind.LANES, b"%2000d" % each) for each in range(count)]
+            await loop.sock_sendall(peer, b"".join(frames))
+            await asyncio.wait_for(done.wait(), 30)
+            link.close("done")
+        return events
+
+    events = asyncio.run(work())
+    assert events[::2] == list(range(count))
+    assert events[1::2] == [None] * (count - 1)

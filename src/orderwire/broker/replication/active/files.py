@@ -231,8 +231,7 @@ class ReplicaFiles:
     def follow_start(self, log_start: int, now: Instant) -> None:
         """The original's log begins there now."""
         if log_start > self.log.start_offset:
-            before = min(log_start, self.committed)
-            self.log.delete_records(before, now // NS_PER_MS, self.committed)
+            self.log.follow_start(min(log_start, self.committed), now // NS_PER_MS)
 
     # Orphans.
 

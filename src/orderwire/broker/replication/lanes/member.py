@@ -199,8 +199,7 @@ class LaneMember:
         effects = self._replica.advance(min(committed, last.end_offset))
         if log_start > store.log.start_offset:
             start = min(log_start, self._replica.high_watermark)
-            done = store.log.delete_records(start, now // NS_PER_MS)
-            assert not isinstance(done, Refused), done
+            store.log.follow_start(start, now // NS_PER_MS)
         return effects
 
     # Done.

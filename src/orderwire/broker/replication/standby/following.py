@@ -134,8 +134,7 @@ class Following:
             own.kept.settle()
         effects = own.advance(min(message.high_watermark, log.end_offset), now)
         if message.log_start > log.start_offset:
-            start = min(message.log_start, own.high_watermark)
-            log.delete_records(start, now // NS_PER_MS, own.high_watermark)
+            log.follow_start(min(message.log_start, own.high_watermark), now // NS_PER_MS)
         if not message.records:
             return effects
         if own.flush is Flush.MESSAGE:
