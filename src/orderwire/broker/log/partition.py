@@ -81,7 +81,7 @@ class PartitionLog:
         self.flush_requested = False
         """Makes `must_flush` true until the next `begin_sync`, for files beside the log."""
         self.deferred_start: int | None = None
-        """From `follow_start`, for the host to apply; 0 if applied, None if the host never defers."""
+        """From `follow_start`, until the host applies it; None if the host never defers."""
         self.appended_bytes = 0
         """Written since the log was opened."""
         self.checked_batches = 0
