@@ -38,6 +38,7 @@ DEFER_S = 0.01
 """Longest that a deferred frame waits."""
 TURN_S = 0.01
 """A link processes frames for this long per event-loop iteration."""
+_STANDING_BYTES = 8 << 10
 _JOIN_BYTES_MAX = 128 << 10
 _BUFFER_BYTES_MAX = 10 << 20
 """The receive buffer that a link keeps; it holds a replica's largest usual message."""
@@ -50,7 +51,7 @@ class Link(BufferedProtocol):
     follows the peer's hello and may refuse it by RemoteProtocolError; `received(link, kind,
     content)` each later frame, its content only lent; `settled()` each read; `ended(link, why)` the
     end, once. `congested(link)` is called at each ping while frames are queued for longer than
-    `PING_S` although data moves.
+    `PING_S` although data moves, and `saturated(link)` if a queue was there at the last ping too.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class Link(BufferedProtocol):
         ended: Callable[["Link", str], None],
         opened: Callable[["Link"], None] = lambda link: None,
         congested: Callable[["Link"], None] = lambda link: None,
+        saturated: Callable[["Link"], None] = lambda link: None,
     ) -> None:
         """`hello` is said at once by who dials; who is called answers with `greet`."""
         self.hello: Hello | None = None
@@ -78,6 +80,7 @@ class Link(BufferedProtocol):
         self._settled = settled
         self._ended = ended
         self._congested = congested
+        self._saturated = saturated
         self._loop = asyncio.get_running_loop()
         self._transport: Transport | None = None
         self._buffer = FrameBuffer(HEADER, HELLO_BYTES_MAX, preallocate_bytes_max=_BUFFER_BYTES_MAX)
@@ -241,11 +244,15 @@ class Link(BufferedProtocol):
         if self._loop.time() - self._heard > SILENCE_S:
             self.close(f"nothing has come for {SILENCE_S:g} s")
             return
+        queued_before = self._written_before - self._delivered_before
         is_congested = self._is_congested(self._transport)
+        queued = self._written_before - self._delivered_before
         self._write(plain_frame(FrameKind.PING))
         self._timer = self._loop.call_later(PING_S, self._look)
         if is_congested:
             self._congested(self)
+        if min(queued, queued_before) >= _STANDING_BYTES:
+            self._saturated(self)
 
     def _is_congested(self, transport: Transport) -> bool:
         """Whether either direction is slow. A peer that has stopped reading does not count."""

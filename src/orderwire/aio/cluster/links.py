@@ -80,6 +80,7 @@ class ClusterLinks:
         settled: Callable[[], None],
         status: Callable[[], bytes],
         congested: Callable[[BrokerId], None] = lambda broker: None,
+        saturated: Callable[[BrokerId], None] = lambda broker: None,
     ) -> None:
         self.malformed: Counter[str] = Counter()
         """Links ended as a peer's fault, by its address."""
@@ -101,6 +102,7 @@ class ClusterLinks:
         self._settled = settled
         self._status = status
         self._congested = congested
+        self._saturated = saturated
         self._peers: dict[BrokerId, Peer] = {}
         self._links: dict[BrokerId, Link] = {}
         self._strangers: set[Link] = set()
@@ -264,6 +266,7 @@ class ClusterLinks:
             settled=self._settled,
             ended=self._ended,
             congested=self._report_congestion,
+            saturated=self._report_saturation,
         )
 
     def _may_enter(self, host: str) -> bool:
@@ -343,6 +346,10 @@ class ClusterLinks:
             for each in list(self._links.values()):
                 each.send(plain_frame(FrameKind.PING, b"\1"))
             self._congested(BrokerId(link.hello.source))
+
+    def _report_saturation(self, link: Link) -> None:
+        if link.hello is not None and self._links.get(BrokerId(link.hello.source)) is link:
+            self._saturated(BrokerId(link.hello.source))
 
     def _drop(self, broker: BrokerId, why: str) -> None:
         """End a link, and tell at once."""

@@ -208,6 +208,9 @@ class ClusterHost:
             congested=lambda other: self._turn(
                 lambda replicas, now: replicas.congested(other, now)
             ),
+            saturated=lambda other: self._turn(
+                lambda replicas, now: replicas.saturated(other, now)
+            ),
         )
 
     async def start(

@@ -615,6 +615,12 @@ class Replicas:
             if other in partition.of.replicas[partition.index]:
                 self.have(partition, lambda it: it.congested(now), now)
 
+    def saturated(self, other: BrokerId, now: Instant) -> None:
+        """The link to another broker has a standing queue."""
+        for partition in self._all():
+            if isinstance(partition.replica, ActiveActiveLanes) and other in partition.replica.isr:
+                partition.replica.sender.saturated(now)
+
     def process_ended(self, other: BrokerId, now: Instant) -> None:
         """Its process is known to have ended: who waits for it can go on."""
         for partition in self._all():

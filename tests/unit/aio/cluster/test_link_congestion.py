@@ -5,6 +5,7 @@ import socket
 
 import pytest
 
+from orderwire.aio.cluster import link as link_module
 from orderwire.aio.cluster.frames import VERSION, FrameKind, Hello, hello_frame, plain_frame
 from orderwire.aio.cluster.link import Link
 
@@ -57,6 +58,21 @@ def test_sending(size, read, congested):
     assert asyncio.run(work()) is congested
 
 
+def test_a_link_is_saturated_while_it_has_a_queue_at_consecutive_pings(monkeypatch):
+    async def work():
+        reports = []
+        link, peer = await connect([])
+        link._saturated = lambda _: reports.append(step)
+        with peer:
+            for step, queued in enumerate([20_000, 0, 20_000, 30_000, 20_000, 100]):  # noqa: B007
+                monkeypatch.setattr(link_module, "_queued_bytes", lambda _, queued=queued: queued)
+                link._look()
+            link.close("done")
+        return reports
+
+    assert asyncio.run(work()) == [3, 4]
+
+
 @pytest.mark.parametrize(("kind", "congested"), [(FrameKind.LANES, True), (FrameKind.PING, False)])
 def test_receiving_without_pings(kind, congested):
     async def work():
@@ -75,7 +91,7 @@ def test_receiving_without_pings(kind, congested):
 
 
 def test_a_backlog_of_frames_is_processed_in_order_between_other_callbacks(monkeypatch):
-    monkeypatch.setattr("orderwire.aio.cluster.link.TURN_S", -1)
+    monkeypatch.setattr(link_module, "TURN_S", -1)
     count = 300
 
     async def work():

@@ -1,8 +1,11 @@
 """Sends a replica's own lane to the other members.  [R10, S004:4.3]
 
 The unordered bytes in flight are limited to what the links carry in a quarter of the round timeout,
-because cuts and Done messages queue behind them. A lane that carries most of the traffic would
-saturate its owner's link with one copy per member, so it is relayed from member to member instead.
+because cuts and Done messages queue behind them. On a saturated link each cut releases only a part
+of that window: a lane that sent it all at once would leave the link idle until the next cut.
+
+A lane that carries most of the traffic would saturate its owner's link with one copy per member, so
+it is relayed from member to member instead.
 """
 
 from orderwire.broker.log import BesideDamaged
@@ -14,10 +17,13 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import Instant
 
 PUSH_BYTES = 64 << 10
-"""So much of a lane is sent at once; less waits until what was sent before is ordered."""
+"""More unordered bytes than this are a backlog."""
+GATHER_BYTES = 12 << 10
+"""Fewer unsent bytes wait until the earlier ones are ordered, and then share one message."""
 WINDOW_BYTES_MIN = 256 << 10
 _HORIZON_DIVISOR = 4
-_PARTS_PER_WINDOW = 8
+_CREDITS_PER_WINDOW = 8
+_PARTS_PER_WINDOW = 16
 """A member relays one part while it receives the next."""
 _BUSY_PERCENT = 90
 """A lane is relayed once its direct copies would be this share of the partition's traffic."""
@@ -34,6 +40,8 @@ class LaneSender:
         self._pushed: dict[BrokerId, int] = {}
         self._released = 0
         """The end of the last part that was sent to any member."""
+        self._credit_from = 0
+        """The same at the last cut."""
         self._relayed = 0
         """The end of the last part that was relayed."""
         self._direct_until = Instant(0)
@@ -44,11 +52,14 @@ class LaneSender:
         self._recent: dict[int, int] = {}
         """Recently ordered bytes by lane."""
         self._ordered_at = Instant(0)
+        self._round_trip: tuple[tuple[BrokerId, ...], int] = (), 0
+        """An ISR, and the shortest time between two of its cuts."""
+        self._saturated_until = Instant(0)
 
     def restart(self) -> None:
         """Send everything that is not ordered again."""
         self._pushed.clear()
-        self._released = self._relayed = 0
+        self._released = self._credit_from = self._relayed = 0
 
     def connected(self, member: BrokerId) -> None:
         """Forget what was sent over an earlier connection."""
@@ -67,6 +78,10 @@ class LaneSender:
             timeout = self._replica.settings.round_timeout_ns
             self._direct_until = Instant(now + _DIRECT_TIMEOUTS * timeout)
 
+    def saturated(self, now: Instant) -> None:
+        """Note that a link to a member has a standing queue."""
+        self._saturated_until = Instant(now + 2 * self._replica.settings.round_timeout_ns)
+
     def ordered(self, slices: tuple[LaneSlice, ...], now: Instant) -> None:
         """Update the moving averages of the traffic with a cut."""
         settings = self._replica.settings
@@ -74,18 +89,37 @@ class LaneSender:
             size = piece.end - piece.start
             if size <= settings.pending_bytes_max:  # not a jump to a new ISR membership
                 self._recent[piece.broker] = self._recent.get(piece.broker, 0) + size
-        horizon = max(settings.round_timeout_ns // _HORIZON_DIVISOR, 1)
-        span = horizon + max(now - self._ordered_at, 0)
+        horizon, interval = self._horizon, max(now - self._ordered_at, 0)
+        isr, shortest = self._round_trip
+        is_same = isr == self._replica.isr
+        self._round_trip = self._replica.isr, min(shortest, interval) if is_same else horizon
+        span = horizon + interval
         self._recent = {lane: size * horizon // span for lane, size in self._recent.items()}
         self._ordered_at = now
+        self._credit_from = self._released
 
     @property
     def _own_bytes(self) -> int:
         return self._recent.get(self._replica.me, 0)
 
     @property
+    def _horizon(self) -> int:
+        return max(self._replica.settings.round_timeout_ns // _HORIZON_DIVISOR, 1)
+
+    @property
     def _window(self) -> int:
         return min(max(self._own_bytes, WINDOW_BYTES_MIN), self._replica.settings.message_bytes_max)
+
+    def _credit(self, now: Instant) -> int:
+        """Return the new bytes per cut: at least two round trips' worth, so that they can grow.
+
+        Rounds that are slow for another reason than the links, such as a disk, need the window.
+        """
+        window = self._window
+        if now >= self._saturated_until:
+            return window
+        needed = 2 * window * self._round_trip[1] // self._horizon
+        return min(max(window // _CREDITS_PER_WINDOW, needed), window)
 
     def orderable(self) -> int:
         """Return how far the leader may order its own lane: as far as it has been sent."""
@@ -100,7 +134,7 @@ class LaneSender:
     def taken(self, size: int, now: Instant) -> Effects:
         """Send new bytes of the lane, unless they are few and can wait for the next cut."""
         self._gathered += size
-        if self._gathering and self._gathered < PUSH_BYTES:
+        if self._gathering and self._gathered < GATHER_BYTES:
             return []
         return self.push(now)
 
@@ -124,7 +158,7 @@ class LaneSender:
             unsent = lane.pending_bytes(at)
             if not unsent:
                 continue
-            if not everything and unsent < PUSH_BYTES and lane.pending_bytes(ordered) > unsent:
+            if not everything and unsent < GATHER_BYTES and lane.pending_bytes(ordered) > unsent:
                 self._gathering = True
                 continue
             at = self._send(members, at, ordered, effects, now)
@@ -136,11 +170,17 @@ class LaneSender:
         self, members: list[BrokerId], at: int, ordered: int, effects: Effects, now: Instant
     ) -> int:
         lane, window = self._store.lane, self._window
-        held_back = max(lane.pending_bytes(ordered) - window, 0)
         route = self._route(members, now)
-        while lane.pending_bytes(at) > held_back:
+        credit = self._credit(now) * max(len(route), 1)  # a relay adds a hop to every round
+        held_back = max(
+            lane.pending_bytes(ordered) - window,
+            lane.pending_bytes(max(self._credit_from, ordered)) - credit,
+            0,
+        )
+        part_max = window // _PARTS_PER_WINDOW if route else window
+        while (allowed := lane.pending_bytes(at) - held_back) > 0:
             try:
-                start, data = self._part(at, window // _PARTS_PER_WINDOW if route else window)
+                start, data = self._part(at, min(allowed, part_max))
             except BesideDamaged:
                 if at >= ordered:
                     raise

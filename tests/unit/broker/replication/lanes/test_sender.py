@@ -92,6 +92,38 @@ def test_a_large_request_that_was_placed_in_a_lost_cut_gets_its_new_offset():
     assert side.texts(1)[5:] == side.texts(2)[5:] == ["y" * SIZE]
 
 
+@pytest.mark.parametrize(
+    ("saturated", "round_trip_ms", "share"),
+    [(False, 1, 1), (True, 1, 1 / 8), (True, 125, 1 / 2), (True, 400, 1)],
+)
+def test_a_cut_releases_a_part_of_the_window_on_a_saturated_link(saturated, round_trip_ms, share):
+    side = Side()
+    side.settle()
+    for _ in range(3):
+        side.settle(round_trip_ms * NS_PER_MS)
+        side.produce(0, batch("x"))
+        side.settle()
+    side.told.clear()
+    side.held = {(1, 0)}
+    if saturated:
+        side.replicas[1].sender.saturated(side.now)
+    for _ in range(20):
+        side.produce(1, batch("x" * 16_500))
+    side.settle()
+    parts = {each.start: len(each.data) for each in said(side, LaneData)}
+    assert 0 <= sum(parts.values()) - share * sender.WINDOW_BYTES_MIN < 16_600
+
+
+def test_a_request_of_medium_size_does_not_wait_for_the_previous_cut():
+    side = busy([1])
+    side.held = {(1, 0)}
+    owner = side.replicas[1]
+    for size, is_sent in [(10, True), (10, False), (sender.GATHER_BYTES, True)]:
+        side.produce(1, batch("x" * size))
+        side.settle()
+        assert (owner.sender._released == owner.store.lane.end) is is_sent
+
+
 def test_only_a_large_round_delays_the_next():
     side = busy([0])
     for count, waits in [(1, False), (BULK_RECORDS, False), (1, True), (1, False)]:
@@ -155,6 +187,8 @@ def test_relays_and_small_windows_keep_the_invariants_under_faults(seeds, monkey
         ActiveActiveLanes, "_relay", lambda *call: relayed.append(1) or relay(*call)
     )
     monkeypatch.setattr(sender, "PUSH_BYTES", 1)
+    monkeypatch.setattr(sender, "GATHER_BYTES", 1)
+    monkeypatch.setattr(sender.LaneSender, "_credit", lambda _, now: 25 if now % 2 else 200)
     monkeypatch.setattr(sender, "WINDOW_BYTES_MIN", 200)
     monkeypatch.setattr(sender, "_DIRECT_TIMEOUTS", 1)
     for seed in seeds:
