@@ -2,7 +2,7 @@
 
 Each broker gets distinct 16-byte keys with 50-byte values in batches of 10,000, and one repeated
 key. The topic then becomes compacted. The run ends when the repeated key's first value is gone.
-Kafka compacts two topics, the second with a warmed JVM.
+The median of three topics counts. Kafka first compacts another one, to warm its JVM.
 """
 
 import argparse
@@ -135,6 +135,12 @@ def compact(address: str, pid: int, topic: str, keys: int) -> tuple[float, int]:
     return cpu_s, max(sizes)
 
 
+def report(name: str, address: str, pid: int, keys: int) -> None:
+    """Print the median of three runs."""
+    cpu_s, size = sorted(compact(address, pid, f"measured-{run}", keys) for run in range(3))[1]
+    print(f"| {name} | {keys:,} | {cpu_s:.2f} | {size >> 20:,} |", flush=True)
+
+
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -147,16 +153,11 @@ def main() -> None:
             tempfile.TemporaryDirectory() as folder,
             BrokerProcess.start(Path(folder, "data"), "--cleaner-interval-ms=200") as broker,
         ):
-            cpu_s, size = compact(broker.address, broker.pid, "measured", keys)
-        print(f"| Orderwire | {keys:,} | {cpu_s:.2f} | {size >> 20:,} |", flush=True)
+            report("Orderwire", broker.address, broker.pid, keys)
     if options.kafka:
         with tempfile.TemporaryDirectory() as folder, kafka(Path(folder), options.kafka) as node:
-            keys = options.keys[0]
-            for topic, label in (("first", "first run"), ("measured", "warmed")):
-                cpu_s, size = compact(*node, topic, keys)
-                print(
-                    f"| Kafka {options.kafka}, {label} | {keys:,} | {cpu_s:.2f} | {size >> 20:,} |"
-                )
+            compact(*node, "warm-up", options.keys[0])
+            report(f"Kafka {options.kafka}", *node, options.keys[0])
 
 
 if __name__ == "__main__":

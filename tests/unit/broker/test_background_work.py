@@ -2,7 +2,7 @@
 
 import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
-from broker_harness.nodes import START, Node, fetch_request
+from broker_harness.nodes import START, Node, decode, fetch_request
 from broker_harness.replicated_world import World, produce, produced
 
 from orderwire.broker.consumer_groups import group_model as model
@@ -12,9 +12,10 @@ from orderwire.broker.log import partition as partition_module
 from orderwire.broker.log.segment import INDEX, LOG, Segment
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replication.effects import Answer
-from orderwire.broker.requests import fetch
+from orderwire.broker.requests import fetch, groups
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.generated.list_groups import ListGroupsRequest
 from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
 
 
@@ -80,6 +81,18 @@ def test_a_group_waits_until_its_offsets_are_checked_against_the_recovered_log(r
     node.advance(0)
     records = node.broker.coordinator("of-slow").groups.records_of("of-slow")
     assert [it.committed.offset for it in records if isinstance(it, model.OffsetRecord)] == [1]
+
+
+def test_a_long_list_of_groups_is_built_in_a_thread(recovering, monkeypatch):
+    node, threads = recovering
+    threads.finish(node)
+    monkeypatch.setattr(groups, "LISTED_ON_LOOP_MAX", 1)
+    token, _ = node.send(ApiKey.LIST_GROUPS, 5, ListGroupsRequest())
+    assert token not in node.late
+    threads.finish(node)
+    node.collect()
+    listed = decode(ApiKey.LIST_GROUPS, 5, node.late[token]).groups
+    assert {each.group_id for each in listed} == {"of-slow", "of-quick"}
 
 
 def test_a_deleted_topics_files_outlive_their_recovery(recovering):

@@ -3,7 +3,10 @@ from libc.stdint cimport int64_t
 
 cdef int64_t _RECORD_BYTES_MIN, _FIELDS, _END, _KEY_AT, _KEY_SIZE, _DELTA, _TIME_DELTA, _VALUE_SIZE
 cdef int64_t _LOW_31, _LOW_32, _LOW_63, _OFFSETS_MAX, _WORK_PER_YIELD
-cdef object _unpack_digest, _yield_interpreter
+cdef object _yield_interpreter
+
+@cython.locals(value=int64_t, at=Py_ssize_t)
+cdef int64_t _integer(bytes data, Py_ssize_t start, Py_ssize_t end) except? -1
 
 @cython.final
 cdef class Records:
@@ -38,6 +41,7 @@ cdef class OffsetMap:
     @cython.locals(at=Py_ssize_t, bit=int64_t)
     cdef bint _is_superseded(self, Records records, Py_ssize_t row, int64_t offset) except -1
 
+    @cython.locals(digest=bytes)
     cdef Py_ssize_t _find(self, bytes key) except -1
 
     @cython.locals(at=Py_ssize_t, entry=int64_t)

@@ -8,7 +8,6 @@ from array import array
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2s
-from struct import Struct
 from threading import Event
 
 from orderwire.kernel.errors import RemoteProtocolError
@@ -20,7 +19,6 @@ _RECORD_BYTES_MIN = 7
 _FIELDS = 6
 _END, _KEY_AT, _KEY_SIZE, _DELTA, _TIME_DELTA, _VALUE_SIZE = range(_FIELDS)
 _LOW_31, _LOW_32, _LOW_63 = (1 << 31) - 1, (1 << 32) - 1, (1 << 63) - 1
-_unpack_digest = Struct("<qq16x").unpack
 _WORK_PER_YIELD = 128
 _yield_interpreter = Event().is_set
 """Compiled loops keep the interpreter lock. Any interpreted call offers it to the event loop."""
@@ -163,8 +161,9 @@ class OffsetMap:
         self._work += 1
         if self._work % _WORK_PER_YIELD == 0:
             _yield_interpreter()
-        self._hash, self._tag = _unpack_digest(blake2s(key).digest())
-        self._tag &= _LOW_31
+        digest = blake2s(key).digest()
+        self._hash = _integer(digest, 0, 8)
+        self._tag = _integer(digest, 8, 12) & _LOW_31
         return self._probe()
 
     def _probe(self) -> int:
@@ -192,6 +191,14 @@ class OffsetMap:
             if slot % _WORK_PER_YIELD == 0:
                 _yield_interpreter()
         self._old = self._slots  # frees the smaller table
+
+
+def _integer(data: bytes, start: int, end: int) -> int:
+    """Return signed big-endian bytes as a number, without allocations if compiled."""
+    value = (data[start] ^ 0x80) - 0x80
+    for at in range(start + 1, end):
+        value = value * 256 + data[at]
+    return value
 
 
 def _zeros(size: int) -> mmap.mmap:

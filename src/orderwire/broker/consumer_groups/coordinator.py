@@ -7,6 +7,7 @@ A core: time is an argument, what must be on disk before a request is answered i
 import heapq
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import lru_cache
 from random import Random
 
 import msgspec
@@ -60,6 +61,12 @@ SWEEP_OFFSETS = 1_000
 """Work on all groups is done in steps of about this many offsets."""
 _NO_TOPIC = bytes(16)
 _Visit = Callable[[Group, Instant], GroupEffects]
+
+
+@lru_cache(maxsize=1 << 16)
+def _shared(topic: str, partition: int) -> tuple[str, int]:
+    """Return one key for all groups, which saves memory and work for the garbage collector."""
+    return topic, partition
 
 
 class MemberDescription(msgspec.Struct, frozen=True, kw_only=True):
@@ -290,7 +297,7 @@ class GroupCoordinator:
                 continue
             errors[topic, partition] = ErrorCode.NONE
             if producer is None:
-                group.offsets[topic, partition] = committed
+                group.offsets[_shared(topic, partition)] = committed
                 effects.append(Persist(OffsetRecord(group_id, topic, partition, committed)))
                 effects += self._pending.drop(group_id, [(topic, partition)])
             else:
@@ -649,7 +656,7 @@ class GroupCoordinator:
                 return
             case OffsetRecord(group_id, topic, partition, committed):
                 group = self._group(group_id, now)
-                group.offsets[topic, partition] = committed
+                group.offsets[_shared(topic, partition)] = committed
                 self.lacks_topic_ids |= not committed.topic_id
                 return  # the group's deadline is unchanged
             case OffsetDeleted(group_id, topic, partition):
@@ -690,6 +697,11 @@ class GroupCoordinator:
         """Yield records that rebuild everything: the snapshot."""
         for group_id in self.ids():
             yield from self.records_of(group_id)
+
+    @property
+    def group_count(self) -> int:
+        """The number of groups."""
+        return len(self._groups)
 
     def ids(self) -> list[str]:
         """Every group that is known, after the empty id if producers are known."""

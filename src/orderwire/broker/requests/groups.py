@@ -462,6 +462,10 @@ def _description(
     return at.groups.describe(group_id)
 
 
+LISTED_ON_LOOP_MAX = 1_000
+"""A longer list of groups is built in a worker thread."""
+
+
 def list_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """List all groups, or those of some states and types."""
     if broker.shards.is_loading:
@@ -470,15 +474,25 @@ def list_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | 
     states = {each.lower() for each in request.body.states_filter}
     types = {each.lower() for each in request.body.types_filter}
     sees_all = may_cluster(broker, request, Operation.DESCRIBE)
-    listed = [
-        ListedGroup(one.group_id, one.protocol_type, one.state, one.group_type)
-        for at in broker.coordinators()
-        for one in at.groups.summaries()
-        if (not states or one.state.lower() in states)
-        and (not types or one.group_type in types)
-        and (sees_all or may_group(broker, request, Operation.DESCRIBE, one.group_id))
-    ]
-    return reply(request, ListGroupsResponse(groups=listed))
+    coordinators = [at.groups for at in broker.coordinators()]
+    few = sum(each.group_count for each in coordinators) <= LISTED_ON_LOOP_MAX
+
+    def respond() -> Reply:
+        listed = [
+            ListedGroup(one.group_id, one.protocol_type, one.state, one.group_type)
+            for groups in coordinators
+            for one in groups.summaries(ordered=few)
+            if (not states or one.state.lower() in states)
+            and (not types or one.group_type in types)
+            and (sees_all or may_group(broker, request, Operation.DESCRIBE, one.group_id))
+        ]
+        return reply(request, ListGroupsResponse(groups=listed))
+
+    if few or not sees_all:  # ACLs are checked only on the event loop
+        return respond()
+    broker.parked.expect(request)
+    broker.aside(respond, lambda done, _: broker.parked.answer(request.token, done), now)
+    return Outcome.PARKED
 
 
 def delete_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
