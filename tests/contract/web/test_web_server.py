@@ -1,7 +1,9 @@
 """`orderwire web` over HTTP: its guards, and what it reads from a real broker."""
 
+import socket
 import ssl
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from certificates import Authority
@@ -12,7 +14,15 @@ from view_cluster import until
 from web_harness.console import Api, console
 
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
+from orderwire.broker.wire.generated.offset_fetch import (
+    OffsetFetchResponse,
+    OffsetFetchResponsePartition,
+    OffsetFetchResponseTopic,
+)
 from orderwire.cli.main import main
+from orderwire.web.direct_requests import committed_offsets
 from orderwire.web.guard import FAILURES_MAX
 
 pytestmark = pytest.mark.network
@@ -134,6 +144,23 @@ def test_binary_huge_and_null_payloads(api):
     assert text["value"]["text"] == "x" + "é" * 8_191  # cut inside a character
     _, headers, body = api.request("api/messages/value", topic="t", partition=1, at=0)
     assert (body, headers["Content-Disposition"]) == (HUGE, "attachment")
+
+
+def test_offsets_are_requested_in_a_pipeline_and_refused_groups_are_left_out():
+    def serve(peer):
+        with peer, peer.makefile("rb") as requests:
+            while frame := requests.read(int.from_bytes(requests.read(4))):
+                number = int(api.decode_request(memoryview(frame), 10, 2)[0].group_id)
+                topics = [OffsetFetchResponseTopic("t", [OffsetFetchResponsePartition(0, number)])]
+                error = ErrorCode.NOT_COORDINATOR if number % 2 else ErrorCode.NONE
+                body = bytes(4) + api.encode_response(OffsetFetchResponse(0, topics, error), 2)
+                peer.sendall(len(body).to_bytes(4) + body)
+
+    api = API_BY_KEY[ApiKey.OFFSET_FETCH]
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: serve(server.accept()[0]))
+        found = committed_offsets({}, *server.getsockname(), [str(each) for each in range(120)])
+    assert found == {str(each): {("t", 0): each} for each in range(0, 120, 2)}
 
 
 @pytest.mark.extended
