@@ -603,6 +603,7 @@ class StateShards(Generic[S]):
                 if not may_replay:
                     continue
                 may_replay = False
+                self._shards[index] = self._shards.pop(index)  # the replays take turns
                 try:
                     self._load(shard, now)
                 except (RemoteProtocolError, *UNREADABLE) as error:

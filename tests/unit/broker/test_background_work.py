@@ -83,10 +83,10 @@ def test_a_group_waits_until_its_offsets_are_checked_against_the_recovered_log(r
     assert [it.committed.offset for it in records if isinstance(it, model.OffsetRecord)] == [1]
 
 
-def test_a_long_list_of_groups_is_built_in_a_thread(recovering, monkeypatch):
+def test_a_long_list_of_groups_is_built_in_steps(recovering, monkeypatch):
     node, threads = recovering
     threads.finish(node)
-    monkeypatch.setattr(groups, "LISTED_ON_LOOP_MAX", 1)
+    monkeypatch.setattr(groups, "LISTED_PER_STEP", 1)
     token, _ = node.send(ApiKey.LIST_GROUPS, 5, ListGroupsRequest())
     assert token not in node.late
     threads.finish(node)

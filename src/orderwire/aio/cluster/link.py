@@ -170,7 +170,7 @@ class Link(BufferedProtocol):
                 self._pinged = self._heard
             else:
                 self._received(self, kind, content)
-                if time.monotonic() > until and self._transport is not None:
+                if time.monotonic() > until and not self._transport.is_closing():
                     self._transport.pause_reading()
                     self._is_paused = True
                     self._loop.call_soon(self._resume)

@@ -1,6 +1,7 @@
 """Consumer groups on the wire: membership, offsets, administration."""
 
 from collections.abc import Callable, Iterable, Mapping
+from itertools import chain, islice
 from typing import Any, TypeAlias
 
 import msgspec
@@ -462,8 +463,7 @@ def _description(
     return at.groups.describe(group_id)
 
 
-LISTED_ON_LOOP_MAX = 1_000
-"""A longer list of groups is built in a worker thread."""
+LISTED_PER_STEP = 1_000
 
 
 def list_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
@@ -475,23 +475,36 @@ def list_groups(broker: BrokerState, request: Request, now: Instant) -> Reply | 
     types = {each.lower() for each in request.body.types_filter}
     sees_all = may_cluster(broker, request, Operation.DESCRIBE)
     coordinators = [at.groups for at in broker.coordinators()]
-    few = sum(each.group_count for each in coordinators) <= LISTED_ON_LOOP_MAX
+    few = sum(each.group_count for each in coordinators) <= LISTED_PER_STEP
+    summaries = chain.from_iterable(each.summaries(ordered=few) for each in coordinators)
+    listed: list[ListedGroup] = []
 
-    def respond() -> Reply:
-        listed = [
+    def add_some() -> bool:
+        some = list(islice(summaries, LISTED_PER_STEP))
+        listed.extend(
             ListedGroup(one.group_id, one.protocol_type, one.state, one.group_type)
-            for groups in coordinators
-            for one in groups.summaries(ordered=few)
+            for one in some
             if (not states or one.state.lower() in states)
             and (not types or one.group_type in types)
             and (sees_all or may_group(broker, request, Operation.DESCRIBE, one.group_id))
-        ]
+        )
+        return bool(some)
+
+    def respond() -> Reply:
         return reply(request, ListGroupsResponse(groups=listed))
 
-    if few or not sees_all:  # ACLs are checked only on the event loop
+    def step(done: Reply | None, later: Instant) -> None:
+        """Read the groups on the event loop, and encode the response in a thread."""
+        if done is not None:
+            broker.parked.answer(request.token, done)
+        elif request.token in broker.parked:
+            broker.aside((lambda: None) if add_some() else respond, step, later)
+
+    if few:
+        add_some()
         return respond()
     broker.parked.expect(request)
-    broker.aside(respond, lambda done, _: broker.parked.answer(request.token, done), now)
+    step(None, now)
     return Outcome.PARKED
 
 
