@@ -61,6 +61,8 @@ class DiscoveryTransport:
 
     Messages to one address arrive in order and at most once, urgent ones maybe earlier.  When
     `unreachable(address)` is told, what was posted there before and has not arrived may be gone.
+    BYE is not acknowledged, so a sender is not notified if a connection breaks after both have sent
+    it while messages are still in flight.
     """
 
     def __init__(

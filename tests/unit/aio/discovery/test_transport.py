@@ -329,7 +329,9 @@ def test_whatever_breaks_nothing_is_doubled_and_every_loss_is_told(seed: int) ->
             links = [each for each in sender.transport._links.values() if each.chosen]
             fate = chance.random()
             if streams and fate < 0.1:
-                chance.choice(streams).abort()
+                stream = chance.choice(streams)
+                if not stream.said_bye:  # the documented limit: BYE is not acknowledged
+                    stream.abort()
             elif links and fate < 0.2:
                 link = chance.choice(links)
                 assert link.chosen is not None
