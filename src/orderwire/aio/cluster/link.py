@@ -82,6 +82,9 @@ class Link(BufferedProtocol):
         self._congested = congested
         self._saturated = saturated
         self._loop = asyncio.get_running_loop()
+        # uvloop's clock stands still during a callback. A simulated loop must keep its own.
+        is_standard = isinstance(self._loop, asyncio.BaseEventLoop)
+        self._now = self._loop.time if is_standard else time.monotonic
         self._transport: Transport | None = None
         self._buffer = FrameBuffer(HEADER, HELLO_BYTES_MAX, preallocate_bytes_max=_BUFFER_BYTES_MAX)
         self._out: list[bytes | bytearray] = []
@@ -153,7 +156,7 @@ class Link(BufferedProtocol):
         return False
 
     def _take_frames(self, nbytes: int) -> None:
-        until = time.monotonic() + TURN_S  # uvloop's clock stands still during a callback
+        until = self._now() + TURN_S
         for kind, content in self._buffer.frames(nbytes):
             if self._transport is None:
                 return
@@ -170,7 +173,7 @@ class Link(BufferedProtocol):
                 self._pinged = self._heard
             else:
                 self._received(self, kind, content)
-                if time.monotonic() > until and not self._transport.is_closing():
+                if self._now() > until and not self._transport.is_closing():
                     self._transport.pause_reading()
                     self._is_paused = True
                     self._loop.call_soon(self._resume)
