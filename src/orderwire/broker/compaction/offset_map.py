@@ -179,8 +179,8 @@ class OffsetMap:
         largest = self._keys_max * 4 // 3 + 2
         self._capacity = largest if 2 * capacity > largest else capacity
         memory = _zeros(16 * self._capacity)
-        with suppress(AttributeError, OSError):  # random access is faster with Linux's huge pages
-            memory.madvise(mmap.MADV_HUGEPAGE)
+        with suppress(OSError):  # random access is faster with Linux's huge pages
+            memory.madvise(getattr(mmap, "MADV_HUGEPAGE", mmap.MADV_NORMAL))
         self._slots = memoryview(memory).cast("q")
         for slot in range(old_capacity):
             entry = self._old[2 * slot + 1]
