@@ -34,7 +34,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 
 GROUP_PARTITIONS = 100
-LIMIT_S = 120
+LIMIT_S = 300
 ROWS = {
     "listen_s": "Listens after (s)",
     "served_s": "Serves all data after the first start (s)",
