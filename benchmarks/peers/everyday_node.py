@@ -7,6 +7,7 @@ A subscriber prints `ready` once it listens. The result is a line that starts wi
 import asyncio
 import itertools
 import json
+import os
 import statistics
 import sys
 import time
@@ -46,6 +47,7 @@ CASES = {
     "plain-1k": Case("`Unordered`, 1 KiB", "zmq", **KIB),
     "causal-64": Case("`DeltaCausal`", "zenoh"),
     "causal-1k": Case("`DeltaCausal`, 1 KiB", "zenoh", **KIB),
+    "causal-2k5": Case("`DeltaCausal`, 2.5 kB", "zenoh", 100_000, size=2_500),
     "causal-16k": Case("`DeltaCausal`, 16 KiB", "zenoh", 20_000, size=16_384),
     "frames-6m": Case("`DeltaCausal`, 6 MB", "zenoh", 100, size=6_000_000),
     "iterate": Case("`async for`", "zenoh", pull=True),
@@ -54,6 +56,9 @@ CASES = {
     "keyed": Case("With a key and a header", "zenoh", 200_000, keyed=True),
     "blocking": Case("Blocking API, callback", "zenoh", 200_000, blocking=True),
     "blocking-take": Case("Blocking API, `take`", "zenoh", 200_000, blocking=True, pull=True),
+    "blocking-take-4k": Case(
+        "Blocking API, `take`, 4 KiB", "zenoh", 60_000, size=4_096, blocking=True, pull=True
+    ),
     "eight-64": Case("Each of eight subscribers", "zenoh", 100_000, subscribers=8),
     "eight-1k": Case("Each of eight, 1 KiB", "zenoh", 40_000, size=1024, subscribers=8),
     "alternating": Case(
@@ -332,6 +337,7 @@ def kafka_log(case):
 def main():
     system, role, name, count, keys = sys.argv[1:]
     case = replace(CASES[name], count=int(count))
+    os.environ["ORDERWIRE_LOCAL_LINK"] = "0"  # the two hosts share a kernel
     if case.peer == "kafka":
         asyncio.run(ours_log(case)) if system == "ours" else kafka_log(case)
     elif system == "ours" and case.peer == "plain":

@@ -18,6 +18,7 @@ BUILD_TIMEOUT_S = 600
 MODULES = {
     "dds": "cyclonedds",
     "zenoh": "zenoh",
+    "iceoryx2": "iceoryx2",
     "zmq": "zmq",
     "nats": "nats",
     "pysyncobj": "pysyncobj",

@@ -57,6 +57,15 @@ def test_everyday_cases_that_need_no_other_library_complete() -> None:
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("network")
+def test_a_robot_case_completes_without_peers() -> None:
+    row = run("robot.py scan --quick --peers")["scan"]
+    assert 0 < row["ours"]["p50_us"] <= row["ours"]["p99_us"]
+    assert row["ours"]["cpu_us"] > 0
+    assert row["ratios"] == {}
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("network")
 def test_hosts_have_no_route_out_and_are_deleted(testbed: ModuleType) -> None:
     with testbed.testbed(1) as bed:
         routes = json.loads(bed.start(0, "ip", "-j", "route").expect("["))
