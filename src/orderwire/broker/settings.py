@@ -16,6 +16,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """The broker's number in the cluster."""
     rack: str | None = None
     """Its failure domain. The replicas of a new partition are spread over racks."""
+    one_replica_per_rack: bool = False
+    """Leave a partition short of replicas rather than put two of them in one rack."""
     flush: Flush = Flush.GROUP
     """When produce requests and offset commits are answered."""
     topics: TopicSettings = TopicSettings()

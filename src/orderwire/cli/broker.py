@@ -84,6 +84,11 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
     help="Rack or availability zone. The replicas of a new partition are spread over racks.",
 )
 @click.option(
+    "--one-replica-per-rack",
+    is_flag=True,
+    help="While a rack is down, create partitions with fewer replicas instead of two in one rack.",
+)
+@click.option(
     "--flush",
     default=Flush.GROUP.value,
     show_default=True,
@@ -232,6 +237,7 @@ def command(
     listener: tuple[Settings, ...] = (),
     rack: str | None = None,
     deployment_ports: str = "",
+    one_replica_per_rack: bool = False,
     **member: Any,
 ) -> None:
     """Run a Kafka-protocol broker.
@@ -274,6 +280,7 @@ def command(
     settings = BrokerSettings(
         node_id=node_id,
         rack=rack,
+        one_replica_per_rack=one_replica_per_rack,
         flush=Flush(flush),
         scrub_bytes_per_s=scrub_bytes_per_s,
         cleaner_interval_ns=cleaner_interval_ms * 1_000_000,

@@ -27,3 +27,15 @@ def next_replica(
     used = Counter(racks.get(member) for member in members)
     free = (broker for broker in candidates if broker not in members)
     return min(free, key=lambda broker: used[racks.get(broker)])
+
+
+def free_brokers(
+    alive: Sequence[BrokerId], members: Sequence[BrokerId], racks: Racks, *, one_per_rack: bool
+) -> list[BrokerId]:
+    """Return the live brokers that may get a further replica of a partition."""
+    if not one_per_rack:
+        return [broker for broker in alive if broker not in members]
+    if not racks.keys() >= set(members):  # the rack of a broker that is down is unknown
+        return []
+    used = {racks[member] for member in members}
+    return [broker for broker in alive if racks.get(broker) not in used]

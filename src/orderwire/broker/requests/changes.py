@@ -151,23 +151,26 @@ def with_replicas(
                 return Refusal(ErrorCode.INVALID_REPLICA_ASSIGNMENT, message)
         chosen = tuple(tuple(BrokerId(one) for one in members) for members in assigned)
         return msgspec.structs.replace(topic, replicas=topic.replicas + chosen)
+    racks = {one.broker_id: one.rack for one in broker.replicas.cluster.brokers()}
+    available, what = len(alive), "brokers"
+    if broker.settings.one_replica_per_rack:
+        available, what = len({racks[one] for one in alive}), "racks"
     if replication == -1:
         wanted = topic.replication or broker.settings.replication
         topic = msgspec.structs.replace(topic, replication=wanted)
-        replication = min(wanted, len(alive))
+        replication = min(wanted, available)
         minimum = _replicas_needed(broker, topic)
         if replication < minimum and (sets_minimum or not _is_single_member(broker)):
             message = (
-                f"topic {topic.name!r} needs {minimum} live brokers for min.insync.replicas, and"
-                f" the cluster has {len(alive)}; start more brokers or lower min.insync.replicas"
+                f"topic {topic.name!r} needs {minimum} live {what} for min.insync.replicas, and"
+                f" the cluster has {available}; start more brokers or lower min.insync.replicas"
             )
             return Refusal(ErrorCode.INVALID_REPLICATION_FACTOR, message)
-    if not 1 <= replication <= len(alive):
-        message = f"replication factor {replication}; expected 1 to {len(alive)} (live brokers)"
+    if not 1 <= replication <= available:
+        message = f"replication factor {replication}; expected 1 to {available} (live {what})"
         return Refusal(ErrorCode.INVALID_REPLICATION_FACTOR, message)
     turn = crc32(topic.name.encode()) % len(alive)
     first = len(topic.replicas)
-    racks = {one.broker_id: one.rack for one in broker.replicas.cluster.brokers()}
     ring = alive[turn:] + alive[:turn]
     spread = placed(ring, topic.partitions - first, replication, first, racks)
     return msgspec.structs.replace(topic, replicas=topic.replicas + spread)
