@@ -61,7 +61,9 @@ class Environment:
     def run(self, *command, status=0, **more):
         hidden = ("PYTHONPATH", "VIRTUAL_ENV", "UV_COMPILE_BYTECODE", "ORDERWIRE_INTERPRETED")
         env = {name: value for name, value in os.environ.items() if name not in hidden} | more
-        done = subprocess.run(command, cwd=self.folder, env=env, capture_output=True, text=True)
+        done = subprocess.run(
+            command, cwd=self.folder, env=env, input="", capture_output=True, text=True
+        )
         assert done.returncode == status, done.stderr
         return done.stderr if status else done.stdout
 
@@ -140,6 +142,7 @@ def test_a_missing_extra_is_named_and_suffices(tmp_path, wheels):
     venv = Environment(tmp_path, wheel)
     for extra, command in {"spark": "ingest", "broker": "broker", "web": "web"}.items():
         assert f"orderwire-core[{extra}]" in venv.orderwire(command, status=1)
+        assert "Usage:" in venv.orderwire(command, "--help")
     assert "[spark]" in venv.python("-c", "from orderwire.pipeline import Lake", status=1)
     persistent = "a.writer(ow.Topic('t', ow.Fifo(), durability=ow.Persistent()))"
     assert "[persistent]" in venv.python(
@@ -147,10 +150,10 @@ def test_a_missing_extra_is_named_and_suffices(tmp_path, wheels):
     )
     uses = {
         "metrics": ("-c", JOIN.format("http='127.0.0.1:0'", "pass")),
-        "tls": ("-m", "orderwire", "certs", "--help"),
+        "tls": ("-m", "orderwire", "certs", "keys", "ana"),
         "trace": ("-c", JOIN.format("trace=ow.Trace(run='r', path='traces')", "pass")),
-        "broker": ("-m", "orderwire", "broker", "--help"),
-        "web": ("-m", "orderwire", "web", "--help"),
+        "broker": ("-m", "orderwire", "up", "--listen=127.0.0.1:0", "--end-with-input"),
+        "web": ("-m", "orderwire", "web", "--listen=127.0.0.1:0", "--end-with-input"),
     }
     for extra, use in uses.items():
         assert f"orderwire-core[{extra}]" in venv.python(*use, status=1)

@@ -11,7 +11,6 @@ from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.monitoring.families import Family, Source, counter, gauge
 from orderwire.aio.net.addresses import looked_up, split_address
-from orderwire.broker.log.descriptors import raise_limit
 from orderwire.cli.bootstrap_leases import KeptServer, leases_path, read_leases
 from orderwire.cli.bootstrap_state import Keeper, must_recover, runtime_path
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
@@ -22,6 +21,7 @@ from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stop
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import ID_SPACE_MAX, BootstrapSettings
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.open_files import raise_limit
 
 DEFAULT_ADDRESS = "127.0.0.1:7400"
 

@@ -2,6 +2,7 @@
 
 import importlib
 from collections.abc import Mapping
+from itertools import takewhile
 
 import click
 
@@ -57,11 +58,13 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
     "Testing": ("participant", "chaos", "sim", "vectors", "lab"),
 }
 EXTRA_OF: Mapping[str, str] = {
-    **dict.fromkeys(("broker", "topic"), "broker"),
-    **dict.fromkeys((*GROUPS["Analytics"], "chaos", "demo", "lab", "up", "zookeeper"), "spark"),
+    **dict.fromkeys(("broker", "topic", "up"), "broker"),
+    **dict.fromkeys((*GROUPS["Analytics"], "chaos", "demo", "lab", "zookeeper"), "spark"),
     "web": "web",
 }
 """The extra that a command needs as a whole. ZooKeeper runs from PySpark's jars."""
+_WORDS = "orderwire.words"
+"""Key in `Context.meta` of the command's name and its arguments before `--`."""
 
 
 def module_of(command: str) -> str:
@@ -89,6 +92,12 @@ class _LazyGroup(click.Group):
         require_local_paths(command)
         return command
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        ctx.meta[_WORDS] = list(takewhile(lambda word: word != "--", args))
+        return super().resolve_command(ctx, args)
+
     def invoke(self, ctx: click.Context) -> object:
         try:
             return super().invoke(ctx)
@@ -99,7 +108,13 @@ class _LazyGroup(click.Group):
             message = advice(error, EXTRA_OF.get(self.loading))
             if message is None:
                 raise
-            raise click.ClickException(message) from None
+            if "--help" not in ctx.meta[_WORDS]:
+                raise click.ClickException(message) from None
+        from orderwire.cli.options.bare_help import help_without_extras
+
+        click.echo(help_without_extras(ctx, ctx.meta[_WORDS]))
+        click.echo(f"\nThis command cannot run yet: {message}", err=True)
+        raise click.exceptions.Exit
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))

@@ -5,7 +5,6 @@ segments does not depend on RLIMIT_NOFILE. The state is per process, as that lim
 """
 
 import os
-import resource
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
@@ -14,8 +13,9 @@ from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 
-_LIMIT_MAX = 1 << 20
-_MACOS_OPEN_MAX = 10_240
+from orderwire.kernel.open_files import limit
+from orderwire.kernel.open_files import raise_limit as raise_limit
+
 _OTHER_USES = 48
 """The event loop, listeners, links between brokers, ZooKeeper, temporary files and the spares."""
 _SPARES = 4
@@ -77,22 +77,6 @@ def hold_if_large(path: Path) -> Descriptor | None:
                 _closer = thread
             return Descriptor(os.open(path, os.O_RDONLY))
     return None
-
-
-def limit() -> int:
-    """Return the number of descriptors that this process may open."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return _LIMIT_MAX if soft == resource.RLIM_INFINITY else soft
-
-
-def raise_limit() -> None:
-    """Raise the soft limit to the hard limit, as far as the system allows."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    highest = _LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, _LIMIT_MAX)
-    for wanted in (highest, min(highest, _MACOS_OPEN_MAX)):
-        if wanted > limit():
-            with suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _for_files() -> int:
