@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from orderwire.aio.cluster.health import summary, unhealthy
+from orderwire.aio.cluster.health import bad_disks, summary, unhealthy
 from orderwire.aio.cluster.status import STATUS_WAIT_S, ask_status, find_brokers
 from orderwire.aio.launch.broker import BrokerDidNotStart
 from orderwire.aio.launch.cluster import REPLICAS_MAX, ClusterProcess
@@ -265,7 +265,7 @@ def _tell(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> No
     "--check",
     is_flag=True,
     help="Print only the summary, and exit with status 1 if a partition is under-replicated or "
-    "offline.",
+    "offline, or a broker's disk is full or hung.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print each broker's status as JSON.")
 def status(
@@ -299,7 +299,7 @@ def status(
                     connecting = asyncio.open_connection(*split_address(address))
                     (await asyncio.wait_for(connecting, STATUS_WAIT_S))[1].close()
                 if as_json:
-                    emit_json({"brokers": []} | unhealthy([], topic))
+                    emit_json({"brokers": [], "bad_disks": {}} | unhealthy([], topic))
                 return EXIT_GOOD
             if not is_bindable(split_address(address)[0]):
                 raise click.UsageError(f"run this command on the host of {address}")
@@ -320,12 +320,15 @@ def status(
             else:
                 told.append(answer)
         found = unhealthy(told, _keep(told, topic))
+        disks = bad_disks(told)
         if as_json:
-            emit_json({"brokers": told} | found)
+            emit_json({"brokers": told, "bad_disks": disks} | found)
         elif told:
             for line in (*(() if check else lines(told)), summary(found)):
                 emit(line)
-        failed = len(told) < len(addresses) or (check and any(found.values()))
+            for number, state in disks.items():
+                emit(f"broker {number}: the disk is {state}")
+        failed = len(told) < len(addresses) or (check and any((*found.values(), disks)))
         return EXIT_FAILED if failed else EXIT_GOOD
 
     run_until_stopped(work)

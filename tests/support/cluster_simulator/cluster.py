@@ -201,6 +201,7 @@ class Cluster(logging.Handler):
             "orderwire.aio.cluster.link.Link.__hash__": lambda link: loop.serial(link),
             "orderwire.aio.server.connection.Connection.__hash__": lambda one: loop.serial(one),
             "orderwire.aio.server.connection.Outbox": Outbox,
+            "orderwire.aio.server.server.DiskWatch.start": lambda _: None,
             "orderwire.aio.server.server.BrokerFiles": _Files,
             "orderwire.aio.server.server.GroupClock": lambda: clock,
             "orderwire.aio.server.server.SystemRandom": lambda *_: rng,

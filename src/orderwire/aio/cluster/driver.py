@@ -14,6 +14,7 @@ from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.security import STARTUP_TIMEOUT_NS, ClusterSecurity
 from orderwire.aio.cluster.session import KeptSession
 from orderwire.aio.cluster.zookeeper import ClusterZookeeper
+from orderwire.aio.cluster.zookeeper_partition import Depose
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
 from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.zookeeper.access import ZookeeperAccess
@@ -25,10 +26,12 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replication.effects import (
     ChangeIsr,
     Effect,
     Elect,
+    Evict,
     Lock,
     Lose,
     Replace,
@@ -107,9 +110,8 @@ class ZookeeperDriver:
             name: join_address(*await routable(address, servers, f"advertise of --listener {name}"))
             for name, address in (listeners or {}).items()
         }
-        broker = BrokerData(
-            *client, join_address(*internal), self._incarnation, named, FEATURE_LEVEL, rack
-        )
+        own = join_address(*internal), self._incarnation
+        broker = BrokerData(*client, *own, named, FEATURE_LEVEL, rack, DiskState.OK.value)
         self._zookeeper = ClusterZookeeper(
             self._ensemble,
             self._me,
@@ -197,6 +199,15 @@ class ZookeeperDriver:
                     ", ".join(sorted(missing)),
                 )
         return peers
+
+    def disks(self) -> Mapping[BrokerId, str | None]:
+        """The disk state of every registered broker."""
+        return {broker: data.disk for broker, data in self._known().items()}
+
+    def publish_disk(self, state: DiskState) -> None:
+        """Report our disk's state to the other brokers; needs no event loop."""
+        if self._zookeeper is not None:
+            self._zookeeper.publish_disk(state.value)
 
     def _known(self) -> Mapping[BrokerId, BrokerData]:
         return {} if self._zookeeper is None else self._zookeeper.brokers
@@ -317,6 +328,9 @@ class ZookeeperDriver:
                     () if view is None else view.isr,
                 )
                 self._zookeeper.carry_out(topic, index, effect)
+            case Evict(leader):
+                if (data := self._known().get(leader)) is not None:
+                    self._zookeeper.carry_out(topic, index, Depose(leader, data.incarnation))
             case Elect() | Resign() | ChangeIsr() | Switch() | Lose() | Lock() | Unlock():
                 self._zookeeper.carry_out(topic, index, effect)
             case _:

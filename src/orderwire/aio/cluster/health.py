@@ -37,6 +37,12 @@ def unhealthy(reports: list[dict[str, Any]], topics: tuple[str, ...]) -> dict[st
     }
 
 
+def bad_disks(reports: list[dict[str, Any]]) -> dict[str, str]:
+    """Return "full" or "hung" by broker id. A hung broker may be reported by the others only."""
+    found = {key: state for one in reports for key, state in one.get("bad_disks", {}).items()}
+    return dict(sorted(found.items(), key=lambda item: int(item[0])))
+
+
 def summary(found: dict[str, list[str]]) -> str:
     """Describe the result of `unhealthy` in one line."""
     parts = []

@@ -43,6 +43,7 @@ from orderwire.broker.replication.view import PartitionView
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S = 1.0
+_LEADER_SAVE_S = 6.0
 _REMOVAL_DELAY_S = 1.0
 """Removed users and ACLs are saved late, in case the whole tree is being deleted znode by znode."""
 
@@ -262,7 +263,9 @@ class LocalMetadata:
             self._changed()
             states[index], changed_at[index] = state, self._changes
         if view.original == self.record.node_id and changed_at.get(index, 0) > self._attempted:
-            await self.save(client)
+            with contextlib.suppress(TimeoutError):  # A leader whose disk hangs must still resign.
+                async with asyncio.timeout(_LEADER_SAVE_S):
+                    await self.save(client)
 
     def _changed(self) -> None:
         self._changes += 1

@@ -18,7 +18,7 @@ import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Any, Protocol, Self
 
 import msgspec
 
@@ -192,6 +192,9 @@ class ClusterZookeeper:
         self._upkeep: list[asyncio.Task[None]] = []
         self._hung_up_ns = 0
         self._in_doubt = False
+        self._registered_in: int | None = None
+        self._published: tuple[tuple[int, str], Any] | None = None
+        """The session and disk state of the last `publish_disk`, and its result."""
         self.marks = LazyMarks(self.scope)
         """What is written lazily."""
         self._metadata = metadata
@@ -322,6 +325,21 @@ class ClusterZookeeper:
             if view is not None and view.original == broker and self.me in view.isr:
                 self.carry_out(partition.topic, partition.index, Depose(broker, incarnation))
 
+    def publish_disk(self, state: str) -> None:
+        """Put the disk's state in our registration. Call it periodically, from one thread."""
+        session = self._registered_in
+        if session is None:
+            return
+        if self._published is None:
+            if state == self.broker.disk:
+                return
+        elif self._published[0] == (session, state) and self._published[1].exception is None:
+            return
+        data = encode(msgspec.structs.replace(self.broker, disk=state))
+        result = self.client.set_from_thread(broker_path(self.me), data, session)
+        if result is not None:
+            self._published = (session, state), result
+
     async def take_producer_ids(self, count: int) -> int:
         """Reserve so many producer ids that nobody ever had; return the first.
 
@@ -408,6 +426,7 @@ class ClusterZookeeper:
         self.scope.trouble = None
         self.sessions += 1
         key = self.client.session_key
+        self._registered_in = None if key is None else key[0]
         if self._keep is not None and key is not None:
             self._keep(key)
         for worker in (*self._folders(), *self._every_partition()):

@@ -30,6 +30,8 @@ class Source(msgspec.Struct, frozen=True):
     """The reasons why it should get no traffic."""
     unhealthy: Probe[str] = tuple
     """The reasons why it should be restarted."""
+    blocked: Callable[[], tuple[str, Sequence[Family]] | None] = lambda: None
+    """Runs in another thread. If the loop is known to be blocked: why, and the metrics left."""
 
 
 def gauge(name: str, help: str, values: Values) -> Family:

@@ -92,7 +92,9 @@ class Monitor:
             else:
                 return HTTPStatus.NOT_FOUND, _TEXT, b"use /metrics, /healthz or /readyz\n"
         except TimeoutError:
-            problems = [f"the event loop did not respond within {LOOP_TIMEOUT_S:g} s"]
+            blocked = self._blocked()
+            late = f"the event loop did not respond within {LOOP_TIMEOUT_S:g} s"
+            problems = [late if blocked is None else blocked[0]]
         status = HTTPStatus.SERVICE_UNAVAILABLE if problems else HTTPStatus.OK
         return status, _TEXT, "".join(f"{line}\n" for line in problems or ["ok"]).encode()
 
@@ -110,8 +112,17 @@ class Monitor:
             files.refresh()
         return found
 
+    def _blocked(self) -> tuple[str, Sequence[Family]] | None:
+        return None if self._attached is None else self._attached[1].blocked()
+
     def _families(self) -> list[Family]:
-        ready = not (self._ask(lambda source: source.unhealthy) or self._unready())
+        try:
+            ready = not (self._ask(lambda source: source.unhealthy) or self._unready())
+            own = self._ask(lambda source: source.metrics)
+        except TimeoutError:
+            if (blocked := self._blocked()) is None:
+                raise
+            ready, own = False, blocked[1]
         remaining = {
             str(path): end - time.time()
             for files in self._certificates()
@@ -121,7 +132,7 @@ class Monitor:
             self._build,
             gauge("certificate_remaining_seconds", "Time until expiry.", by("file", remaining)),
             gauge("ready", "Whether /readyz succeeds.", ready),
-            *self._ask(lambda source: source.metrics),
+            *own,
             *(
                 Family(
                     metric.name,
@@ -138,6 +149,8 @@ class Monitor:
         if self._attached is None or not self._attached[0].is_running():
             return ()
         loop, source = self._attached
+        if source.blocked() is not None:
+            raise TimeoutError
 
         async def run() -> Sequence[_T]:
             result = choose(source)()

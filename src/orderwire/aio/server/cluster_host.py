@@ -30,6 +30,7 @@ from orderwire.broker.metadata.cluster import Told as Answered
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.node import Broker
+from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replica_manager.replicas import mode_of
 from orderwire.broker.replication.effects import (
     Committed,
@@ -257,6 +258,15 @@ class ClusterHost:
         if self._history is not None:
             self._history.close()
 
+    def publish_disk(self, state: DiskState) -> None:
+        """Report our disk's state, if the driver can. Called from the thread that watches it."""
+        if hasattr(self.driver, "publish_disk"):
+            self.driver.publish_disk(state)
+
+    def disk_changed(self, state: DiskState) -> None:
+        """Our disk has another state."""
+        self._turn(lambda replicas, now: replicas.own_disk_changed(state, now))
+
     def flush(self) -> None:
         """Send what replicas told each other in this turn."""
         self.links.flush()
@@ -349,6 +359,11 @@ class ClusterHost:
 
     def _requested(self, source: BrokerId, message: Ask | Told) -> None:
         """Another broker asks, or answers; `settled` of its link follows."""
+        if isinstance(message, Ask) and message.question is Question.OFFLINE:
+            place = message.topic_id, message.index
+            self._work(lambda replicas, now: replicas.peer_closed(*place, source, now))
+            self.links.ask(source, FrameKind.TOLD, Told(message.number, 0, ErrorCode.NONE, ""))
+            return
         if isinstance(message, Told):
             waiting = self._asked.pop(message.number, None)
             if waiting is not None:
@@ -475,6 +490,8 @@ class ClusterHost:
         self.links.know(peers)
         if peers and self._server is not None:
             self._broker.replicas.has_seen_peers = True
+        disks = getattr(self.driver, "disks", dict)()
+        self._turn(lambda replicas, now: replicas.disks_changed(disks, now))
         self._turn(lambda replicas, now: replicas.upkeep.look_soon(now))
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
@@ -582,6 +599,7 @@ class ClusterHost:
             "scrub": broker.scrub.status(),
             "partitions": partitions,
             "offline": list(offline_partitions(broker)),
+            "bad_disks": self._broker.replicas.disks.bad(),
         }
 
     def status_bytes(self) -> bytes:

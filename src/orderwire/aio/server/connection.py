@@ -162,6 +162,7 @@ class Connection(BufferedProtocol):
         self._draining = False
         """The broker is stopping: what was taken is answered, nothing more is."""
         self._transport: Transport | None = None
+        self.descriptor = -1
         self._outbox: Outbox | TlsOutbox | None = None
         self.client = Client("", "", 0)
         self.opened = Instant(0)
@@ -196,14 +197,16 @@ class Connection(BufferedProtocol):
             self._transport.abort()
             return
         loop = self._server.loop
+        self.descriptor = self._transport.get_extra_info("socket").fileno()
         if self._transport.get_extra_info("ssl_object") is not None:
             self._outbox = TlsOutbox(
                 loop, self._transport, sent=self._sent, broken=self._send_failed
             )
         else:
-            descriptor = self._transport.get_extra_info("socket").fileno()
             try:
-                self._outbox = Outbox(loop, descriptor, sent=self._sent, broken=self._send_failed)
+                self._outbox = Outbox(
+                    loop, self.descriptor, sent=self._sent, broken=self._send_failed
+                )
             except OSError as error:  # a burst of connections took the last descriptor
                 self._server.dismiss(self)
                 why = f"{error.strerror}; raise the hard limit (ulimit -Hn, LimitNOFILE)"

@@ -10,12 +10,14 @@ from pathlib import Path
 from msgspec.structs import asdict
 
 from orderwire.aio.monitoring.families import Family, Labels, by, counter, gauge
+from orderwire.aio.server.disk_watch import HUNG_S, SLOW_S
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.health import lagging_replicas, live_brokers, offline_partitions
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.partitions import Partition
+from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
 
@@ -55,6 +57,10 @@ class BrokerMetrics:
     def unready(self) -> list[str]:
         """Return the reasons why this broker should get no traffic."""
         broker, reasons = self._broker, []
+        if self._server.disk.state == DiskState.HUNG:
+            reasons.append(self._hung())
+        if broker.opening:
+            reasons.append(f"{len(broker.opening)} logs are still being opened")
         if broker.space is not None and broker.space.full is not None:
             reasons.append(broker.space.full.message)
         if (replicas := broker.replicas) is not None:
@@ -65,6 +71,29 @@ class BrokerMetrics:
                     reasons.append(f"{lagging} replicas are catching up")
                 self._caught_up = not lagging
         return reasons
+
+    def blocked(self) -> tuple[str, list[Family]] | None:
+        """From any thread: the reason and the disk's metrics, if it has blocked the event loop."""
+        disk = self._server.disk
+        if disk.state != DiskState.HUNG or disk.loop_blocked_s < SLOW_S:
+            return None
+        return f"{self._hung()}; the event loop is blocked", [self._identity(), *self._stalls()]
+
+    def _hung(self) -> str:
+        return (
+            f"the disk is hung: a file operation in {self._data} took over {HUNG_S:g} s;"
+            " check the device and the kernel log"
+        )
+
+    def _stalls(self) -> Iterator[Family]:
+        disk = self._server.disk
+        yield gauge("disk_hung", "Whether file operations block.", disk.state == DiskState.HUNG)
+        yield gauge(
+            "disk_oldest_sync_seconds", "Age of the oldest unfinished sync.", disk.oldest_sync_s
+        )
+        yield gauge(
+            "disk_oldest_operation_seconds", "The same of any file operation.", disk.oldest_s
+        )
 
     async def metrics(self) -> list[Family]:
         """Return all metrics."""
@@ -99,6 +128,7 @@ class BrokerMetrics:
         yield counter("connections_refused", "Closed for a limit or protocol error.", refused)
 
     def _disk(self) -> Iterator[Family]:
+        yield from self._stalls()
         with suppress(OSError):
             usage = shutil.disk_usage(self._data)
             yield gauge("disk_size_bytes", "Size of the data file system.", usage.total)
@@ -109,18 +139,24 @@ class BrokerMetrics:
         yield counter("scrub_bytes", "Bytes checked for corruption.", scrub.bytes_read)
         yield counter("scrub_corruptions", "Corrupt logs found.", scrub.damaged)
 
-    def _cluster(self) -> Iterator[Family]:
+    def _identity(self) -> Family:
         broker = self._broker
         identity = {
             "broker": str(broker.settings.node_id),
             "cluster": broker.cluster_id,
             "rack": broker.settings.rack or "",
         }
-        yield gauge("broker_info", "Identity of this broker.", [(identity, 1)])
+        return gauge("broker_info", "Identity of this broker.", [(identity, 1)])
+
+    def _cluster(self) -> Iterator[Family]:
+        broker = self._broker
+        yield self._identity()
         offline = sum(1 for _ in offline_partitions(broker))
         yield gauge("offline_partitions", "Partitions of the cluster without a leader.", offline)
         if (replicas := broker.replicas) is not None:
             yield gauge("live_brokers", "Live brokers.", len(live_brokers(replicas)))
+            bad = [({"broker": str(n), "state": s}, 1) for n, s in replicas.disks.bad().items()]
+            yield gauge("bad_disk", "Brokers of the cluster with a full or hung disk.", bad)
             sure = replicas.cluster.is_sure()
             yield gauge("zookeeper_connected", "Whether the ZooKeeper session is valid.", sure)
             yield gauge("cluster_upgraded", "Whether no broker is outdated.", broker.is_current)

@@ -24,6 +24,7 @@ from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.aio.net.tls_listener import TlsListener
 from orderwire.aio.server.cluster_host import ClusterHost
 from orderwire.aio.server.connection import Connection, Slot
+from orderwire.aio.server.disk_watch import SLOW_S, DiskWatch, disconnect_clients
 from orderwire.aio.server.limits import BrokerFailed as BrokerFailed
 from orderwire.aio.server.limits import BrokerLimits as BrokerLimits
 from orderwire.aio.server.listener import Listener
@@ -40,6 +41,7 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.node import Broker, Commit
 from orderwire.broker.parked import Aside
+from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replica_manager.replicas import OpenReplica, ReplicaOf
 from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replies import Reply
@@ -137,6 +139,10 @@ class BrokerServer:
         self._committing = False
         self._current: list[tuple[Slot, Reply]] | None = None
         """Who waits for the commit that is being written."""
+        self._running: Commit | None = None
+        self._listening: list[int] = []
+        """The descriptors of the listeners."""
+        self._disconnected_clients = False
         self._has_read = False  # whether a late timer has waited for what had come
         self._ticker: TimerHandle | None = None
         self._servers: list[Server | TlsListener] = []
@@ -161,6 +167,34 @@ class BrokerServer:
         self.broker.loggers = ProcessLoggers()
         self._timer = DeadlineTimer(self.broker.next_deadline, self.clock.now, self._wake)
         self.broker.check_space(self.clock.now())
+        self.disk = DiskWatch(
+            files.space,
+            commit=lambda: None if settings.flush is Flush.NONE else self._running,
+            changed=self._disk_changed,
+            checked=self._disk_checked,
+        )
+
+    def _disk_changed(self) -> None:
+        state = self.disk.state
+        level = logging.INFO if state == DiskState.OK else logging.WARNING
+        _LOG.log(level, "the disk of %s is %s", self._files.space.directory, state)
+        if self.host is not None:
+            self.host.disk_changed(state)
+
+    def _disk_checked(self) -> None:
+        """In the watching thread: clients must not wait for a loop that the disk has blocked."""
+        if self.host is None:
+            return
+        self.host.publish_disk(self.disk.state)
+        if self.disk.state != DiskState.HUNG:
+            self._disconnected_clients = False
+        elif self.disk.loop_blocked_s >= SLOW_S:
+            descriptors = list(self._listening)
+            if not self._disconnected_clients:  # once, or a very slow disk would serve no request
+                descriptors += [each.descriptor for each in list(self._connections)]
+            self._disconnected_clients = True
+            ports = {port for _, port in (self.address, *self.addresses.values())}
+            disconnect_clients(descriptors, ports)
 
     def _open_aside(
         self,
@@ -287,8 +321,11 @@ class BrokerServer:
         for server in self._servers:
             if isinstance(server, TlsListener):
                 server.start()
+                self._listening += [server.listening.fileno()] if server.listening else []
             else:
                 await server.start_serving()
+                self._listening += [each.fileno() for each in server.sockets]
+        self.disk.start()
         self._tick()
         self._timer.rearm()
 
@@ -332,6 +369,7 @@ class BrokerServer:
             connection.abort()
         await turns()
         self._servers = []
+        self.disk.close()
         self._worker.shutdown(wait=True)
         if self._opener is not None:
             self._opener.shutdown(wait=True, cancel_futures=True)
@@ -613,7 +651,7 @@ class BrokerServer:
             self._committing = False
             return
         commit, waiting = self._commits.pop(0)
-        self._current = waiting
+        self._running, self._current = commit, waiting
         future = self.loop.run_in_executor(self._worker, commit.run)
         future.add_done_callback(lambda done: self._end_commit(done, commit, waiting))
 
@@ -623,7 +661,7 @@ class BrokerServer:
         commit: Commit,
         waiting: list[tuple[Slot, Reply]],
     ) -> None:
-        error = done.exception()
+        self._running, error = None, done.exception()
         if error is not None:
             self.fail(error)
             return

@@ -341,6 +341,13 @@ class ZookeeperClient:
         stat = await self._ask("set", path, data, version)
         return int(stat.version)
 
+    def set_from_thread(self, path: str, data: bytes, session: int) -> Any:
+        """Start `set` in this session without the event loop; return kazoo's result, or None."""
+        kazoo = self._kazoo
+        if kazoo is None or (kazoo.client_id or (None,))[0] != session:
+            return None
+        return kazoo.set_async(self._where.chroot + path, data, ANY_VERSION)
+
     async def delete(self, path: str, version: int = ANY_VERSION) -> None:
         """Delete a znode if it has this version.  Raises BadVersion, NoZnode, ZnodeNotEmpty."""
         await self._ask("delete", path, version)

@@ -65,6 +65,8 @@ class BrokerData(msgspec.Struct, frozen=True):
     level: int = 0
     """The `FEATURE_LEVEL` of its release."""
     rack: str | None = None
+    disk: str | None = None
+    """Its `DiskState`; None for release 0.3.0 and older."""
 
 
 class OriginalData(msgspec.Struct, frozen=True):

@@ -32,12 +32,16 @@ def _error(action: str, path: Path, error: OSError) -> StorageError:
 
 
 @contextmanager
-def _mapped(action: str, path: Path) -> Iterator[None]:
-    """Turn an operating system's error into ours, with the file's name."""
+def _mapped(action: str, path: Path, space: DiskSpace | None) -> Iterator[None]:
+    """Register an operation while it runs, and turn its OSError into ours, with the file's name."""
+    operations = {} if space is None else space.operations
+    operations[token := object()] = action
     try:
         yield
     except OSError as error:
         raise _error(action, path, error) from error
+    finally:
+        del operations[token]
 
 
 def _retrying(operation: Callable[[], T], space: DiskSpace | None = None, size: int = 0) -> T:
@@ -63,6 +67,8 @@ class DiskFile:
         self._key = _next_key()
         self._path = path
         self._space = space
+        self._operations = {} if space is None else space.operations
+        """For the frequent operations, which avoid the cost of `_mapped`."""
         self.size = size
         status = os.fstat(descriptor)
         self._inode = status.st_ino
@@ -83,6 +89,7 @@ class DiskFile:
     def append(self, data: Buffer) -> None:
         """Write all of it at the end."""
         while True:
+            self._operations[token := object()] = "write"
             try:
                 descriptor = self._descriptor()
                 written = os.pwrite(descriptor.number, data, self.size)
@@ -91,6 +98,8 @@ class DiskFile:
                 if space is None or not space.release(len(data), essential=False):
                     raise _error("append to", self._path, error) from error
                 continue
+            finally:
+                del self._operations[token]
             self.size += written
             if written == len(data):
                 return
@@ -98,16 +107,19 @@ class DiskFile:
 
     def read(self, position: int, length: int) -> bytes:
         """Fetch bytes; fewer only at the end of the file."""
+        self._operations[token := object()] = "read"
         try:
             descriptor = self._descriptor()
             return os.pread(descriptor.number, length, position)
         except OSError as error:
             raise _error("read", self._path, error) from error
+        finally:
+            del self._operations[token]
 
     def read_into(self, position: int, buffer: memoryview) -> int:
         """Fill a buffer."""
         filled = 0
-        with _mapped("read", self._path):
+        with _mapped("read", self._path, self._space):
             descriptor = self._descriptor()
             while filled < len(buffer):
                 count = os.preadv(descriptor.number, [buffer[filled:]], position + filled)
@@ -125,14 +137,14 @@ class DiskFile:
 
     def truncate(self, size: int) -> None:
         """Cut the file off."""
-        with _mapped("truncate", self._path):
+        with _mapped("truncate", self._path, self._space):
             descriptor = self._descriptor()
             os.ftruncate(descriptor.number, size)
         self.size = size
 
     def sync(self) -> None:
         """Flush the file, including data written through a descriptor that was evicted."""
-        with _mapped("sync", self._path):
+        with _mapped("sync", self._path, self._space):
             try:
                 descriptor = self._descriptor()
             except FileNotFoundError:
@@ -156,12 +168,12 @@ class DiskStorage:
         self._space = space
         if space is not None and space.exhausted and not directory.is_dir():
             raise StorageFull(f"cannot create {directory}: the disk is full")
-        with _mapped("make", directory):
+        with _mapped("make", directory, self._space):
             _retrying(lambda: make_directories(directory), space)
 
     def names(self) -> list[str]:
         """Every file's name, sorted."""
-        with _mapped("list", self._directory):
+        with _mapped("list", self._directory, self._space):
             return sorted(_retrying(lambda: os.listdir(self._directory)))
 
     def create(self, name: str) -> LogFile:
@@ -174,12 +186,12 @@ class DiskStorage:
 
     def rename(self, old: str, new: str) -> None:
         """Give a file another name."""
-        with _mapped("rename", self._directory / old), self._freeing(new):
+        with _mapped("rename", self._directory / old, self._space), self._freeing(new):
             _retrying(lambda: (self._directory / old).replace(self._directory / new), self._space)
 
     def remove(self, name: str) -> None:
         """Delete a file when there is one."""
-        with _mapped("remove", self._directory / name), self._freeing(name):
+        with _mapped("remove", self._directory / name, self._space), self._freeing(name):
             (self._directory / name).unlink(missing_ok=True)
 
     @contextmanager
@@ -192,7 +204,7 @@ class DiskStorage:
 
     def read_file(self, name: str) -> bytes | None:
         """Read a whole file, or None when there is none."""
-        with _mapped("read", self._directory / name):
+        with _mapped("read", self._directory / name, self._space):
             try:
                 return _retrying((self._directory / name).read_bytes)
             except FileNotFoundError:
@@ -217,7 +229,7 @@ class DiskStorage:
             finally:
                 os.close(descriptor)
 
-        with _mapped("write", path):
+        with _mapped("write", path, self._space):
             _retrying(write, None if name.endswith(INDEX) else self._space, len(data))
 
     def replace_file(self, name: str, data: bytes) -> None:
@@ -233,17 +245,17 @@ class DiskStorage:
                 file.flush()
                 sync_data(file.fileno())
 
-        with _mapped("write", path):
+        with _mapped("write", path, self._space):
             _retrying(write, self._space, len(data))
         self.sync_directory()  # separate, because StorageFull means that the old file is intact
 
     def sync_directory(self) -> None:
         """Wait for the disk."""
-        with _mapped("sync", self._directory):
+        with _mapped("sync", self._directory, self._space):
             _retrying(lambda: sync_directory(self._directory))
 
     def _open(self, name: str, flags: int) -> DiskFile:
         path = self._directory / name
-        with _mapped("open", path):
+        with _mapped("open", path, self._space):
             descriptor = _retrying(lambda: os.open(path, flags, 0o644), self._space)
             return DiskFile(descriptor, path, os.fstat(descriptor).st_size, self._space)

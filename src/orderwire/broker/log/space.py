@@ -33,7 +33,9 @@ class DiskSpace:
         """None selects 128 MiB or an eighth of the file system, whichever is less."""
         self.full: Refused | None = None
         """The error for clients while the disk is full."""
-        self._directory = directory
+        self.directory = directory
+        self.operations: dict[object, str] = {}
+        """The action of each unfinished file operation, in any thread."""
         self._reserve = directory / RESERVE
         self._lock = Lock()
         self._reserve_target = 0
@@ -108,7 +110,7 @@ class DiskSpace:
                 return True
             if essential:
                 for pattern in (RESERVE, f"topics/*/*/*{DELETED}", f"topics/*/*/*{INDEX}"):
-                    for path in self._directory.glob(pattern):
+                    for path in self.directory.glob(pattern):
                         path.unlink()
                         return True
         return False
@@ -121,12 +123,12 @@ class DiskSpace:
     def usage(self) -> tuple[str, int, int]:
         """Return the directory's absolute path, and its file system's total and free bytes."""
         free, _, total = self._measure()
-        return str(self._directory.absolute()), total, free
+        return str(self.directory.absolute()), total, free
 
     def _measure(self) -> tuple[int, int, int]:
         """Return the free bytes, their minimum and the size of the file system."""
         with suppress(OSError):
-            status = os.statvfs(self._directory)
+            status = os.statvfs(self.directory)
             if total := status.f_blocks * status.f_frsize:
                 free = status.f_bavail * status.f_frsize
                 if status.f_files and status.f_favail < _FREE_MIN_INODES:

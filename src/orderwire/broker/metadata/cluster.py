@@ -47,6 +47,9 @@ class Question(IntEnum):
     """Any broker: the rank of this client among a topic's clients, or −1."""
     ALLOCATE_RANK = 7
     """The live broker with the lowest id: the same, after allocating a rank if there is none."""
+    OFFLINE = 8
+    """Any replica: the asking broker's is closed until the next connection. Release 0.3.0 does not
+    know this question."""
     WRITE_MARKER = 16
     """The leader in this epoch: write the transaction marker in the detail, and commit it."""
     VERIFY = 17

@@ -19,6 +19,7 @@ from orderwire.broker.ports import (
     LocalReplicas,
     PartitionLookup,
 )
+from orderwire.broker.replica_manager.disk_health import DiskHealth
 from orderwire.broker.replica_manager.peer_queries import Questions
 from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.view import BrokerId
@@ -40,6 +41,7 @@ class UpkeepOwner(LocalReplicas, Protocol):
     """The local replicas, and the means to transfer leadership."""
 
     questions: Questions
+    disks: DiskHealth
 
 
 class Upkeep:
@@ -96,7 +98,7 @@ class Upkeep:
         its partitions back, some at a time.  Who comes and goes gets nothing."""
         replicas = self._replicas
         before, self._elsewhere = self._elsewhere, {}
-        given = 0
+        given, bad = 0, replicas.disks.bad()
         for partition in self._broker.all_partitions():
             view = None if partition.replica is None else partition.replica.view
             if (
@@ -105,6 +107,7 @@ class Upkeep:
                 or view.preferred in (None, replicas.me)
                 or view.preferred not in view.isr
                 or not replicas.reaches(view.preferred)
+                or view.preferred in bad
             ):
                 continue
             since = self._elsewhere[partition] = before.get(partition, now)

@@ -4,7 +4,7 @@ A broker that is alone has none of this.
 """
 
 import heapq
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -15,7 +15,7 @@ import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, LogDamaged, Refused, StorageFull
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Cluster, Done
+from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Cluster, Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.partitions import Partition
@@ -24,6 +24,7 @@ from orderwire.broker.ports import Fits as Fits
 from orderwire.broker.ports import (
     ReplicaHost,
 )
+from orderwire.broker.replica_manager.disk_health import DiskHealth, DiskState
 from orderwire.broker.replica_manager.lane_ranks import LaneRanks
 from orderwire.broker.replica_manager.lost_replicas import LostReplicas
 from orderwire.broker.replica_manager.maintenance import Upkeep
@@ -40,8 +41,10 @@ from orderwire.broker.replication.effects import (
     Answer,
     Deposed,
     Effects,
+    Evict,
     Note,
     Recovered,
+    Resign,
     Sync,
     Tell,
 )
@@ -88,6 +91,8 @@ OpenReplica: TypeAlias = Callable[[ReplicaOf], Replica]
 """Opens (or makes) this broker's replica of one partition.  Raises StorageError."""
 
 
+CLOSED_MAX = 1_000_000
+"""Offline replicas that are remembered of one broker; further ones time out instead."""
 HELD_MAX = 1_000
 """Messages that wait for a replica to be open; more are dropped."""
 
@@ -147,7 +152,10 @@ class Replicas:
         """What is done without anybody asking."""
         self.lost = LostReplicas(broker, self)
         """Replicas whose files are damaged, until they are open again."""
-        self._suspended = SuspendedReplicas(cluster, self.lost.reopen)
+        self.disks = DiskHealth(broker, self)
+        self._suspended = SuspendedReplicas(cluster, self.lost.reopen, self.disks)
+        self._closed_at: dict[BrokerId, set[tuple[bytes, int]]] = {}
+        """The replicas that each connected broker has reported offline."""
         self._removed = RemovedReplicas(broker, self)
         self._progress = PeerProgress()
         self._throttle = Throttle(broker, self.me)
@@ -254,18 +262,100 @@ class Replicas:
         """Take a replica offline. After a failed write only its files can be trusted."""
         message = f"{partition.topic}-{partition.index} is offline on this broker: {reason}"
         self._broker.warnings.add("replica offline", message, now)
-        _trim_lane(partition)
+        if not self.disks.hung:
+            _trim_lane(partition)
         self._suspended.add(partition.of, partition.index, partition.log, partition.high_watermark)
         self._broker.let_go(partition)
+        self.announce_offline(partition, reason)
         self.refuse_asked(partition, Refused(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, message))
 
+    def announce_offline(self, partition: Partition, reason: str) -> None:
+        """Resign for a replica that has closed, and let the others continue without it at once.
+
+        They ignore it until the next connection, so it must reopen through `lost`.
+        """
+        topic, index = partition.of, partition.index
+        self._send_offline(topic, index, self._connected)
+        if any(self.disks.states.get(other, "") is None for other in topic.replicas[index]):
+            self.cluster.break_links()  # release 0.3.0 then waits for its round timeout only
+        view = None if partition.replica is None else partition.replica.view
+        if view is not None and view.original == self.me:
+            self.cluster.carry_out(topic, index, Note(Deposed(view.epoch, reason)))
+            self.cluster.carry_out(topic, index, Resign(view.epoch))
+
+    def _send_offline(self, topic: Topic, index: int, brokers: set[BrokerId]) -> None:
+        for other in sorted(brokers.intersection(topic.replicas[index])):
+            if self.disks.states.get(other) is not None:
+                self.cluster.ask(other, Question.OFFLINE, topic, index, 0, lambda _: None)
+
+    def peer_closed(self, topic_id: bytes, index: int, other: BrokerId, now: Instant) -> None:
+        """Another broker's replica is offline: continue as if its process had ended."""
+        closed = self._closed_at.setdefault(other, set())
+        if other not in self._connected or len(closed) >= CLOSED_MAX:
+            return
+        closed.add((topic_id, index))
+        partition = self.found(topic_id, index)
+        if partition is not None and other in partition.of.replicas[index]:
+            partition.open_at.discard(other)
+            self.have(partition, lambda it: it.disconnected(other, now), now)
+            self.have(partition, lambda it: it.ended(other, now), now)
+
+    def _is_closed_at(self, other: BrokerId, partition: Partition) -> bool:
+        return (partition.topic_id, partition.index) in self._closed_at.get(other, ())
+
+    def disks_changed(self, states: Mapping[BrokerId, str | None], now: Instant) -> None:
+        """Take the disk state of every registered broker."""
+        self.disks.states = states
+        self._avoid_bad_disks(now)
+
+    def own_disk_changed(self, state: DiskState, now: Instant) -> None:
+        """Take the state of this broker's disk."""
+        self.disks.hung = state == DiskState.HUNG
+        self._avoid_bad_disks(now)
+
+    def _avoid_bad_disks(self, now: Instant) -> None:
+        """Move partitions off our disk if it is bad, and off a leader whose disk hangs.
+
+        That leader cannot resign if a write has blocked its event loop.
+        """
+        disks, space = self.disks, self._broker.space
+        full = disks.stays_full(now, full=space is not None and space.full is not None)
+        if not (full or disks.hung or DiskState.HUNG in disks.states.values()):
+            return
+        exhausted = full and not disks.hung and space is not None and space.exhausted
+        for partition in self._all():
+            replica, topic = partition.replica, partition.of
+            if replica is None or (view := replica.view) is None or partition.given_up:
+                continue
+            leader = view.original
+            refuses = (leader == self.me or replica.takes_produce) and (
+                exhausted or (full and not topic.is_internal)
+            )
+            if disks.hung or refuses:
+                if self._may_suspend(topic, partition.index, view):
+                    self._suspend(partition, f"the disk is {'hung' if disks.hung else 'full'}", now)
+            elif (
+                leader is not None
+                and leader != self.me
+                and disks.states.get(leader) == DiskState.HUNG
+                and self.me in view.isr
+                and not replica.is_blank
+                and disks.can_spare(leader, topic, view)
+            ):
+                self.cluster.carry_out(topic, partition.index, Evict(leader))
+
+    def _may_suspend(self, topic: Topic, index: int, view: PartitionView) -> bool:
+        needed = (topic.topic_id, index) in self._suspended.needed
+        return not needed and self.cluster.is_sure() and self.disks.can_spare(self.me, topic, view)
+
     def check_space(self, now: Instant, *, full: bool) -> None:
-        """Retry the replicas that are offline for lack of disk space."""
-        if full:
+        """Take replicas off a bad disk, and retry those that are offline."""
+        if full and not self.disks.hung:
             for partition in self._all():
                 _trim_lane(partition)
         self._removed.delete(now)
         self._suspended.check(now, full=full)
+        self._avoid_bad_disks(now)
         for topic_id, index in list(self._opening):
             self._begin_opening(topic_id, index, now)
 
@@ -407,6 +497,11 @@ class Replicas:
         view = self.cluster.view(topic, index)
         if view is None:
             return
+        if self.disks.hung and view.epoch < 0 and self._may_suspend(topic, index, view):
+            del self._opening[topic_id, index]  # or the first election would wait for us
+            self._suspended.add(topic, index, None, 0)
+            self._send_offline(topic, index, self._connected)
+            return
         opening.begun = True
         of = ReplicaOf(
             topic=topic,
@@ -530,12 +625,14 @@ class Replicas:
             if partition is None or partition.replica is None or self.me not in members:
                 continue
             for other in sorted(self._connected & set(topic.replicas[index]) - set(members)):
+                self._closed_at.get(other, set()).discard((topic.topic_id, index))
                 self._connect(partition, other, now)
             for other in sorted(self._connected & set(members) - set(topic.replicas[index])):
                 self.have(partition, methodcaller("disconnected", other, now), now)
 
     def _connect(self, partition: Partition, other: BrokerId, now: Instant) -> None:
-        self.have(partition, lambda it: it.connected(other, now), now)
+        event = "ended" if self._is_closed_at(other, partition) else "connected"
+        self.have(partition, methodcaller(event, other, now), now)
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView, now: Instant) -> None:
         """Take the view of a partition, here or elsewhere."""
@@ -589,6 +686,8 @@ class Replicas:
         """A connection to another broker is there."""
         self._follow_feature_level(now)
         self._connected.add(other)
+        for topic, index in self._suspended:
+            self._send_offline(topic, index, {other})
         for partition in self._all():
             if other in partition.of.replicas[partition.index]:
                 self.have(partition, lambda it: it.connected(other, now), now)
@@ -600,6 +699,7 @@ class Replicas:
     def disconnected(self, other: BrokerId, now: Instant) -> None:
         """It broke, or the broker has gone."""
         self._connected.discard(other)
+        self._closed_at.pop(other, None)
         self._throttle.disconnected(other)
         self._broker.gate.disconnected(other)
         for opening in self._opening.values():
@@ -665,6 +765,8 @@ class Replicas:
     def _take(
         self, partition: Partition, source: BrokerId, message: msgspec.Struct, now: Instant
     ) -> None:
+        if self._closed_at and self._is_closed_at(source, partition):
+            return  # it was delayed here
         self._progress.received(partition, source, message, now)
         space = self._broker.space
         part = message.part if type(message) is LaneRelay else message

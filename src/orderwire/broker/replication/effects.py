@@ -52,6 +52,12 @@ class Resign(msgspec.Struct, frozen=True, gc=False):
     epoch: int
 
 
+class Evict(msgspec.Struct, frozen=True, gc=False):
+    """Delete the `original` znode of a leader whose disk hangs, as its session's expiry would."""
+
+    leader: BrokerId
+
+
 class ChangeIsr(msgspec.Struct, frozen=True, gc=False):
     """Replace the in-sync set if it still has this version and we are original of this epoch.
 
@@ -241,6 +247,7 @@ Effect: TypeAlias = (
     | Sync
     | Elect
     | Resign
+    | Evict
     | ChangeIsr
     | Switch
     | SetSync

@@ -75,6 +75,8 @@ def test_a_preferred_original_that_stays_in_sync_gets_its_partition_back() -> No
     replicas: Any = SimpleNamespace(
         cluster=Cluster(), me=here, questions=questions, reaches=lambda one: reached[0]
     )
+    bad: dict[int, str] = {}
+    replicas.disks = SimpleNamespace(bad=lambda: bad)
     upkeep = Upkeep(broker, replicas)
     upkeep.look_soon(NOW)
 
@@ -99,6 +101,9 @@ def test_a_preferred_original_that_stays_in_sync_gets_its_partition_back() -> No
     partition.replica.view = msgspec.structs.replace(view, original=there)
     assert after(220) == 2
     partition.replica.view = view
+    bad[there] = "full"
+    assert after(300) == 2, "a broker with a bad disk gets nothing"
+    bad.clear()
     broker.settings = BrokerSettings(preferred_after_ns=0)
     assert after(400) == 2, "never by itself"
 
@@ -131,7 +136,7 @@ def kept(cluster: Cluster, *topics: Topic) -> tuple[Upkeep, list[Topic]]:
     broker: Any = SimpleNamespace(
         topics=known, all_partitions=lambda: iter(()), settings=BrokerSettings()
     )
-    replicas: Any = SimpleNamespace(cluster=cluster, me=cluster.me)
+    replicas: Any = SimpleNamespace(cluster=cluster, me=cluster.me, disks=SimpleNamespace(bad=dict))
     return Upkeep(broker, replicas), known
 
 

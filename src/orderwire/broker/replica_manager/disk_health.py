@@ -1,0 +1,68 @@
+"""The state of each broker's disk, and which partitions can continue without a bad one."""
+
+from collections.abc import Mapping
+from enum import StrEnum
+
+from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.ports import LocalReplicas, PartitionLookup
+from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.kernel import NS_PER_S, Instant
+
+FULL_GRACE_NS = 2 * NS_PER_S
+"""A full broker keeps leading this long. Its last records are committed meanwhile, and brokers
+that share its file system report that they are full too."""
+
+
+class DiskState(StrEnum):
+    """What a broker publishes in its registration."""
+
+    OK = "ok"
+    SLOW = "slow"
+    """It keeps its partitions, but does not take over those of a bad disk."""
+    FULL = "full"
+    HUNG = "hung"
+
+
+BAD_DISKS = (DiskState.FULL, DiskState.HUNG)
+
+
+class DiskHealth:
+    """One broker's knowledge of the cluster's disks."""
+
+    def __init__(self, broker: PartitionLookup, replicas: LocalReplicas) -> None:
+        self._broker = broker
+        self._replicas = replicas
+        self.states: Mapping[BrokerId, str | None] = {}
+        """Of every registered broker; None for release 0.3.0 and older."""
+        self.hung = False
+        """Whether our own disk is."""
+        self._full_since: Instant | None = None
+
+    def stays_full(self, now: Instant, *, full: bool) -> bool:
+        """Record whether our disk is full, and return whether the grace period is over."""
+        if not full:
+            self._full_since = None
+        elif self._full_since is None:
+            self._full_since = now
+        return self._full_since is not None and now >= self._full_since + FULL_GRACE_NS
+
+    def bad(self) -> dict[BrokerId, str]:
+        """Return the brokers whose disk is full or hung."""
+        return {broker: str(state) for broker, state in self.states.items() if state in BAD_DISKS}
+
+    def can_spare(self, broker: BrokerId, topic: Topic, view: PartitionView) -> bool:
+        """Whether replicas with good disks can elect a leader and accept acks=all on their own.
+
+        Otherwise moving the partition would not help, so the broker keeps it and serves reads.
+        """
+        cluster = self._replicas.cluster
+        good = {
+            other
+            for other in view.replicas
+            if other != broker
+            and self.states.get(other, DiskState.HUNG) in (DiskState.OK, None)
+            and not cluster.may_have_ended(other)
+        }
+        topic = self._broker.topics.by_id(topic.topic_id) or topic
+        minimum = int(self._broker.topics.config(topic, "min.insync.replicas"))
+        return len(good) >= min(minimum, len(view.replicas)) and not good.isdisjoint(view.isr)
