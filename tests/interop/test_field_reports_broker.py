@@ -82,6 +82,7 @@ def expect_valid(result: ChaosResult, report: HistoryReport) -> None:
     broken = {check.id: check.examples for check in report.checks if check.violations}
     assert broken == {}
     assert result.odd == []
+    assert list(result.violations) == []
     assert report.verdict is Verdict.VALID
     assert result.acknowledged > 100
 

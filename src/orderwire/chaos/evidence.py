@@ -1,8 +1,9 @@
 """What the brokers leave behind: their files, read without their code, and their notes."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -77,6 +78,16 @@ def stored_records(files: Iterable[bytes], end: int) -> tuple[tuple[int, str], .
         for offset, key, value, headers in records_of(data)
         if offset < end
     )
+
+
+def lost_offsets(replicas: Iterable[Mapping[str, Any]]) -> list[range]:
+    """The offsets that these replicas' statuses report as lost, and not only as being repaired."""
+    return [
+        range(each["from"], each["to"])
+        for one in replicas
+        for each in one.get("damaged", ())
+        if each["state"] in ("lost", "skipped")
+    ]
 
 
 def notes_of(log: Path, broker: int) -> Iterator[Note]:

@@ -3,19 +3,21 @@
 import contextlib
 import resource
 import shutil
-import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TypeAlias
+from typing import TypeAlias, get_args
 
 import msgspec
 
 from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.chaos.disks.files import Kind, Scope, flip_bit
+from orderwire.chaos.disks.rounds import DiskRounds
+from orderwire.chaos.disks.syscalls import FAILED_WRITES, HUNG_SYNCS, NO_FREE_BLOCKS, tampering
 from orderwire.chaos.evidence import partition_folder, segments
 from orderwire.chaos.metadata_loss import back_up, recover_once_stopped, replace_data
 from orderwire.chaos.moves import Moves
@@ -43,6 +45,7 @@ class Target(msgspec.Struct, frozen=True):
     moves: Moves | None = None
     coordinators: Sequence[int] = ()
     """Leaders of the internal partitions that hold groups or transactions."""
+    disks: DiskRounds | None = None
 
     @property
     def brokers(self) -> list[int]:
@@ -261,15 +264,30 @@ def full_disk(target: Target) -> Iterator[list[int]]:
 def slow_disk(target: Target) -> Iterator[list[int]]:
     """Each fdatasync of one broker takes longer (strace puts the delay in)."""
     process = target.cluster.brokers[target.draw.choice(target.brokers)]
-    order = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync"]
-    order += ["-e", f"inject=fdatasync:delay_enter={SLOW_SYNC_US}", "-p", str(process.pid)]
-    tracer = subprocess.Popen(order, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    try:
+    with tampering(process.pid, f"fdatasync:delay_enter={SLOW_SYNC_US}"):
         yield []
         _last(target, 1, 3)
-    finally:
-        tracer.send_signal(signal.SIGINT)
-        tracer.wait(10)
+
+
+def hung_sync(target: Target) -> Iterator[list[int]]:
+    """No sync of one broker returns. Writes must resume without it."""
+    assert target.disks is not None
+    yield []
+    target.disks.stall([HUNG_SYNCS])
+
+
+def no_space(target: Target) -> Iterator[list[int]]:
+    """One broker's disk has no free block, and its writes may fail. Writes must resume."""
+    assert target.disks is not None
+    yield []
+    target.disks.stall([NO_FREE_BLOCKS], [NO_FREE_BLOCKS, FAILED_WRITES])
+
+
+def damaged_files(kind: Kind, scope: Scope, target: Target) -> Iterator[list[int]]:
+    """A bit flips or a file is shortened, on one replica or on all."""
+    assert target.disks is not None
+    yield []
+    target.disks.damage(kind, scope, partial(_restart, target))
 
 
 def flipped_bit(target: Target) -> Iterator[list[int]]:
@@ -285,12 +303,7 @@ def flipped_bit(target: Target) -> Iterator[list[int]]:
                     places.append((path, start, end))
     if places:
         path, start, end = target.draw.choice(places)
-        at = target.draw.randrange(start, end)
-        with path.open("r+b") as file:
-            file.seek(at)
-            old = file.read(1)[0]
-            file.seek(at)
-            file.write(bytes([old ^ (1 << target.draw.randrange(8))]))
+        flip_bit(path, target.draw.randrange(start, end), target.draw.randrange(8))
     _last(target, 0, target.session_s)
     _restart(target, gone)
 
@@ -391,6 +404,16 @@ MOVES: Mapping[str, tuple[Fault, int]] = {
     "resize": (resize, 2),
 }
 """The faults that need a spare broker."""
+DISKS: Mapping[str, tuple[Fault, int]] = {
+    **{
+        f"{kind}-{scope}": (partial(damaged_files, kind, scope), 2)
+        for kind in get_args(Kind)
+        for scope in get_args(Scope)
+    },
+    "no-space": (no_space, 2),
+    "hung-sync": (hung_sync, 2),
+}
+"""The faults that are checked on a topic of their own."""
 FAULTS: Mapping[str, tuple[Fault, int]] = {
     "kill-original": (kill_original, 6),
     "kill-secondary": (kill_secondary, 3),
@@ -412,14 +435,15 @@ FAULTS: Mapping[str, tuple[Fault, int]] = {
     "zookeeper-restored": (zookeeper_restored, 1),
     "kill-coordinator": (kill_coordinator, 3),
     **MOVES,
+    **DISKS,
 }
 """By name, with how often it is drawn."""
 
 
 def unavailable(name: str) -> str | None:
     """Explain why this machine cannot inject a fault; None if it can."""
-    if name == "slow-disk" and not shutil.which("strace"):
-        return "slow-disk needs strace, which is missing: apt-get install strace"
+    if name in ("slow-disk", "no-space", "hung-sync") and not shutil.which("strace"):
+        return f"{name} needs strace, which is missing: apt-get install strace"
     if name == "full-disk" and not hasattr(resource, "prlimit"):
         return "full-disk needs prlimit, which only Linux has"
     return None

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from confluent_kafka import TopicCollection
+from confluent_kafka import KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -29,8 +29,18 @@ from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zook
 from orderwire.broker.coordination.layout import BROKERS
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.clients import Consuming, Producing, Sent
+from orderwire.chaos.disks.rounds import DiskRounds, Violation
 from orderwire.chaos.evidence import partition_folder, segments, stored_records
-from orderwire.chaos.faults import FAULTS, MOVES, Target, befalling, drawn, unavailable, usable
+from orderwire.chaos.faults import (
+    DISKS,
+    FAULTS,
+    MOVES,
+    Target,
+    befalling,
+    drawn,
+    unavailable,
+    usable,
+)
 from orderwire.chaos.history import Life, histories
 from orderwire.chaos.moves import Moves
 from orderwire.chaos.status import HEAL_SECONDS_MAX as HEAL_SECONDS_MAX
@@ -85,6 +95,8 @@ class ChaosSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Also write to a compacted topic."""
     transactions: bool = True
     """Also run transactions, if the mode is active-standby."""
+    first_round: int = 1
+    """The number of the first round, which selects the damage of a disk fault."""
 
 
 class Round(msgspec.Struct, frozen=True):
@@ -120,7 +132,9 @@ class ChaosResult(msgspec.Struct, frozen=True, kw_only=True):
     """What went wrong beside the histories: brokers that did not start, tracebacks, consumers'
     errors."""
     exercised: Mapping[str, Mapping[str, int]] = {}
-    """Counts by feature: `compaction`, `transactions` and `reassignment`."""
+    """Counts by feature: `compaction`, `transactions`, `reassignment` and `disks`."""
+    violations: Sequence[Violation] = ()
+    """Of the disk faults' rules. The histories do not show these."""
 
 
 class ChaosRun:
@@ -201,6 +215,9 @@ class ChaosRun:
         status = ClusterStatus(cluster, wires, TOPIC, self.odd.append)
         self._create_topics(cluster, status, topics)
         moves = Moves(cluster, status, self._draw)
+        disks = DiskRounds(
+            cluster, status, self.folder, settings.seed, partial(_create_topic, status)
+        )
         workloads = Workloads(cluster.bootstrap, topics, settings.seed)
         producers = [
             Producing(
@@ -227,11 +244,11 @@ class ChaosRun:
         workloads.start()
         began = time.monotonic()
         try:
-            for number in range(settings.rounds):
+            for number in range(settings.first_round, settings.first_round + settings.rounds):
                 if time.monotonic() - began > settings.seconds_max:
                     break
-                self._round(number, cluster, wires, producers, status, moves)
-        except OrderwireError as error:
+                self._round(number, cluster, wires, producers, status, moves, disks)
+        except (OrderwireError, KafkaException) as error:
             self.odd.append(str(error))
             self._tell(str(error))
         for producer in producers:
@@ -318,6 +335,8 @@ class ChaosRun:
             self.odd += [f"the run did not exercise {name}" for name in idle]
         if self._has_moves:
             exercised["reassignment"] = moves.counts
+        if any(each.fault in DISKS for each in self.rounds):
+            exercised["disks"] = disks.counts
         return ChaosResult(
             rounds=self.rounds,
             histories=found() | across,
@@ -328,6 +347,7 @@ class ChaosRun:
             consumed=sum(len(one.records) for one in moved),
             odd=self.odd,
             exercised=exercised,
+            violations=disks.violations,
         )
 
     def _create_topics(
@@ -338,11 +358,7 @@ class ChaosRun:
         topics = [NewTopic(TOPIC, self.settings.partitions, REPLICAS)]
         topics += [NewTopic(each, PARTITIONS, REPLICAS, config={**CONFIGS[each]}) for each in more]
         for topic in topics:
-            name = topic.topic
-            admin.create_topics([topic])[name].result(30)
-            described = admin.describe_topics(TopicCollection([name]))[name].result(30)
-            self._topic_ids[name] = folder_name(described.topic_id)
-            status.partitions |= {(name, each): {} for each in range(topic.num_partitions)}
+            self._topic_ids[topic.topic] = _create_topic(status, admin, topic)
 
     def _stored(self, status: ClusterStatus, topics: Sequence[str]) -> Iterator[Stored]:
         """Read these topics from the files of every replica. The brokers must be stopped."""
@@ -393,6 +409,7 @@ class ChaosRun:
         producers: list[Producing],
         status: ClusterStatus,
         moves: Moves,
+        disks: DiskRounds,
     ) -> None:
         time.sleep(self.settings.quiet_ms / 1_000)
         status.wait()
@@ -416,9 +433,11 @@ class ChaosRun:
                 for one in map(status.newest, sorted(status.partitions))
                 if one["topic"] in _COORDINATED and one["high_watermark"]
             ],
+            disks,
         )
         name = drawn(self._draw, usable(self.settings.faults))
-        status.exit_expected = name == "full-disk"
+        status.exit_expected = name in ("full-disk", "no-space")
+        disks.begin(number, name)
         began = time.monotonic()
         with befalling(name, target) as gone:
             pass
@@ -438,9 +457,12 @@ class ChaosRun:
         )
         self.rounds.append(told)
         slow = f", gap {max(gaps):.2f} s" if gaps else ""
+        broken = "".join(
+            f", violates {one.rule}" for one in disks.violations if one.round == number
+        )
         self._tell(
             f"{number}: {name} {list(gone)} {told.lasted_s:.1f} s, recovered after "
-            f"{told.healed_s:.1f} s{slow}"
+            f"{told.healed_s:.1f} s{slow}{broken}"
         )
 
     def _gaps(
@@ -504,6 +526,16 @@ class ChaosRun:
         finally:
             stopping.set()
             thread.join(10)
+
+
+def _create_topic(status: ClusterStatus, admin: AdminClient, topic: NewTopic) -> str:
+    """Create a topic, add it to the status, and return the name of its folder."""
+    name = topic.topic
+    admin.create_topics([topic])[name].result(30)
+    status.partitions |= {(name, each): {} for each in range(topic.num_partitions)}
+    status.wait()
+    described = admin.describe_topics(TopicCollection([name]))[name].result(30)
+    return folder_name(described.topic_id)
 
 
 def _free_port() -> int:

@@ -45,6 +45,7 @@ class ClusterStatus:
         self._wires = wires
         self._topic = topic
         self._report = report
+        self._ignored: set[str] = set()
         self._unresponsive: dict[int, str] = {}
         self._latest: dict[tuple[int, int], Sample] = {}
         self._removals: Counter[tuple[int, int]] = Counter()
@@ -69,7 +70,11 @@ class ClusterStatus:
             for (topic, partition), replicas in found.items():
                 if topic == self._topic:
                     self._sample(broker, partition, replicas.get(broker))
-        self.partitions = dict(found)
+        self.partitions = {at: each for at, each in found.items() if at[0] not in self._ignored}
+
+    def ignore(self, topic: str) -> None:
+        """Leave a topic out from the next poll on."""
+        self._ignored.add(topic)
 
     def _sample(self, broker: int, partition: int, status: Mapping[str, Any] | None) -> None:
         key = broker, partition

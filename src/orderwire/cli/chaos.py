@@ -35,7 +35,8 @@ from orderwire.verify.verdict import Verdict
 HISTORY = "history.parquet"
 _SHOWN_PER_ROUND = 10
 _OWN_OPTIONS = {
-    "broker": "mode partitions session_ms compaction transactions pause_ms history engine master",
+    "broker": "mode partitions session_ms compaction transactions pause_ms history engine master"
+    " first_round",
     "pubsub": "encryption first_round",
     "edge": "first_round",
 }
@@ -63,7 +64,8 @@ _FAULTS = {"broker": tuple(FAULTS), "pubsub": plan.FAULTS, "edge": edge_plan.FAU
     default=1,
     show_default=True,
     type=click.IntRange(1),
-    help="pubsub and edge: number of the first round, to repeat a round of an earlier run.",
+    help="Number of the first round, to repeat a round of an earlier run. With the broker "
+    "workload, also give that round's --fault.",
 )
 @click.option(
     "--mode",
@@ -169,7 +171,8 @@ def command(
     The broker workload has three brokers, and a spare one if the faults include reassignments.
     Producers (with and without idempotence, acks=1 and acks=all, keyed, transactional) and
     consumers record their responses. The audit checks these and the brokers' files against the
-    guarantees. The slow-disk fault needs strace.
+    guarantees. The faults slow-disk, hung-sync and no-space need strace. The corrupt-* and
+    shorten-* faults damage one replica, or all of them at different batches or at the same one.
 
     The pubsub workload has four participants under `orderwire up --replicas 3`, with every order
     and durability, and request/reply. It checks what they wrote, read and were notified of. Its
@@ -203,6 +206,7 @@ def command(
         compaction=compaction,
         transactions=transactions is not False,
         pause_ms=pause_ms,
+        first_round=first_round,
     )
     with ExitStack() as stack:
         folder = data
@@ -274,8 +278,9 @@ def summary(result: ChaosResult, report: HistoryReport, lasted_s: float) -> dict
     if result.odd and verdict is Verdict.VALID:
         verdict = Verdict.UNKNOWN
     return {
-        "verdict": verdict,
+        "verdict": Verdict.INVALID if result.violations else verdict,
         "checks": report.checks,
+        "violations": [each._asdict() for each in result.violations],
         "partitions": report.partitions,
         "rounds": len(result.rounds),
         "faults": dict(Counter(each.fault for each in result.rounds)),
@@ -324,7 +329,12 @@ def lines(told: dict[str, Any]) -> list[str]:
         if of["count"]:
             found.append(f"{what}: median {of['median']} s, longest {of['max']} s ({of['count']})")
     found += [f"anomaly: {each}" for each in told["odd"]]
-    if told["odd"]:
+    violations = told.get("violations", ())
+    found += ["round {round} ({fault}), {rule}: {text}".format(**each) for each in violations]
+    if violations:
+        repeat = "--fault {fault} --first-round {round} --rounds 1".format(**violations[0])
+        found += [f"to repeat a round, use: {repeat}", "with these violations, the run is INVALID"]
+    elif told["odd"]:
         found.append(f"with these anomalies, the run is {told['verdict'].value}")
     return found
 

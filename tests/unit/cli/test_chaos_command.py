@@ -26,7 +26,7 @@ def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
     ("options", "message"),
     [
         (["--workload=pubsub", "--mode=active-standby"], "--mode needs --workload broker"),
-        (["--first-round=3"], "--first-round needs --workload pubsub"),
+        (["--encryption=on"], "--encryption needs --workload pubsub"),
         (["--fault=fork"], "the broker workload has no fault fork"),
         (["--workload=pubsub", "--fault=torn-tail"], "the pubsub workload has no fault torn-tail"),
     ],

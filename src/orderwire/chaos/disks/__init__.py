@@ -1,0 +1,1 @@
+"""Disk faults of a broker cluster, each checked on a topic of its own."""

@@ -1,0 +1,156 @@
+"""The disk faults do what they claim, and their checker rejects brokers that break one rule."""
+
+import ast
+import errno
+import select
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from random import Random
+
+import pytest
+from crc32c import crc32c
+
+from orderwire.chaos.disks import checker, files, syscalls
+from orderwire.chaos.disks.checker import Observed, check
+from orderwire.chaos.evidence import lost_offsets
+from orderwire.verify.replicated.kafka_batches import HEADER
+
+RECORDS = [(offset, b"v%d" % offset) for offset in range(10)]
+SERVED = RECORDS[:3] + RECORDS[5:]
+CORRECT = Observed(
+    sent={value for _, value in RECORDS},
+    before=RECORDS[:8],
+    after=RECORDS[8:],
+    destroyed={3, 4},
+    read=SERVED,
+    reported=[range(3, 5)],
+)
+REUSED = [(0, b"v8"), (1, b"v9")]
+MUTANTS = {
+    "drops the rest of a segment": (
+        {"read": RECORDS[:3] + RECORDS[7:], "reported": [range(3, 7)]},
+        {"needless-loss": "5-6"},
+    ),
+    "skips damage silently": ({"reported": []}, {"silent-loss": "3-4"}),
+    "reports too little": ({"reported": [range(3, 4)]}, {"silent-loss": "4"}),
+    "reports too much": ({"reported": [range(2, 6)]}, {"false-report": "2, 5"}),
+    "loses a write after the fault": (
+        {"read": SERVED[:-1]},
+        {"needless-loss": "9", "silent-loss": "9"},
+    ),
+    "serves a damaged value": (
+        {"read": [*RECORDS[:3], (3, b"w3"), *RECORDS[4:]], "reported": []},
+        {"integrity": "3"},
+    ),
+    "serves a record at another offset": ({"read": [(0, b"v1"), *SERVED[1:]]}, {"integrity": "0"}),
+    "invents a record": ({"read": [*SERVED, (10, b"?")]}, {"integrity": "10"}),
+    "repeats a record": ({"read": [SERVED[0], *SERVED]}, {"order": "0"}),
+    "continues at a lost tail's offsets": (
+        {
+            "destroyed": {7},
+            "after": [(7, b"v8")],
+            "read": [*RECORDS[:7], (7, b"v8")],
+            "reported": [],
+        },
+        {"offset-reuse": "7", "integrity": "7"},
+    ),
+    "starts an empty log": (
+        {"after": REUSED, "read": REUSED, "reported": [range(2, 8)]},
+        {"needless-loss": "2, 5-7", "offset-reuse": "0-1", "integrity": "0-1"},
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {},
+        {"read": RECORDS, "reported": []},  # another file still had the records
+        {"read": [*SERVED, (10, b"v9")]},  # a retry
+    ],
+)
+def test_correct_outcomes_pass(change):
+    assert list(check(CORRECT._replace(**change))) == []
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_mutants_are_rejected(name):
+    change, expected = MUTANTS[name]
+    found = dict(check(CORRECT._replace(**change)))
+    assert found.keys() == expected.keys()
+    assert all(found[rule].startswith(f"offsets {at} ") for rule, at in expected.items())
+
+
+def test_the_checker_imports_nothing_from_orderwire():
+    nodes = ast.walk(ast.parse(Path(checker.__file__).read_text()))
+    imports = [ast.unparse(n) for n in nodes if isinstance(n, ast.Import | ast.ImportFrom)]
+    assert imports
+    assert not [line for line in imports if "orderwire" in line or "from ." in line]
+
+
+def test_a_range_under_repair_is_not_a_report():
+    states = ("missing", "lost", "skipped")
+    damaged = [{"from": at, "to": at + 1, "state": state} for at, state in enumerate(states)]
+    assert lost_offsets([{}, {"damaged": damaged}]) == [range(1, 2), range(2, 3)]
+
+
+def batch(first):
+    body = HEADER.pack(0, 0, 0, 0, 0, 0, 1, 0, 0, -1, -1, -1, 2)[21:] + b"records"
+    return HEADER.pack(first, len(body) + 9, 0, 2, crc32c(body), *[0] * 8)[:21] + body
+
+
+@pytest.mark.parametrize("kind", ["corrupt", "shorten"])
+@pytest.mark.parametrize("victims", [[1], [0, 1, 2]])
+@pytest.mark.parametrize("same", [False, True])
+def test_destroyed_offsets_are_those_without_an_intact_copy(tmp_path, kind, victims, same):
+    folders = {broker: tmp_path / str(broker) for broker in range(3)}
+    for seed in range(20):
+        for folder in folders.values():
+            folder.mkdir(exist_ok=True)
+            for base in (0, 6, 12):
+                data = b"".join(map(batch, range(base, base + 6, 2)))
+                (folder / f"{base:020}.log").write_bytes(data)
+        rng = Random(seed)
+        destroyed, _ = files.damage(folders, victims, kind, rng, same=same, crashed=True)
+        left = [b"".join(map(Path.read_bytes, each.iterdir())) for each in folders.values()]
+        held = [{at for at in range(18) if batch(at - at % 2) in data} for data in left]
+        assert [broker for broker in folders if len(held[broker]) < 18] == victims
+        assert destroyed == set(range(18)).difference(*held)
+        assert 17 not in destroyed
+        assert destroyed or not (same and len(victims) == 3)
+
+
+CHILD = """
+import os, sys
+file = os.open(sys.argv[1], os.O_CREAT | os.O_WRONLY)
+for line in sys.stdin:
+    try:
+        print(eval(line), flush=True)
+    except OSError as error:
+        print(-error.errno, flush=True)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("strace"), reason="needs strace")
+def test_a_process_sees_a_full_and_hung_disk_only_during_the_fault(tmp_path):
+    command = [sys.executable, "-c", CHILD, tmp_path / "file"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, **pipes) as child:
+
+        def call(expression):
+            print(expression, file=child.stdin, flush=True)
+            return int(child.stdout.readline())
+
+        free, write = "os.statvfs(sys.argv[1]).f_bavail", "os.pwrite(file, b'x', 0)"
+        assert call(write) == 1
+        faults = syscalls.NO_FREE_BLOCKS, syscalls.FAILED_WRITES, syscalls.HUNG_SYNCS
+        with syscalls.tampering(child.pid, *faults):
+            assert (call(free), call(write)) == (0, -errno.ENOSPC)
+            assert call("print(1, flush=True) or os.fsync(file) or 2") == 1
+            assert not select.select([child.stdout], [], [], 0.3)[0]
+        assert child.stdout.readline() == "2\n"
+        assert call(free) > 0
+        assert call(write) == 1
