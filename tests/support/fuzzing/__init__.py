@@ -11,6 +11,7 @@ TARGETS = (
     "kafka_requests",
     "segments",
     "discovery",
+    "rendezvous",
     "relay",
     "records",
     "record_headers",
