@@ -329,7 +329,9 @@ def command(
         listening: dict[str, Any] = {"listen": address, "listeners": named}
         if is_monitored():
             metrics = BrokerMetrics(server, data)
-            listening |= monitor(Source(metrics.metrics, metrics.unready), stop)
+            listening |= monitor(
+                Source(metrics.metrics, metrics.unready, blocked=metrics.blocked), stop
+            )
         if as_json:
             if server.host is not None:
                 listening["internal"] = join_address(*server.host.links.address)
