@@ -1,6 +1,7 @@
 """The causal past of a participant: a vector clock with one entry per stream."""
 
 from collections.abc import Callable, Iterable
+from typing import Any
 
 from orderwire.persistence.merge import Entry
 from orderwire.persistence.records import Cause
@@ -16,8 +17,9 @@ class Past:
 
     def __init__(self, repeated: int = REPEATED) -> None:
         self._repeated = repeated
-        self._entries: dict[int, tuple[int, int, str, int]] = {}
+        self._entries: dict[int, list[Any]] = {}
         """Stream → sequence, version, topic and timestamp, in order of version."""
+        self._newest: list[Any] | None = None
         self._included: tuple[Cause, ...] = ()
         self.version = 0
         self.on_first: list[Callable[[], None]] = []
@@ -29,6 +31,10 @@ class Past:
         if (known := entries.get(stream)) is not None:
             if known[0] >= sequence:
                 return
+            if known is self._newest:
+                self.version += 1
+                known[0], known[1], known[2], known[3] = sequence, self.version, topic, stamp
+                return
             del entries[stream]
         elif not entries:
             for notify in self.on_first:
@@ -36,7 +42,7 @@ class Past:
         elif len(entries) >= STREAMS_MAX:
             del entries[next(iter(entries))]
         self.version += 1
-        entries[stream] = (sequence, self.version, topic, stamp)
+        entries[stream] = self._newest = [sequence, self.version, topic, stamp]
 
     def update(self, causes: tuple[Cause, ...]) -> None:
         """Include the causes of a sample, so that the order survives topics a reader skips."""

@@ -33,6 +33,10 @@ def timestamp_range(
     Raises RemoteProtocolError unless `data` is exactly that many well-formed records whose offset
     deltas count up from 0, each with a key if `keyed`.
     """
+    return _scan(data if type(data) is bytes else bytes(data), count, base_timestamp, keyed)
+
+
+def _scan(data: bytes, count: int, base_timestamp: int, keyed: bool) -> tuple[int, int]:
     oldest = newest = NO_TIMESTAMP
     previous_time = previous_size = -1
     at = expected = 0
@@ -172,7 +176,11 @@ def _skip_field(data: bytes, at: int) -> int:
 
 
 def _skip_headers(data: bytes, at: int) -> int:
-    count, at = _varint(data, at)
+    count = data[at]
+    if count < 0x80:
+        at += 1
+    else:
+        count, at = _varint(data, at)
     if count & 1:
         raise ValueError("has a negative header count")
     for field in range(count):  # a name and a value per header
@@ -181,6 +189,8 @@ def _skip_headers(data: bytes, at: int) -> int:
             at += 1 + (size >> 1)
         elif size & 1 and not field & 1:
             raise ValueError("has a header without a name")
+        elif not size & 1 and (byte := data[at + 1]) < 0x80:
+            at += (size >> 1) + byte * 0x40 - 0x3E
         else:
             at = _skip_field(data, at)
     return at

@@ -47,8 +47,16 @@ def test_offset_deltas_of_every_width():
     assert by_scan(build_batch(records), records) == (NOW_MS, NOW_MS + 65)
 
 
+def test_timestamps_beyond_64_bits_do_not_wrap():
+    records = [Record(b"", timestamp=0), Record(b"", timestamp=2**63 - 1)]
+    body = build_batch(records)[HEADER_BYTES:]
+    assert timestamp_range(body, 2, 2**63 - 1) == (2**63 - 1, 2**64 - 2)
+
+
 @pytest.mark.parametrize("bit", [0x01, 0x02, 0x80])
-@pytest.mark.parametrize(("count", "headers"), [(85, ()), (3, (("", b"x"),))])
+@pytest.mark.parametrize(
+    ("count", "headers"), [(85, ()), (3, (("", b"x"),)), (2, (("n" * 64, bytes(70)),))]
+)
 def test_every_corrupted_byte(count, headers, bit):
     records = [Record(b"v", b"k", NOW_MS, headers)] * count
     batch = build_batch(records)

@@ -1,0 +1,13 @@
+cimport cython
+from libc.stdint cimport int64_t
+
+@cython.final
+cdef class Past:
+    cdef public int64_t version
+    cdef public list on_first
+    cdef dict _entries
+    cdef list _newest
+    cdef object _included, _repeated
+
+    @cython.locals(entries=dict, known=list)
+    cpdef add(self, stream, sequence, topic, stamp)
