@@ -1,0 +1,203 @@
+"""A cluster of broker processes continues without one full or hung disk, and names it."""
+
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from broker_harness.monitoring import Scrape, get, until
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.broker.replication.settings import Mode
+
+pytestmark = [
+    pytest.mark.network,
+    pytest.mark.serial,
+    pytest.mark.timeout(180),
+    pytest.mark.skipif(not shutil.which("strace"), reason="needs strace"),
+]
+BAD = 2
+PLACEMENTS = ([2, 0, 1], [0, 1, 2])
+PLACES = [(mode.value, index) for mode in Mode for index in range(len(PLACEMENTS))]
+SYNCS = "fsync,fdatasync"
+
+
+@contextmanager
+def delayed(brokers, calls, delay="1000s"):
+    command = ["strace", "-f", "-o", os.devnull, f"--trace={calls}"]
+    command += [f"--inject={calls}:delay_enter={delay}", *(f"-p{one.pid}" for one in brokers)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE) as strace:
+        try:
+            if not all(b"attached" in strace.stderr.readline() for _ in brokers):
+                pytest.skip("strace cannot attach")
+            yield
+        finally:
+            strace.kill()
+
+
+@contextmanager
+def filled(folder):
+    ballast = folder.readlink()
+    with suppress(OSError), (ballast / "ballast").open("ab", buffering=0) as file:
+        while True:
+            file.write(bytes(1 << 20))
+    yield
+    (ballast / "ballast").unlink()
+
+
+@contextmanager
+def small_disk(link):
+    point = link.with_suffix(".mount")
+    point.mkdir()
+    script = 'mount -t tmpfs -o size=64m tmpfs "$0" && echo mounted && exec cat'
+    command = ["unshare", "-Urm", "sh", "-c", script, point]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        if not holder.stdout.readline():
+            pytest.skip("needs unprivileged user namespaces")
+        link.symlink_to(Path(f"/proc/{holder.pid}/root{point}"))
+        yield
+
+
+class Traffic:
+    """Three idempotent producers, so that each lane has one, write to every partition.
+
+    Their requests never time out: only the brokers can move them to another leader.
+    """
+
+    def __init__(self, bootstrap):
+        self.records = []
+        """When each was sent, and how long its acknowledgement took."""
+        self._stop = threading.Event()
+        config = {"bootstrap.servers": bootstrap, "enable.idempotence": True, "log_level": 0}
+        config |= {"request.timeout.ms": 300_000, "socket.timeout.ms": 300_000}
+        self._producers = [Producer(config | {"client.id": f"p{n}"}) for n in range(3)]
+        self._thread = threading.Thread(target=self._run)
+        self._thread.start()
+
+    def _run(self):
+        while not self._stop.wait(0.2):
+            for producer in self._producers:
+                for topic, index in PLACES:
+                    self._send(producer, topic, index)
+                producer.poll(0)
+
+    def _send(self, producer, topic, index):
+        record = [time.monotonic(), None]
+        self.records.append(record)
+
+        def done(error, message):
+            record[1] = None if error else message.latency()
+
+        producer.produce(topic, bytes(1_000), partition=index, on_delivery=done)
+
+    def acknowledged(self, seconds):
+        """Wait for all records sent up to `seconds` from now; return the longest latency."""
+        end = time.monotonic() + seconds
+        until(lambda: self.records and self.records[-1][0] > end)
+        sent = [one for one in self.records if one[0] <= end]
+        until(lambda: all(latency is not None for _, latency in sent))
+        return max(latency for _, latency in sent)
+
+    def close(self):
+        self._stop.set()
+        self._thread.join()
+        for producer in self._producers:
+            producer.purge()
+            producer.flush(0)
+        self._producers.clear()
+
+
+def check(cluster):
+    command = [sys.executable, "-m", "orderwire", "cluster", "status", "--check"]
+    done = subprocess.run(
+        [*command, "--zookeeper", cluster.zookeeper], capture_output=True, text=True, check=False
+    )
+    return done.returncode, done.stdout
+
+
+def total(cluster, metric, **labels):
+    return sum(Scrape(one.http)(metric, **labels) or 0 for one in cluster.brokers)
+
+
+def wait_until_healthy(cluster):
+    until(lambda: all(get(one.http, "/readyz")[0] == 200 for one in cluster.brokers))
+    until(lambda: Scrape(cluster.brokers[BAD].http)("leader_partitions") == len(Mode))
+    until(lambda: total(cluster, "partition_isr") == 3 * len(PLACES))
+
+
+@pytest.fixture
+def running(tmp_path):
+    with ExitStack() as stack:
+        stack.enter_context(small_disk(tmp_path / f"broker-{BAD}"))
+        options = ("--http=127.0.0.1:0", "--preferred-after-s=1")
+        cluster = stack.enter_context(ClusterProcess.start(tmp_path, *options))
+        admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
+        topics = [
+            NewTopic(
+                mode.value,
+                len(PLACEMENTS),
+                replica_assignment=list(PLACEMENTS),
+                config={"orderwire.mode": mode.value, "min.insync.replicas": "2"},
+            )
+            for mode in Mode
+        ]
+        for created in admin.create_topics(topics).values():
+            created.result()
+        del admin
+        traffic = Traffic(cluster.bootstrap)
+        stack.callback(traffic.close)
+        traffic.acknowledged(0.5)
+        wait_until_healthy(cluster)
+        yield cluster, traffic
+        assert not any("Traceback" in one.log.read_text() for one in cluster.brokers)
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        pytest.param("pwrite64", id="hung-writes", marks=pytest.mark.extended),
+        pytest.param(SYNCS, id="hung-syncs", marks=pytest.mark.release),
+        pytest.param(None, id="full", marks=pytest.mark.release),
+    ],
+)
+def test_writes_continue_without_a_bad_disk(running, tmp_path, calls, record_property):
+    cluster, traffic = running
+    bad, state = cluster.brokers[BAD], "hung" if calls else "full"
+    with delayed([bad], calls) if calls else filled(tmp_path / f"broker-{BAD}"):
+        record_property("longest_acknowledgement_s", traffic.acknowledged(6))
+        status, reasons = get(bad.http, "/readyz")
+        assert status == 503
+        assert f"disk is {state}" in reasons
+        scrape = Scrape(bad.http)
+        assert scrape(f"disk_{state}") == 1
+        if calls:
+            assert scrape("disk_oldest_operation_seconds") > 3
+        if calls == SYNCS:
+            assert scrape("disk_oldest_sync_seconds") > 3
+        peer = Scrape(cluster.brokers[0].http)
+        assert peer.values("bad_disk") == [peer("bad_disk", broker=str(BAD), state=state)] == [1]
+        status, summary = check(cluster)
+        assert status == 1
+        assert f"broker {BAD}: the disk is {state}" in summary
+    wait_until_healthy(cluster)
+    traffic.acknowledged(0.5)
+    assert check(cluster)[0] == 0
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("slow", "delay"), [(slice(BAD, None), "300ms"), (slice(None), "5s")])
+def test_slow_disks_cause_no_election(running, slow, delay):
+    cluster, traffic = running
+    before = total(cluster, "replication_events_total", event="Elected")
+    with delayed(cluster.brokers[slow], SYNCS, delay):
+        end = time.monotonic() + 15
+        until(lambda: traffic.records[-1][0] > end)
+        assert total(cluster, "replication_events_total", event="Elected") == before
+    traffic.acknowledged(0.5)
