@@ -18,15 +18,15 @@ cdef class BurstBuilder:
     cpdef bint fits(self, int64_t samples, int64_t size) except -1
 
     @cython.locals(step=int64_t)
-    cpdef add(self, bytes topic, bytes data, bytes key, bytes headers, bytes meta, int64_t now, bint shared)
+    cpdef add(self, bytes topic, data, bytes key, bytes headers, bytes meta, int64_t now, bint shared)
 
     @cython.locals(step=int64_t, skipped=int64_t)
     cpdef copy(self, BurstCursor cursor)
 
     @cython.locals(flags=int64_t)
-    cdef _add(self, bytes topic, bytes data, bytes key, bytes headers, bytes meta, int64_t step, int64_t skipped, bint shared)
+    cdef _add(self, bytes topic, data, bytes key, bytes headers, bytes meta, int64_t step, int64_t skipped, bint shared)
 
-    cdef _add_field(self, bytes field)
+    cdef _add_field(self, field)
 
     cpdef list finish(self)
 
@@ -46,6 +46,7 @@ cdef class BurstCursor:
     cpdef bint advance(self) except -1
 
     cpdef bytes data(self)
+    cpdef Py_ssize_t data_bytes(self)
     cdef bytes _field(self)
 
     @cython.locals(size=int64_t)

@@ -29,8 +29,10 @@ BURST_SAMPLES_MAX = _SAMPLES_MAX = 4_096
 _TOPIC, _KEY, _HEADERS, _META, _SHARED, _SKIPS = 1, 2, 4, 8, 16, 32
 _RESERVED_BYTES = 28
 """Upper bound of the table size, the age and one table entry."""
-_FRONT_BYTES = 1 << 17
-"""The table lies within this many bytes."""
+_HEADER_BYTES = 16
+"""The table size and the age lie within this many bytes."""
+_COPIED_RATIO = 256
+"""With fewer bytes of payload per byte of table, one copy costs less than a view per field."""
 
 Indication = Sent | Delivered | Discarded
 Message = tuple[int, int, list[bytes]]
@@ -52,7 +54,7 @@ class BurstBuilder:
         self._first_stamp = self._room = self._bytes_max = 0
         self._topic = b""
         self._table = bytearray()
-        self._parts: list[bytes] = []
+        self._parts: list[bytes | memoryview] = []
 
     def start(self, number: int, stamp: int, bytes_max: int) -> None:
         """Begin a burst with the result of the core's `upcoming`."""
@@ -75,7 +77,7 @@ class BurstBuilder:
     def add(
         self,
         topic: bytes,
-        data: bytes,
+        data: bytes | memoryview,
         key: bytes | None,
         headers: bytes | None,
         meta: bytes | None,
@@ -97,7 +99,7 @@ class BurstBuilder:
     def _add(
         self,
         topic: bytes,
-        data: bytes,
+        data: bytes | memoryview,
         key: bytes | None,
         headers: bytes | None,
         meta: bytes | None,
@@ -135,18 +137,18 @@ class BurstBuilder:
         self.samples += 1
         self.data_bytes += len(data)
 
-    def _add_field(self, field: bytes) -> None:
+    def _add_field(self, field: bytes | memoryview) -> None:
         _put_varint(self._table, len(field))
         self._parts.append(field)
         self._room -= len(field)
 
-    def finish(self) -> list[bytes]:
+    def finish(self) -> list[bytes | memoryview]:
         """End the burst and return its parts. Submit them at the `now` of the last `add`."""
         if self.count > 1:
             self.stamp += (self._tick_ns - self.stamp % self._tick_ns) % self._tick_ns
         return self.finish_at(self.stamp)
 
-    def finish_at(self, stamp: int) -> list[bytes]:
+    def finish_at(self, stamp: int) -> list[bytes | memoryview]:
         """`finish` for a PDU whose timestamp is given."""
         header = bytearray()
         _put_varint(header, len(self._table))
@@ -164,16 +166,19 @@ class BurstCursor:
         if not 0 <= stamp < 1 << 62:
             raise RemoteProtocolError(f"burst has the invalid timestamp {stamp}")
         self._payload, self._size = payload, len(payload)
-        self._front = payload if type(payload) is bytes else bytes(payload[:_FRONT_BYTES])
+        self._front = payload if type(payload) is bytes else bytes(payload[:_HEADER_BYTES])
         self._entry, self._table_end = 0, len(self._front)
         table_bytes = self._varint()
         self._last_stamp = stamp
         self.stamp = self._last_stamp - self._varint()
         if self.stamp < 0:
             raise RemoteProtocolError(f"burst is older than its timestamp {stamp}")
-        if not 0 < table_bytes <= self._table_end - self._entry:
+        if not 0 < table_bytes <= self._size - self._entry:
             raise RemoteProtocolError(f"burst of {self._size} bytes has a table of {table_bytes}")
         self._table_end = self._end = self._start = self._entry + table_bytes
+        if type(payload) is not bytes:
+            whole = self._size // _COPIED_RATIO < table_bytes and self._size < 1 << 20
+            self._front = bytes(payload if whole else payload[: self._table_end])
         self.samples = 0
         self.index = -1
         """Of the current message in the burst."""
@@ -223,6 +228,14 @@ class BurstCursor:
         if self._end <= len(self._front):
             return self._front[self._start : self._end]
         return bytes(self._payload[self._start : self._end])
+
+    def data_bytes(self) -> int:
+        """Return the size of the current sample's data."""
+        return self._end - self._start
+
+    def view(self) -> memoryview:
+        """Return the current sample's data without copying it."""
+        return memoryview(self._payload)[self._start : self._end]
 
     def _field(self) -> bytes:
         self._skip()

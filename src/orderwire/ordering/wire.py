@@ -33,7 +33,7 @@ INLINE_MASK_BITS = 69
 CACHED_SETS_MAX = 4_096
 FRONT_BYTES = 4_096
 """How much of a large PDU is taken to hold all of its control information."""
-COPIED_BYTES_MAX = 1 << 20
+COPIED_BYTES_MAX = 64 << 10
 
 _STAMP = struct.Struct("<Q")
 _encoded: dict[int, bytes] = {0: b"\x00"}

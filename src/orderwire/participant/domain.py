@@ -284,7 +284,7 @@ class Domain(TopicDomain):
 
     def submit(
         self,
-        parts: list[bytes],
+        parts: list[bytes | memoryview],
         destinations: Destinations,
         counts: tuple[int, int, int],
         times: tuple[Instant, Instant],
@@ -293,8 +293,9 @@ class Domain(TopicDomain):
     ) -> Sent:
         """Order and send a burst; see `Carrier`."""
         messages, samples, data_bytes = counts
-        if samples == 1 and data_bytes > LARGE_BYTES and self._gathers and self._coalesces:
-            payload: bytes = Gathered(b"".join(parts[:-1]), parts[-1])
+        audiences = self._bursts.audiences
+        if data_bytes > LARGE_BYTES and self._gathers and self._coalesces and audiences is None:
+            payload: bytes = self._gather(parts, destinations, samples)
         else:
             payload = b"".join(parts)
         command: OrderingCommand
@@ -303,7 +304,7 @@ class Domain(TopicDomain):
         else:
             command = Burst(payload, destinations, messages, times[1])
         copies = None
-        if (audiences := self._bursts.audiences) is not None:
+        if audiences is not None:
             copies = bursts.divide(payload, times[1], audiences, destinations)
         self._writing, self._writing_lifetime_ns = payload, lifetime_ns
         try:
@@ -324,6 +325,14 @@ class Domain(TopicDomain):
         counters.copies += self._bursts.copies
         counters.payload_bytes += data_bytes
         return sent
+
+    def _gather(self, parts: list[bytes | memoryview], to: Destinations, samples: int) -> Gathered:
+        """Return a large payload that is not copied again for each destination."""
+        if samples > 1:
+            return Gathered(b"", b"".join(parts))
+        front, data = b"".join(parts[:-1]), parts[-1]
+        shared = self.channel.share(front, data, to)
+        return Gathered(front, bytes(data)) if shared is None else Gathered(b"", shared)
 
     def failed(self, destinations: Destinations, samples: int, error: Exception) -> None:
         """Make the next call raise, because the writes of this burst have already returned."""
@@ -507,6 +516,8 @@ class Domain(TopicDomain):
 
     def _account(self, whole: OrderingIndication, payload: bytes | None) -> None:
         """Trace each message of a burst, and count those that are not delivered."""
+        if isinstance(payload, Gathered) and not bytes(payload):
+            payload = cast(bytes, payload.body)
         if payload is None or isinstance(payload, Gathered):
             size = len(payload.body) if payload else cast(Discarded, whole).payload_bytes
             parts = [(whole, size, 1)]

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from enum import Enum
 from functools import partial
-from threading import Lock, Thread, get_ident
+from threading import Thread, get_ident
 from typing import Any, Protocol, Self
 
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MA
 from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
 from orderwire.participant.matching import Matching, WriterState
+from orderwire.participant.process.guest_input import Sleeper
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order
 from orderwire.participant.readers.status import ReaderStatus, WriterEvent
@@ -111,6 +112,9 @@ class Reader(ReaderBase):
     durability = VOLATILE
     """Internal: rank of the requested durability."""
 
+    takes_views = False
+    """Internal: whether large payloads may be queued as views of a receive buffer."""
+
     _lost_error: type[Exception] = MembershipLostError
 
     def __init__(
@@ -143,7 +147,7 @@ class Reader(ReaderBase):
         self._wants_changes = False
         self._drop_told_at = self._expiry_told_at = 1
         self._waiter: asyncio.Future[None] | None = None
-        self._sleepers: deque[Lock] = deque()
+        self._sleepers: deque[Sleeper] = deque()
         """Each blocks a thread that waits for a sample."""
         self._idle: asyncio.Future[None] | None = None
         self._matched: list[tuple[int, asyncio.Future[None]]] = []
@@ -547,7 +551,8 @@ class Reader(ReaderBase):
         if self._callback is not None and not self._in_thread:
             if not self._pumping:
                 self._pumping = True
-                self._domain.call_soon(self._pump)
+                in_guest = self._shared is not None and self._shared.has_guest
+                (self._loop if in_guest else self._domain).call_soon(self._pump)
             return
         if self._in_thread and self._thread is None:
             self._start_thread()
@@ -676,13 +681,11 @@ class Reader(ReaderBase):
             self._shared.send_held()
         if self._idle is not None:
             self._owner.post(self._tell_idle)
-        sleeper = Lock()
-        sleeper.acquire()
+        sleeper = Sleeper(self._shared)
         self._sleepers.append(sleeper)
         if self._queue or self.closed:
             return True
-        wait_s = -1.0 if deadline is None else min(max(0.0, deadline - time.monotonic()), 1e6)
-        if sleeper.acquire(timeout=wait_s):
+        if sleeper.wait(deadline):
             return True
         with contextlib.suppress(ValueError):
             self._sleepers.remove(sleeper)
@@ -691,7 +694,7 @@ class Reader(ReaderBase):
     def _wake(self) -> None:
         while self._sleepers:
             try:
-                self._sleepers.popleft().release()
+                self._sleepers.popleft().wake()
             except IndexError:  # its thread has just timed out
                 break
         if self._waiter is not None and not self._waiter.done():

@@ -2,6 +2,7 @@
 
 import dataclasses
 import io
+import math
 import sys
 from collections.abc import Callable
 from functools import lru_cache
@@ -67,6 +68,15 @@ def direct(decode: Callable[[bytes], Any] | None) -> Callable[[bytes], Any] | No
         parse: Callable[[bytes], Any] = decode.kind.FromString
         return parse
     return _decoder_of(decode.kind) if isinstance(decode, _JsonDecoder) else decode
+
+
+def decoder_of_views(decode: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
+    """Return the decoder of a zero-copy reader, or None if the type's values are always copies."""
+    if isinstance(decode, _JsonDecoder | _ProtobufDecoder):
+        return None
+    if decode is None:
+        return memoryview
+    return _view_array if decode is _decode_array else lambda data: decode(memoryview(data))
 
 
 class _JsonEncoder(msgspec.Struct, frozen=True):
@@ -194,3 +204,30 @@ def _decode_array(data: bytes) -> Any:
 
     limit = DTYPE_CHARACTERS_MAX + _NPY_OTHER_CHARACTERS_MAX
     return read_array(io.BytesIO(data), allow_pickle=False, max_header_size=limit)
+
+
+def _view_array(data: bytes | memoryview) -> Any:
+    import numpy as np
+
+    view = memoryview(data)
+    start = 10 + int.from_bytes(view[8:10], "little")
+    if (layout := _array_layout(bytes(view[:start]))) is None:
+        array = _decode_array(bytes(view))
+        array.flags.writeable = False
+        return array
+    shape, fortran, dtype = layout
+    return np.frombuffer(view, dtype, math.prod(shape), start).reshape(
+        shape, order="F" if fortran else "C"
+    )
+
+
+@lru_cache(64)
+def _array_layout(header: bytes) -> tuple[tuple[int, ...], bool, Any] | None:
+    """Parse a `.npy` header of version 1. Arrays with other headers, or no data, are copied."""
+    from numpy.lib.format import read_array_header_1_0, read_magic
+
+    stream = io.BytesIO(header)
+    if read_magic(stream) != (1, 0):
+        return None
+    shape, fortran, dtype = read_array_header_1_0(stream, max_header_size=len(header))
+    return (shape, fortran, dtype) if dtype.itemsize and min(shape, default=1) > 0 else None

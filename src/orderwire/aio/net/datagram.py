@@ -12,14 +12,13 @@ import select
 import socket
 import struct
 import sys
-from collections import deque
 from collections.abc import Callable, Iterator
-from contextvars import copy_context
 from typing import cast
 
 from orderwire.aio.net.addresses import family_of, join_address, unmapped
 from orderwire.aio.net.addresses import is_assigned as is_assigned
 from orderwire.aio.net.fork import close_on_fork
+from orderwire.aio.net.turn import RECEIVE_NS, Turn, add_input
 from orderwire.kernel import NS_PER_MS, Instant
 
 _LOG = logging.getLogger(__name__)
@@ -46,12 +45,8 @@ SOCKET_BUFFER_BYTES = 4 << 20
 """Asked for; the kernel may give less."""
 
 DRAIN_MAX = 64
-DRAIN_NS_MAX = 1 * NS_PER_MS
-"""Receive calls, and time, per turn of the loop: timers and writes must get theirs, and readers.
-
-Those have several times as much time in a turn: what is received faster than it is handed over
-would fill their queues.
-"""
+DRAIN_NS_MAX = RECEIVE_NS
+"""Receive calls, and time, per event-loop iteration."""
 
 POSTPONED_NS_MAX = 5 * NS_PER_MS
 
@@ -84,7 +79,7 @@ def open_socket(address: Address, *, offload: bool = True) -> tuple[socket.socke
         udp.setblocking(False)
         if address[0] == "::":
             udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        _enlarge(udp)
+        enlarge_buffers(udp)
         _bind(udp, address)
         return udp, offload and _enable_offload(udp)
     except BaseException:
@@ -99,7 +94,7 @@ def open_multicast_socket(group: Address, interface: str, *, offload: bool = Tru
         close_on_fork(udp)
         udp.setblocking(False)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        _enlarge(udp)
+        enlarge_buffers(udp)
         _bind(udp, group)
         member = socket.inet_aton(group[0]) + socket.inet_aton(interface)
         with _says(f"multicasts to {group[0]} on interface {interface}"):
@@ -135,7 +130,8 @@ def _says(where: str) -> Iterator[None]:
         raise OSError(error.errno, f"{where}: {error.strerror or error}") from None
 
 
-def _enlarge(udp: socket.socket) -> None:
+def enlarge_buffers(udp: socket.socket) -> None:
+    """Ask for SOCKET_BUFFER_BYTES in both directions."""
     for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
         # Linux caps a request that is too large; macOS rejects it.
         size = SOCKET_BUFFER_BYTES
@@ -204,7 +200,9 @@ class DatagramSocket:
         drained: Callable[[], None],
         now: Callable[[], Instant],
         merged: Merged | None = None,
+        turn: Turn | None = None,
     ) -> None:
+        self._turn = turn or Turn()
         self._merged = merged
         self._socket = udp
         self.offload = offload
@@ -224,29 +222,15 @@ class DatagramSocket:
         self._buffers = [self._buffer]
         self._poll = select.poll()  # cheaper than the exception of a receive that would block
         self._poll.register(udp, select.POLLIN)
-        self._callbacks: deque[Callable[[], None]] = deque()
-        self._runs_callbacks = False
-        self._drain_ns = DRAIN_NS_MAX
         self._read_bytes = 0
         self._after_backlog: dict[int, tuple[int, Callable[[], None]]] = {}
         self._postponed = False
         self._waiting_since = 0
-        self._loop.add_reader(udp, self._on_readable)
+        add_input(udp, self._on_readable)
 
     def postpone(self, postponed: bool) -> None:
         """Start or stop leaving datagrams in the socket, for up to `POSTPONED_NS_MAX` at a time."""
         self._postponed = postponed
-
-    def shorten_drain(self, by_ns: int) -> None:
-        """Leave less time for the current drain, because a datagram causes work after it."""
-        self._drain_ns -= by_ns
-
-    def call_soon(self, callback: Callable[[], None]) -> None:
-        """Like the loop's; but during the first receive of a drain, call it right after that."""
-        if self._runs_callbacks:
-            self._callbacks.append(callback)
-        else:
-            self._loop.call_soon(callback)
 
     def close(self) -> None:
         """Stop reading and close the socket."""
@@ -258,7 +242,7 @@ class DatagramSocket:
         with open_socket(address, offload=self.offload)[0] as fresh:
             self._loop.remove_reader(self._socket)
             os.dup2(fresh.fileno(), self._socket.fileno(), inheritable=False)
-            self._loop.add_reader(self._socket, self._on_readable)
+            add_input(self._socket, self._on_readable)
 
     def encrypt(
         self,
@@ -341,7 +325,7 @@ class DatagramSocket:
     def read_all(self) -> None:
         """Take what has arrived already: before something that must come after it."""
         for _ in range(READS_MAX):
-            self._drain_ns = DRAIN_NS_MAX
+            self._turn.left_ns = DRAIN_NS_MAX
             if not self._readable():
                 break
         if self._after_backlog:
@@ -362,39 +346,33 @@ class DatagramSocket:
                 del self._after_backlog[key]
                 callback()
 
-    def _on_readable(self) -> None:
-        """Pass a lone message to the application before anything else is done."""
+    def _on_readable(self) -> bool:
+        """Pass a lone message to the application first; return whether more may wait."""
         if self._postponed:
             now = self._now()
             self._waiting_since = self._waiting_since or now
             if now < self._waiting_since + POSTPONED_NS_MAX:
-                return
+                return True
         self._waiting_since = 0
-        callbacks = self._callbacks
-        self._runs_callbacks, self._drain_ns = True, DRAIN_NS_MAX
-        try:
-            began = self._receive()
-            self._runs_callbacks = False
-            while callbacks:
-                copy_context().run(callbacks.popleft())
-                began = None  # a slow application must not shorten the drain
-        finally:
-            self._runs_callbacks = False
-            while callbacks:
-                self._loop.call_soon(callbacks.popleft())
-        if self._poll.poll(0) and (0 if began is None else self._now() - began) <= self._drain_ns:
-            self._readable()
+        turn = self._turn
+        began = turn.receive(self._receive, DRAIN_NS_MAX)
+        if turn.called_back:  # a slow application must not shorten the drain
+            began = None
+        more = bool(self._poll.poll(0))
+        if more and (0 if began is None else self._now() - began) <= turn.left_ns:
+            more = self._readable()
         else:
             self._drained()
         if self._after_backlog:
             self._check_backlog()
+        return more
 
     def _readable(self) -> bool:
         """Receive for one turn; return whether more may wait."""
         began = self._now()
         for _ in range(DRAIN_MAX):
             arrived = self._receive()
-            if arrived is None or arrived > began + self._drain_ns:
+            if arrived is None or arrived > began + self._turn.left_ns:
                 break
         self._drained()
         return arrived is not None

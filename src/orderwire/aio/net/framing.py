@@ -1,5 +1,6 @@
 """Length-prefixed frames on a byte stream, for pub/sub, discovery and inter-broker connections."""
 
+import sys
 from collections.abc import Callable, Iterator
 from struct import Struct
 
@@ -21,11 +22,13 @@ class FrameBuffer:
         size_bytes: int = 256 << 10,
         check: Callable[[int, int], None] | None = None,
         preallocate_bytes_max: int = 4 << 20,
+        lent_bytes_min: int = sys.maxsize,
     ) -> None:
         """`header` unpacks to (length, kind); `check` may reject these before the content comes.
 
         Beyond `preallocate_bytes_max` the buffer grows only as bytes arrive, and shrinks when it is
-        empty again.
+        empty again. A frame above `lent_bytes_min` that fills a fair part of the buffer is yielded
+        read-only, and stays valid.
         """
         self.length_max = length_max
         self._header = header
@@ -33,6 +36,7 @@ class FrameBuffer:
         self._check = check
         self._size_bytes = size_bytes
         self._preallocate_max = preallocate_bytes_max
+        self._lent_min, self._lent = lent_bytes_min, False
         self._view = memoryview(bytearray(size_bytes))
         self._start = self._end = 0
         self._needed = header.size
@@ -45,6 +49,13 @@ class FrameBuffer:
     def free_space(self) -> memoryview:
         """Return the memory for the next read. Invalidates the content of earlier frames."""
         held, size = self._end - self._start, len(self._view)
+        if self._lent:
+            self._lent = False
+            if sys.getrefcount(self._view.obj) > 2:  # a lent frame is still in use
+                partial = self._view[self._start : self._end]
+                self._view = memoryview(bytearray(size if held else self._size_bytes))
+                self._view[:held] = partial
+                self._start, self._end, size = 0, held, len(self._view)
         if not held:
             self._start = self._end = 0
             if size > self._preallocate_max:
@@ -77,7 +88,11 @@ class FrameBuffer:
                 self._needed = start - self._start
                 return
             self._start = start
-            yield kind, view[content:start]
+            if length > self._lent_min and 8 * length > len(view):
+                self._lent = True
+                yield kind, memoryview(view.obj)[content:start].toreadonly()
+            else:
+                yield kind, view[content:start]
 
     def feed(self, data: bytes) -> Iterator[tuple[int, memoryview]]:
         """Like `frames`, but keep only the incomplete frame: idle connections hold no memory."""

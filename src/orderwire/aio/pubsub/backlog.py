@@ -9,7 +9,7 @@ from orderwire.aio.pubsub.frames import DATA, HEAD
 from orderwire.kernel import NS_PER_MS
 
 BYTES_MAX = 16 << 20
-"""Twice the datagram and stream windows together. Further input is dropped and comes again."""
+"""Twice the senders' windows. Input to a larger backlog is dropped and comes again."""
 EXCESS_BYTES_MAX = 32 << 20
 """What a paused channel still delivers from the backlogs of peers that have disconnected."""
 DELAY_NS = 5 * NS_PER_MS
@@ -38,7 +38,7 @@ class Backlog:
         entries = self._entries
         if entries and is_heartbeat(data) and is_heartbeat(entries[-1][0]):
             self.size -= len(entries.pop()[0]) + _ENTRY_BYTES
-        elif self.size + len(data) > BYTES_MAX:
+        elif self.size > BYTES_MAX:
             return False
         entries.append((data, arrived))
         self.size += len(data) + _ENTRY_BYTES

@@ -36,6 +36,11 @@ class EndpointSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     If it does not respond in this time, its messages are dropped and it counts as unreachable until
     it responds again.
     """
+    local: bool = True
+    """Use a Unix socket and shared memory for members of the same host and user, on Linux.
+
+    `ORDERWIRE_LOCAL_LINK=0`, `multicast` and `Participant(impairment=...)` also turn this off.
+    """
 
     def __post_init__(self) -> None:
         if not self.silence_s > 0:

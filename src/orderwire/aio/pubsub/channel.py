@@ -12,8 +12,10 @@ from orderwire.aio.pubsub.frames import COUNT_MAX, LENGTH_BYTES, Range, Way
 from orderwire.aio.pubsub.link import Counters, Lane, Link
 from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX
 from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered, Packet
-from orderwire.aio.pubsub.streaming import PDU_BYTES_MAX
+from orderwire.aio.pubsub.shared_memory import Pool
+from orderwire.aio.pubsub.streaming import BURST_BYTES_MAX, PDU_BYTES_MAX
 from orderwire.kernel import (
+    NS_PER_MS,
     BufferFullError,
     Instant,
     LocalProtocolError,
@@ -34,6 +36,11 @@ BURST_BYTES = 64 << 10
 REPAIRS_MIN = 2
 """A lost segment loses its whole PDU, so bursts exceed a datagram only with time for these."""
 
+NEAR_NS = 1 * NS_PER_MS
+NEAR_BURST_MS = 16
+"""On a path with a shorter round trip and no loss, a backlog travels in bursts of this duration,
+or of 1/64 of the lifetime. Elsewhere a burst lasts a millisecond."""
+
 _DATAGRAM = Via.DATAGRAM
 
 PduCallback = Callable[[ProcessId, memoryview, Instant], None]
@@ -49,6 +56,7 @@ class ChannelOwner(Protocol):
     session: int
     multicasts: bool
     overhead_bytes: int
+    pool: Pool
 
     def schedule(self, lane: Lane) -> None:
         """Send the lane's PDUs in the next event-loop iteration."""
@@ -244,8 +252,8 @@ class Channel:
     def burst_bytes(self, destinations: int, lifetime_ns: int | None = None) -> int:
         """Return how large a PDU of several messages should be now; 0 if no peer is addressed.
 
-        It is what the slowest path carries in a millisecond, from one datagram up to what one
-        system call sends. `lifetime_ns` is that of the messages, if it is not the channel's.
+        It follows the rate of the slowest path, from one datagram up to BURST_BYTES_MAX.
+        `lifetime_ns` is that of the messages, if it is not the channel's.
         """
         lifetime_ns = lifetime_ns or self.lifetime_ns
         least = 0
@@ -259,12 +267,24 @@ class Channel:
         return least
 
     def _burst_bytes(self, lane: Lane, lifetime_ns: int) -> int:
-        out, rtt_ns = lane.outbound, lane.link.trip.rtt_ns
+        link, out = lane.link, lane.outbound
+        if link.local is not None:
+            return BURST_BYTES_MAX
+        size, rtt_ns = out.bulk_flow.burst_bytes(), link.trip.rtt_ns
+        if link.trip.least_ns < NEAR_NS and out.last_sent_at >= lane.repairing_until:
+            size *= min(NEAR_BURST_MS, max(1, lifetime_ns // (64 * NS_PER_MS)))
+        if size > 2 * LARGE_BYTES:
+            return min(size, BURST_BYTES_MAX)
         count, content = 1, out.fit - segments.EXTRA_BYTES
         if lifetime_ns >= rtt_ns + REPAIRS_MIN * (rtt_ns + out.heartbeat_pause_ns):
             datagram = content + segments.HEADER_BYTES + self._endpoint.overhead_bytes
             count = min(SEGMENTS_MAX, min(SEGMENTED_BYTES_MAX, out.flow.burst_bytes()) // datagram)
         return count * content if count > 1 else out.fit - LENGTH_BYTES
+
+    def share(self, front: bytes, data: bytes | memoryview, destinations: int) -> memoryview | None:
+        """Copy a large payload into shared memory, if destinations on this host can map it."""
+        links = [lane.link for peer, lane in self._lanes.items() if destinations >> peer & 1]
+        return self._endpoint.pool.place(front, data, [each.local for each in links if each.local])
 
     @property
     def attached(self) -> bool:
@@ -398,6 +418,8 @@ class Channel:
             if empty and out.steady_pause_ns:
                 out.end_steady()
                 lane.link.wake_at = now = self._now()
+                if lane.link.local is not None and out.untold:
+                    lane.link.heartbeat(lane, now)
                 self._endpoint.watch(lane.link, now)
         if not empty and not self.full:
             return
@@ -616,9 +638,11 @@ class Channel:
         out.next_number = first + 1
         out.surplus += samples - 1
         self._counted |= samples > 1
+        body: bytes | memoryview = data
         if isinstance(data, Gathered):
-            head, data = head + bytes(data), data.body
-        packet = Packet(first, first, until, head, not count, data)
+            head, body = head + bytes(data), data.body
+        packet = Packet(first, first, until, head, not count, body)
+        packet.large &= samples == 1  # a burst counts against the limits for small messages
         if count:
             packet.divide(count, segments.HEADER_BYTES)
         packet.expires, packet.samples = told, samples

@@ -101,8 +101,11 @@ class Connections:
         """The address that this host lost last."""
         self.locate: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
         """Called in each handshake to `place` the member."""
-        self.on_read: Callable[[ProcessId], None] = lambda peer: None
+        self.on_read: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
         """Called after each read from a member's stream."""
+        self.invite: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
+        self.on_invited: Callable[[ProcessId, memoryview], None] = lambda peer, invitation: None
+        """The two sides of pairing for a local link. The lower id invites."""
         self.silence_s = silence_s
         """How long the kernel of a member's host may not answer."""
         self._known = known
@@ -335,6 +338,9 @@ class Connections:
             address = self._places.get(peer)
             if address is not None and self._keyed.get(address) == peer:
                 self.keyring.add_key(self.keyring.sessions[address], content)
+        elif kind == FrameKind.LOCAL and self.agreements[peer].features & version.LOCAL_LINK:
+            if self._streams.get(peer) is stream and stream.open:
+                self.on_invited(peer, content)
         else:
             raise RemoteProtocolError(f"unexpected frame of kind {kind} after the handshake")
 
@@ -383,6 +389,8 @@ class Connections:
             self._keyed[self._places[peer]] = peer
             self.keyring.connect(self._places[peer], identity, partial(stream.send, FrameKind.KEY))
         self._welcome(peer, hello)
+        if agreement.features & version.LOCAL_LINK and self._me < peer:
+            self.invite(peer, stream)
         for data in self._waiting.pop(peer, ()):
             stream.send(FrameKind.CONTROL, data)
         if self.on_connected is not None:
@@ -435,7 +443,7 @@ class Connections:
     def stream_batch(self, stream: Stream) -> None:
         """Settle what the frames of this read brought."""
         if stream.peer is not None:
-            self.on_read(ProcessId(stream.peer))
+            self.on_read(ProcessId(stream.peer), stream)
         self._settled()
 
     def stream_closed(self, stream: Stream, error: Exception | None) -> None:

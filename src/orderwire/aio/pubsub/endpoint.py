@@ -24,7 +24,8 @@ from orderwire.aio.net.datagram import (
 )
 from orderwire.aio.net.impairment import DrawnFates, Fates, Impairer, Impairment
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.pubsub import frames
+from orderwire.aio.net.turn import Turn
+from orderwire.aio.pubsub import frames, local_pairing
 from orderwire.aio.pubsub.binding import EndpointSettings, bind
 from orderwire.aio.pubsub.channel import PDU_BYTES_MAX, Channel
 from orderwire.aio.pubsub.congestion import NEVER
@@ -32,6 +33,7 @@ from orderwire.aio.pubsub.connections import Connections
 from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind, Way
 from orderwire.aio.pubsub.link import WINDOW_BYTES_MAX, Counters, Lane, Link
 from orderwire.aio.pubsub.liveness import Liveness
+from orderwire.aio.pubsub.local_links import LocalLinks
 from orderwire.aio.pubsub.path import Path
 from orderwire.aio.pubsub.pausing import Pausing
 from orderwire.aio.pubsub.presence import Presence
@@ -95,6 +97,7 @@ class Endpoint:
             data=self._over_stream,
             settled=self._drained,
         )
+        self._turn = Turn()
         self._udp = DatagramSocket(
             udp,
             offload=offload,
@@ -102,9 +105,10 @@ class Endpoint:
             drained=self._drained,
             now=clock.now,
             merged=self._merged,
+            turn=self._turn,
         )
-        self.shorten_drain = self._udp.shorten_drain
-        self.call_soon = self._udp.call_soon
+        self.shorten_drain = self._turn.shorten
+        self.call_soon = self._turn.call_soon
         """Schedules an application callback for a message that has just been received."""
         self._group: DatagramSocket | None = None
         self._impairer: Impairer | None = None
@@ -139,6 +143,16 @@ class Endpoint:
             watch=self.watch,
             end_backlogs=self._pausing.end,
         )
+        self._local = LocalLinks(
+            self.connections,
+            self._links,
+            self._turn,
+            clock.now,
+            dispatch=self._received_locally,
+            drained=self._drained,
+            watch=self.watch,
+        )
+        self.pool = self._local.pool
         self._static: set[ProcessId] = set()
         """Members from a list, whose liveness neither discovery nor a relay watches."""
         self._liveness = Liveness(
@@ -175,6 +189,8 @@ class Endpoint:
         owner.append(endpoint)
         if settings.multicast is not None:
             endpoint._join_group(udp, settings.multicast)
+        elif settings.local and impairment is None and local_pairing.is_available():
+            endpoint._local.enable()
         if credentials is not None:
             endpoint._encrypt(credentials)
         for peer in sorted(addresses):
@@ -303,6 +319,7 @@ class Endpoint:
         if peer not in self._addresses:
             raise LocalProtocolError(f"process {peer} is not a peer")
         link = self._links[peer]
+        self._local.part(link)
         self._presence.is_over(link)
         self.connections.remove(peer)
         self._paths.pop(peer).reset()
@@ -408,8 +425,10 @@ class Endpoint:
         if peer in self._static:
             self._liveness.watch(self._links[peer])
 
-    def _heard(self, peer: ProcessId) -> None:
+    def _heard(self, peer: ProcessId, stream: Stream) -> None:
         self._links[peer].heard_at = self.clock.now()
+        if self._turn.left_ns < 0:
+            self._turn.throttle(stream)
 
     def _probe_liveness(self, link: Link, again: bool) -> None:
         if again:  # TCP may be backing off after an outage
@@ -424,6 +443,7 @@ class Endpoint:
         self._presence.is_silent(link)
 
     def _parted(self, peer: ProcessId) -> None:
+        self._local.part(self._links[peer])
         self._liveness.forget(self._links[peer])
         self._presence.parted(peer, closed=not self.connections.is_unreachable(peer))
 
@@ -482,6 +502,7 @@ class Endpoint:
             link.farewell()
             link.close()
         self._closing = True
+        self._local.close()
         await self.connections.close()
         self._presence.close()
         self._liveness.close()
@@ -556,6 +577,9 @@ class Endpoint:
         """Send these datagrams to a peer; to one that was removed nothing is sent."""
         path = self._paths.get(to)
         if path is None:
+            return
+        if (local := self._links[to].local) is not None:
+            local.send_signals(data)
             return
         size = len(data[0]) if len(data) == 1 else max(map(len, data), default=0)
         if size > path.unchecked:
@@ -789,6 +813,13 @@ class Endpoint:
             self._udp.after_backlog(peer, lambda: self._dispatch_streamed(link, probe))
         else:
             self._dispatch_streamed(link, content)
+
+    def _received_locally(self, link: Link, content: memoryview) -> None:
+        link.heard_at = arrived = self.clock.now()
+        try:
+            self._dispatch(link, content, arrived)
+        except (RemoteProtocolError, struct.error):
+            link.malformed += 1
 
     def _dispatch_streamed(self, link: Link, content: memoryview) -> None:
         try:

@@ -204,7 +204,7 @@ def notice_datagram(
 
 
 def notice_datagrams(
-    packets: Iterable[tuple[bytes, bytes]],
+    packets: Iterable[tuple[bytes, bytes | memoryview]],
     header_only: Callable[[memoryview], bytes],
     fit: int,
     *,

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.aio.pubsub.channel import Channel
+from orderwire.aio.pubsub.packet import Gathered
 from orderwire.kernel import (
     NS_PER_US,
     Broadcast,
@@ -37,6 +38,13 @@ _STEP_MIN_NS = 1_000 * NS_PER_US
 """A smaller step of the clock is within the precision of timers."""
 _EARLY_NS = 100 * NS_PER_US
 """A timer this early counts as punctual; an earlier one is armed again."""
+
+
+def _with_payload(pdu: Any, shared: bytes | memoryview) -> Any:
+    """Complete a PDU whose payload is in shared memory. Raises RemoteProtocolError."""
+    if getattr(pdu, "payload", None) != b"":
+        raise RemoteProtocolError("a PDU has both a shared payload and one of its own")
+    return replace(pdu, payload=shared)
 
 
 class Host(Generic[CommandT, PduT, IndicationT]):
@@ -182,11 +190,14 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         try:
             try:
                 pdu: Any = self._codec.decode(data)
+                if type(whole := data.obj) is Gathered:
+                    pdu = _with_payload(pdu, whole.body)
                 if self._catch_up is not None and pdu.stamp >= arrived // NS_PER_US:
                     arrived = self._catch_up((pdu.stamp + 1) * NS_PER_US)
             finally:
                 if self._record is not None:
-                    self._record(Received(arrived, source, bytes(data)))
+                    shared = data.obj.body if isinstance(data.obj, Gathered) else b""
+                    self._record(Received(arrived, source, bytes(data) + shared))
             if arrived > self.now:
                 self.now = arrived
             effects = self._core.receive(source, pdu, arrived)

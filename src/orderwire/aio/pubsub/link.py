@@ -17,8 +17,9 @@ from orderwire.aio.pubsub.backlog import Backlog
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
 from orderwire.aio.pubsub.inbound import Inbound
+from orderwire.aio.pubsub.local_link import LocalLink
 from orderwire.aio.pubsub.outbound import HEARTBEAT_PAUSE_MAX_NS, LOSSY_NS, Outbound
-from orderwire.aio.pubsub.packet import Packet
+from orderwire.aio.pubsub.packet import LARGE_BYTES, Packet
 from orderwire.aio.pubsub.roundtrip import RoundTrip
 from orderwire.aio.pubsub.segments import Run
 from orderwire.aio.pubsub.streaming import QUEUED_MAX, Reassembly
@@ -239,6 +240,8 @@ class Link:
         self.window = WINDOW_BYTES_START
         self.has_udp = True
         """False while datagrams do not reach the peer and travel over the stream instead."""
+        self.local: LocalLink | None = None
+        """Replaces datagrams and the stream for a peer on this host."""
         self.flight_cost = 0
         self.restarts = 0
         """How often the peer came back as a new incarnation."""
@@ -282,7 +285,7 @@ class Link:
         if not self.peer_session:
             out.drop_expired(now)
             return
-        room, flow, queue = self._room(), out.flow, out.queue
+        room, flow, queue, local = self._room(), out.flow, out.queue, self.local
         if self._delayed and lane not in self._delayed:
             room += sum(each.outbound.flight_cost for each in self._delayed)
         if flow.blocked or self.flight_cost >= room:
@@ -304,8 +307,19 @@ class Link:
                 or (out.stream.large and not packet.large)
             ):
                 break  # the receiver would have to hold it, and may run out of space or time
-            if packet.segments > 1 and self._prefers_stream(out, packet, now):
-                packet.use_stream()
+            if local is not None:
+                if blocked := not local.has_room(out):
+                    break
+                self.flight_cost += local.send(out, out.pop(), now)
+                lane.notice_credit = NOTICE_BYTES_MAX
+                continue
+            if packet.streamed:
+                if not packet.large and len(packet.body) > LARGE_BYTES:
+                    out.last_burst = packet.last
+            elif (out.settled <= out.last_burst and out.stream.is_busy) or (
+                packet.segments > 1 and self._prefers_stream(out, packet, now)
+            ):
+                packet.use_stream()  # after a burst, so that it does not overtake that
             if packet.streamed:
                 if out.stream.queued >= QUEUED_MAX:
                     break
@@ -649,6 +663,10 @@ class Link:
                 if not self._stream_lost(lane, packet, now):
                     continue
                 lane.outbound.to_stream(packet)
+            elif self.local is not None:
+                self.local.transmit(packet.data, packet.body)
+            elif len(packet.body) > LARGE_BYTES:  # it was sent over a local link that has ended
+                self.flight_cost -= lane.outbound.divert(packet)
             else:
                 lane.repairing_until = now + LOSSY_NS
                 if packet.segments > 1:
@@ -750,7 +768,7 @@ class Link:
         if (
             lane.report_now
             or inbound.unreported_bytes >= REPORT_BYTES
-            or inbound.unreported_datagrams >= REPORT_DATAGRAMS
+            or (inbound.unreported_datagrams >= REPORT_DATAGRAMS and self.local is None)
         ):
             if lane.paused:
                 self._report(lane, now, inbound.unrequested(), 0)
@@ -822,7 +840,7 @@ class Link:
                 lane.receiver.has_room()
             due = outbound.heartbeat_due(self.trip.rtt_ns)
             if due is not None and due <= now:
-                self._heartbeat(lane, now)
+                self.heartbeat(lane, now)
                 if not outbound.unsettled:
                     lane.receiver.has_room()
         if self._waits_for_peer():
@@ -843,7 +861,8 @@ class Link:
             if lane.outbound.flight:
                 self._wire.datagrams(self.peer, [self._heartbeat_datagram(lane, frames.QUIET)])
 
-    def _heartbeat(self, lane: Lane, now: Instant) -> None:
+    def heartbeat(self, lane: Lane, now: Instant) -> None:
+        """Request an acknowledgement."""
         out = lane.outbound
         out.heartbeat_sent(now)
         lane.counters.heartbeats += 1
@@ -866,7 +885,7 @@ class Link:
             for at in (
                 None if lane.paused else lane.inbound.next_due(self.trip.fastest_ns),
                 lane.outbound.heartbeat_due(self.trip.rtt_ns),
-                _expiry(lane.outbound, now),
+                _expiry(lane.outbound, now) if self.local is None or lane.outbound.queue else None,
             ):
                 if at is not None and (due is None or at < due):
                     due = at

@@ -61,6 +61,7 @@ class Outbound:
         "_received",
         "_steady_max_ns",
         "_unreceived",
+        "bulk_flow",
         "deadline",
         "dropped",
         "expired_heartbeats",
@@ -72,6 +73,7 @@ class Outbound:
         "heartbeat_pause_ns",
         "heartbeats",
         "large_bytes",
+        "last_burst",
         "last_deadline",
         "last_sent_at",
         "lifetime_ns",
@@ -89,6 +91,7 @@ class Outbound:
         "surplus",
         "surplus_sent",
         "unconfirmed",
+        "unpolled_cost",
         "unsent",
     )
 
@@ -96,6 +99,12 @@ class Outbound:
         self.lifetime_ns = lifetime_ns
         self.flow = Flow(lifetime_ns)
         self.stream = StreamSender(lifetime_ns)
+        self.bulk_flow = self.flow
+        """The flow of the latest PDU that exceeded a datagram. Its rate is the most recent."""
+        self.last_burst = -1
+        """The number of the latest burst that was too large for datagrams."""
+        self.unpolled_cost = 0
+        """Sent over a local link since it last requested an acknowledgement."""
         self.flight_bytes = 0
         """Of the datagrams in `flight`."""
         self.large_bytes = 0
@@ -162,6 +171,7 @@ class Outbound:
             self.flow.newest = packet.expires
         if packet.streamed or packet.segments > 1:
             self.stream.flow.newest = packet.expires
+            self.bulk_flow = self.stream.flow if packet.streamed else self.flow
         self._count_waiting(packet, packet.size)
 
     def _count_waiting(self, packet: Packet, size: int) -> None:
@@ -412,7 +422,7 @@ class Outbound:
         return freed
 
     def divert(self, packet: Packet) -> int:
-        """Move a segmented packet of `flight` to the stream; return the cost freed."""
+        """Move a packet of `flight` to the stream; return the cost freed."""
         freed = packet.cost
         self.flight_cost -= freed
         self.flight_bytes -= packet.size

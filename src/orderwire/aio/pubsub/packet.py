@@ -6,7 +6,7 @@ OVERHEAD_BYTES = 768
 """Approximately what the kernel charges to a socket buffer for a datagram, besides its content."""
 
 LARGE_BYTES = 64 << 10
-"""Larger messages use the stream, one at a time, and smaller ones overtake them."""
+"""Larger PDUs use the stream. A single sample of this size may be overtaken by smaller ones."""
 
 
 class Gathered(bytes):
@@ -15,10 +15,10 @@ class Gathered(bytes):
     Only `len` and prepending with `+` take the body into account.
     """
 
-    body: bytes
+    body: bytes | memoryview
 
-    def __new__(cls, headers: bytes, body: bytes) -> "Gathered":
-        """Refer to `body`, which must be larger than `LARGE_BYTES`."""
+    def __new__(cls, headers: bytes, body: bytes | memoryview) -> "Gathered":
+        """Refer to `body`, which must be larger than `LARGE_BYTES` and must not change."""
         self = super().__new__(cls, headers)
         self.body = body
         return self
@@ -52,7 +52,13 @@ class Packet:
     )
 
     def __init__(
-        self, first: int, last: int, deadline: int, data: bytes, streamed: bool, body: bytes = b""
+        self,
+        first: int,
+        last: int,
+        deadline: int,
+        data: bytes,
+        streamed: bool,
+        body: bytes | memoryview = b"",
     ) -> None:
         self.first = first
         self.last = last

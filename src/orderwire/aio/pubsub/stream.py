@@ -16,6 +16,7 @@ from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.framing import FrameBuffer
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.keepalive import watch_silence
+from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.aio.pubsub.version import MAGIC, NEGOTIATING_VERSION, Offer
 from orderwire.aio.security.tls_layer import require_plaintext
 from orderwire.kernel import ProcessId, RemoteProtocolError
@@ -50,6 +51,8 @@ class FrameKind(IntEnum):
     """Instead of a hello: a total-order member's request to its relay, and the single response."""
     REFUSED = 5
     """Instead of a hello, to a known member: why its connection is closed, as text."""
+    LOCAL = 6
+    """An invitation to a local link. Only if both members have that feature."""
     KEY = 16
     """A key for the sender's datagrams. Only over TLS."""
 
@@ -137,7 +140,7 @@ class Stream(asyncio.BufferedProtocol):
         self._owner = owner
         self.dialled = dialled
         """Whom we called, when it was us."""
-        self._buffer = FrameBuffer(_LENGTH, FRAME_BYTES_MAX)
+        self._buffer = FrameBuffer(_LENGTH, FRAME_BYTES_MAX, lent_bytes_min=LARGE_BYTES)
         self._transport: asyncio.Transport | None = None
         self._silence_s = silence_s
         self._buffered_bytes_max = buffered_bytes_max
@@ -193,7 +196,7 @@ class Stream(asyncio.BufferedProtocol):
             transport.abort()
             return False
         header = _LENGTH.pack(length + 1, kind)
-        if length > _JOINED_BYTES_MAX and _is_immutable(parts[-1]):
+        if length > _JOINED_BYTES_MAX and memoryview(parts[-1]).readonly:
             transport.write(b"".join((header, *parts[:-1])))
             if not transport.is_closing():
                 transport.write(parts[-1])
@@ -201,6 +204,16 @@ class Stream(asyncio.BufferedProtocol):
             transport.write(b"".join((header, *parts)))
         self.bytes_sent += length + _LENGTH.size
         return True
+
+    def pause_reading(self) -> None:
+        """Leave input in the socket."""
+        if self._transport is not None and self.open:
+            self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Read again."""
+        if self._transport is not None and self.open:
+            self._transport.resume_reading()
 
     def close(self) -> None:
         """Close after what was written has gone out."""
@@ -260,7 +273,3 @@ class Stream(asyncio.BufferedProtocol):
         """Tell the owner."""
         self._transport = None
         self._owner.stream_closed(self, self.failed or exc)
-
-
-def _is_immutable(data: bytes | bytearray | memoryview) -> bool:
-    return isinstance(memoryview(data).obj, bytes)

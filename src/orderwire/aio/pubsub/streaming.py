@@ -17,6 +17,9 @@ from orderwire.kernel import RemoteProtocolError
 PDU_BYTES_MAX = 65 << 20
 """Largest encoded PDU: 64 MiB of data, and space for metadata."""
 
+BURST_BYTES_MAX = 512 << 10
+"""Largest burst of small messages on a stream."""
+
 QUEUED_MAX = 48
 """Messages that datagrams may overtake. Each is a gap, and all gaps must fit one report."""
 
@@ -25,6 +28,7 @@ BUFFER_KEPT_BYTES = 16 << 20
 """A reassembly buffer up to this size is reused."""
 
 _HEADERS_BYTES_MAX = 64
+DATAGRAM_BYTES_MAX = PDU_BYTES_MAX + _HEADERS_BYTES_MAX
 
 Write = Callable[[bytes, bytes | memoryview], bool]
 """Sends a header and a body as one frame; returns False if there is no stream."""
@@ -49,6 +53,11 @@ class StreamSender:
         self._marked = 0
         self._lead = 0
         """Bytes by which small messages are ahead of large ones, while both wait."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether small messages wait, or some bytes are not acknowledged."""
+        return bool(self.small) or self.acknowledged < self.sent
 
     def add(self, packet: Packet) -> None:
         """Queue a message."""
@@ -154,7 +163,7 @@ class Reassembly:
         A first fragment replaces an unfinished message. Raises RemoteProtocolError.
         """
         end = offset + len(fragment)
-        if not offset < end <= size <= PDU_BYTES_MAX + _HEADERS_BYTES_MAX:
+        if not offset < end <= size <= DATAGRAM_BYTES_MAX:
             raise RemoteProtocolError(f"fragment from {offset} to {end} of {size} bytes")
         if not offset:
             self._size = size

@@ -18,6 +18,9 @@ LEGACY_VERSION = 2
 NEGOTIATING_VERSION = 4
 """The first version whose handshake has an `Offer`."""
 
+LOCAL_LINK = 1
+"""Feature: a Unix socket and shared memory between members on one host."""
+
 MAGIC = b"OWS%d" % WIRE_VERSION
 LEGACY_REFUSAL = msgspec.msgpack.encode((4, WIRE_VERSION, "", ()))
 """A control message that makes release 0.1.0 log our name and version."""
@@ -39,7 +42,7 @@ class Offer(NamedTuple):
     oldest: int = WIRE_VERSION
     newest: int = WIRE_VERSION
     features: int = 0
-    """One bit for each optional extension; none is defined yet."""
+    """One bit for each optional extension that the member has enabled."""
 
     def agree(self, other: "Offer") -> Agreement | None:
         """Return what both support, or None if they have no version in common."""

@@ -192,6 +192,14 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         """Notify the inner protocol."""
         self._inner.resume_writing()
 
+    def pause_reading(self) -> None:
+        """Leave input in the socket."""
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Read again."""
+        self._socket.resume_reading()
+
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Encrypt and send."""
         if self._identity is None:

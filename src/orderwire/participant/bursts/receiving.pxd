@@ -3,6 +3,8 @@ from libc.stdint cimport int64_t
 
 from orderwire.ordering.bursts cimport BurstCursor
 
+cdef Py_ssize_t _LARGE_BYTES
+
 @cython.final
 cdef class Delivery:
     cdef readonly dict samples
@@ -10,7 +12,7 @@ cdef class Delivery:
     cdef readonly int64_t delivered, unclaimed, late
     cdef object _burst, _by_number, _by_name
 
-    @cython.locals(targets=dict, lists=list, samples=list, encoded=bytes, field=object, topic=object)
+    @cython.locals(targets=dict, lists=list, samples=list, encoded=bytes, field=object, topic=object, viewed=bint)
     cdef _read(self, BurstCursor cursor, source, now, lifetime_ns, int64_t not_before)
 
     cdef tuple _target(self, bytes field)

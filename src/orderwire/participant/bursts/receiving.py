@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.kernel import UNREADABLE, Instant, RemoteProtocolError, read_varint
 from orderwire.ordering.bursts import BurstCursor
 from orderwire.ordering.pdu import Delivered
@@ -13,6 +14,9 @@ from orderwire.schemas import Schema
 
 _Route = tuple[str, Sequence[Any], Schema | None]
 """A topic's name, its readers and its schema."""
+_Target = tuple[str, list[list[Sample]], Any, Sequence[Any]]
+"""A topic's name, its readers' lists of samples, its schema and its readers."""
+_LARGE_BYTES = LARGE_BYTES
 ByNumber = Callable[[int], _Route | None]
 ByName = Callable[[int, str, int, int], _Route | None]
 
@@ -53,16 +57,17 @@ class Delivery:
     ) -> None:
         first, arrived = self._burst.number, self._burst.arrived
         make: Any = Sample
-        targets: dict[bytes, tuple[str, list[list[Sample]], Any]] = {}
+        targets: dict[bytes, _Target] = {}
         field, topic, schema = None, "", None
         encoded, headers = b"", NO_HEADERS
         lists: list[list[Sample]] = []
+        readers: Sequence[Any] = ()
         while cursor.advance():
             if cursor.topic is not field:
                 field = cursor.topic
                 if field not in targets:
                     targets[field] = self._target(field)
-                topic, lists, schema = targets[field]
+                topic, lists, schema, readers = targets[field]
             if cursor.stamp < not_before:
                 self.late += cursor.place == 0
                 continue
@@ -73,9 +78,10 @@ class Delivery:
                 continue
             if cursor.headers is not None and (cursor.headers != encoded or not encoded):
                 encoded, headers = cursor.headers, _headers(cursor.headers)  # read-only, so shared
+            viewed = cursor.data_bytes() > _LARGE_BYTES and _take_views(readers)
             sample = make(
                 topic,
-                cursor.data(),
+                cursor.view() if viewed else cursor.data(),
                 source,
                 first + cursor.index,
                 cursor.stamp,
@@ -95,11 +101,16 @@ class Delivery:
             if cursor.meta is not None:
                 self.labelled.append(sample)
 
-    def _target(self, field: bytes) -> tuple[str, list[list[Sample]], Any]:
+    def _target(self, field: bytes) -> _Target:
         route = route_of(field, self._burst.source, self._by_number, self._by_name)
         if route is None:
-            return "", [], None
-        return route[0], [self.samples.setdefault(reader, []) for reader in route[1]], route[2]
+            return "", [], None, ()
+        name, readers, schema = route
+        return name, [self.samples.setdefault(reader, []) for reader in readers], schema, readers
+
+
+def _take_views(readers: Sequence[Any]) -> bool:
+    return all(getattr(reader, "takes_views", False) for reader in readers)
 
 
 def route_of(field: bytes, source: int, by_number: ByNumber, by_name: ByName) -> _Route | None:

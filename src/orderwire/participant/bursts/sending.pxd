@@ -3,6 +3,8 @@ from libc.stdint cimport int64_t
 
 from orderwire.ordering.bursts cimport BurstBuilder
 
+cdef int64_t _LARGE_BYTES
+
 cdef class OutletState:
     cdef public object destinations
     cdef public bytes prefix
@@ -20,11 +22,12 @@ cdef class Coalescer:
     cdef bint _local, _scheduled, _answering, _lone, _active
 
     @cython.locals(now=int64_t)
-    cpdef append(self, OutletState outlet, bytes data, bytes key, bytes headers, bytes meta)
+    cpdef append(self, OutletState outlet, data, bytes key, bytes headers, bytes meta)
 
-    cpdef write(self, OutletState outlet, bytes data, bytes key, bytes headers, bytes meta, lifetime_ns)
+    @cython.locals(size=int64_t)
+    cpdef write(self, OutletState outlet, data, bytes key, bytes headers, bytes meta, lifetime_ns)
 
-    @cython.locals(fields=list, total=int64_t, largest=int64_t, size=int64_t, at=Py_ssize_t, first=Py_ssize_t)
+    @cython.locals(fields=list, total=int64_t, largest=int64_t, size=int64_t, at=Py_ssize_t, first=Py_ssize_t, alone=bint)
     cpdef list write_many(self, OutletState outlet, envelopes, lifetime_ns)
 
     @cython.locals(elapsed=int64_t)
@@ -33,6 +36,7 @@ cdef class Coalescer:
     @cython.locals(now=int64_t, joins=bint)
     cdef _make_room(self, destinations, int64_t samples, int64_t size, lifetime_ns)
 
+    cdef bint _takes(self, int64_t samples, int64_t size) except -1
     cdef _address(self, destinations)
 
     @cython.locals(_=Py_ssize_t)
@@ -43,4 +47,4 @@ cdef class Coalescer:
     cdef _seal(self, bint at_once)
 
 @cython.locals(size=int64_t)
-cdef int64_t _size(bytes topic, bytes data, bytes key, bytes headers, bytes meta) except -1
+cdef int64_t _size(bytes topic, data, bytes key, bytes headers, bytes meta) except -1

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Destinations, Instant
 from orderwire.ordering.bursts import BurstBuilder
 from orderwire.ordering.pdu import Sent
@@ -17,6 +18,8 @@ SPAN_NS_MAX = 1 * NS_PER_MS
 """Longest time from the first write of a burst to its last; at most 1/16 of a lifetime."""
 LONE_AFTER_NS = 500 * NS_PER_US
 """A write after such a pause is sent at once."""
+_LARGE_BYTES = LARGE_BYTES
+"""A larger sample is a burst of its own, and is submitted before its write returns."""
 
 
 class OutletState:
@@ -41,7 +44,7 @@ class Carrier(Protocol):
 
     def submit(
         self,
-        parts: list[bytes],
+        parts: list[bytes | memoryview],
         destinations: Destinations,
         counts: tuple[int, int, int],
         times: tuple[Instant, Instant],
@@ -112,7 +115,7 @@ class Coalescer:
     def append(
         self,
         outlet: OutletState,
-        data: bytes,
+        data: bytes | memoryview,
         key: bytes | None,
         headers: bytes | None,
         meta: bytes | None,
@@ -121,7 +124,7 @@ class Coalescer:
         builder = self._builder
         if (
             not builder.samples
-            or not builder.fits(1, _size(outlet.prefix, data, key, headers, meta))
+            or not self._takes(1, _size(outlet.prefix, data, key, headers, meta))
             or self._channel.full
         ):
             return None
@@ -143,7 +146,7 @@ class Coalescer:
     def write(
         self,
         outlet: OutletState,
-        data: bytes,
+        data: bytes | memoryview,
         key: bytes | None,
         headers: bytes | None,
         meta: bytes | None,
@@ -156,14 +159,14 @@ class Coalescer:
         destinations = self._carrier.admit(outlet, len(data), 1)
         if not destinations:
             return None
-        self._make_room(
-            destinations, 1, _size(outlet.prefix, data, key, headers, meta), lifetime_ns
-        )
+        size = _size(outlet.prefix, data, key, headers, meta)
+        self._make_room(destinations, 1, size, lifetime_ns)
         self._builder.add(outlet.prefix, data, key, headers, meta, self._written_at, False)
         self._count(1)
-        written = self._end_message(lifetime_ns, False)
+        written = self._end_message(lifetime_ns, size > _LARGE_BYTES)
         if self._local:
-            own = Envelope(data, key, None if headers is None else decode_headers(headers), meta)
+            decoded = None if headers is None else decode_headers(headers)
+            own = Envelope(bytes(data), key, decoded, meta)
             self._carrier.deliver_own(outlet, (own,), written)
         return written
 
@@ -185,15 +188,16 @@ class Coalescer:
         at = 0
         while destinations and at < len(fields):
             self._make_room(destinations, len(fields) - at, len(topic) + total, lifetime_ns)
-            first = at
-            while at < len(fields):
+            first, alone = at, False
+            while at < len(fields) and not alone:
                 data, key, headers, meta, size = fields[at]
-                if at > first and not builder.fits(1, size):
+                if at > first and not self._takes(1, size):
                     break
+                alone = size > _LARGE_BYTES
                 builder.add(topic, data, key, headers, meta, self._written_at, at > first)
                 at += 1
             self._count(at - first)
-            written = self._end_message(lifetime_ns, at < len(fields))
+            written = self._end_message(lifetime_ns, alone or at < len(fields))
             sent.append((written, at - first))
             if self._local:
                 self._carrier.deliver_own(outlet, envelopes[first:at], written)
@@ -202,6 +206,10 @@ class Coalescer:
     def _now(self) -> int:
         elapsed = self._monotonic_ns()
         return self._origin_ns + elapsed
+
+    def _takes(self, samples: int, size: int) -> bool:
+        """Whether the open burst has room."""
+        return size <= _LARGE_BYTES and self._builder.fits(samples, size)
 
     def _address(self, destinations: Destinations) -> None:
         """Set the destinations of the next message."""
@@ -226,7 +234,7 @@ class Coalescer:
             joins = self.mixes or destinations == self._destinations
             if joins and (others := Destinations(destinations & ~self._members)):
                 builder.limit(self._carrier.burst_bytes(others, lifetime_ns))
-            if joins and now <= self._closes_at and builder.fits(samples, size):
+            if joins and now <= self._closes_at and self._takes(samples, size):
                 self._members = Destinations(self._members | destinations)
                 self._address(destinations)
                 self._written_at = now
@@ -337,7 +345,11 @@ def count_written(counters: Counters, messages: int, copies: int, data_bytes: in
 
 
 def _size(
-    topic: bytes, data: bytes, key: bytes | None, headers: bytes | None, meta: bytes | None
+    topic: bytes,
+    data: bytes | memoryview,
+    key: bytes | None,
+    headers: bytes | None,
+    meta: bytes | None,
 ) -> int:
     size = len(topic) + len(data)
     if key is not None:

@@ -2,7 +2,7 @@ cimport cython
 
 from orderwire.participant.bursts.sending cimport Coalescer, OutletState
 
-cdef Py_ssize_t _DATA_BYTES_MAX
+cdef Py_ssize_t _DATA_BYTES_MAX, _LARGE_BYTES
 
 cdef class WriterBase:
     cdef public object _owner, _tap
@@ -11,10 +11,12 @@ cdef class WriterBase:
     cdef object _name, _encode, _acquire, _release
     cdef OutletState _state
 
-    cdef _pass_on(self, bytes data, bytes key, bytes headers, lifetime_ns)
+    cdef _pass_on(self, data, bytes key, bytes headers, lifetime_ns)
+    cdef _write_payload(self, payload, key, headers, lifetime_ms, loop)
     cdef bytes _payload(self, data)
+    cdef bytes _checked(self, data)
 
-cdef _envelope(bytes data, bytes key, bytes headers)
+cdef _envelope(data, bytes key, bytes headers)
 
 cpdef bytes checked_key(key)
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import get_ident
 from typing import Any
 
+from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.kernel import LocalProtocolError, MessageTooLargeError, PayloadTypeError
 from orderwire.participant.bursts.sending import Coalescer, OutletState
 from orderwire.participant.envelopes import (
@@ -21,6 +22,9 @@ from orderwire.participant.samples import Written
 
 DATA_BYTES_MAX = _DATA_BYTES_MAX = 64 << 20
 """Maximum payload size, 64 MiB."""
+_LARGE_BYTES = LARGE_BYTES
+
+Data = bytes | memoryview
 
 
 class WriterBase:
@@ -65,7 +69,18 @@ class WriterBase:
         """Write on the event loop, or as a guest of `loop`."""
         if loop is None and (not self._ready or get_ident() != self._owner.ident):
             self._prepare()
-        payload = self._payload(data)
+        if self._encode is not None:
+            data = self._encode(data)
+        if type(data) is bytearray or type(data) is memoryview:
+            with memoryview(data) as view:
+                if _LARGE_BYTES < view.nbytes <= _DATA_BYTES_MAX and view.c_contiguous:
+                    with view.cast("B") as flat:  # it is copied once, before the write returns
+                        return self._write_payload(flat, key, headers, lifetime_ms, loop)
+        return self._write_payload(self._checked(data), key, headers, lifetime_ms, loop)
+
+    def _write_payload(
+        self, payload: Data, key: Any, headers: Any, lifetime_ms: Any, loop: SharedLoop | None
+    ) -> Written | None:
         if key is not None:
             key = checked_key(key)
         if headers is not None:
@@ -86,14 +101,14 @@ class WriterBase:
         return loop.visit(self._prepare_and_pass_on, payload, key, headers, lifetime_ns)
 
     def _prepare_and_pass_on(
-        self, data: bytes, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
+        self, data: Data, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
     ) -> Written | None:
         if not self._ready:
             self._prepare()
         return self._pass_on(data, key, headers, lifetime_ns)
 
     def _pass_on(
-        self, data: bytes, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
+        self, data: Data, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
     ) -> Written | None:
         if self._coalescer is not None:
             written = self._coalescer.write(self._state, data, key, headers, None, lifetime_ns)
@@ -105,8 +120,9 @@ class WriterBase:
         return written
 
     def _payload(self, data: Any) -> bytes:
-        if self._encode is not None:
-            data = self._encode(data)
+        return self._checked(data if self._encode is None else self._encode(data))
+
+    def _checked(self, data: Any) -> bytes:
         if type(data) is not bytes:
             if not isinstance(data, bytes | bytearray | memoryview):
                 raise PayloadTypeError(
@@ -134,8 +150,8 @@ class WriterBase:
         return wrap(payloads, key, headers, keys)
 
 
-def _envelope(data: bytes, key: bytes | None, headers: bytes | None) -> Envelope:
-    return Envelope(data, key, None if headers is None else decode_headers(headers))
+def _envelope(data: Data, key: bytes | None, headers: bytes | None) -> Envelope:
+    return Envelope(bytes(data), key, None if headers is None else decode_headers(headers))
 
 
 def wrap(

@@ -8,7 +8,9 @@ import asyncio
 import contextlib
 import copy
 import math
+import select
 import selectors
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -16,6 +18,7 @@ from typing import Any, TypeVar
 
 from orderwire._compiled import why_interpreted
 from orderwire.participant.process.dispatcher import Dispatcher
+from orderwire.participant.process.guest_input import EXCLUSIVE, GuestInput
 from orderwire.participant.process.signals import without_signals
 from orderwire.participant.process.stalls import WRITE, LoopBlockedError, StallWatch, cpu_clock
 
@@ -28,16 +31,33 @@ class _Selector(selectors.DefaultSelector):
         self.lock = threading.Lock()
         self.wakes_at = 0.0
         self.pauses: set[Callable[[], None]] = set()
+        self.pausing = False
+        self.guest_input = GuestInput() if GuestInput.is_supported() else None
+
+    def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        self.unregister(fileobj)  # an exclusive entry cannot be modified
+        return self.register(fileobj, events, data)
+
+    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        key = super().register(fileobj, events, data)
+        if self.guest_input is not None and key.fd in self.guest_input.readers:
+            mask = select.POLLIN | (select.POLLOUT if events & selectors.EVENT_WRITE else 0)
+            epoll = vars(self)["_selector"]
+            epoll.unregister(key.fd)
+            epoll.register(key.fd, mask | EXCLUSIVE)
+        return key
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         pauses: set[Callable[[], None]] | tuple[()] = ()
         if self.pauses:
             pauses, self.pauses, timeout = self.pauses, set(), 0
+            self.pausing = True
         self.wakes_at = math.inf if timeout is None else timeout and time.monotonic() + timeout
         self.lock.release()
         try:
             for pause in pauses:
                 pause()
+            self.pausing = False
             return super().select(timeout)
         finally:
             self.lock.acquire()
@@ -49,6 +69,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._waiting = _Selector()
         self.lock = self._waiting.lock
+        self.guest_input = self._waiting.guest_input
         self.has_guest = False
         self.appends_atomically = why_interpreted() is None
         """Compiled code runs no signal handlers, so an append needs only the lock."""
@@ -79,6 +100,47 @@ class SharedLoop(asyncio.SelectorEventLoop):
         """Close the loop. Its thread's id may then be reused by a guest."""
         super().close()
         self._inside.discard(self._thread or 0)
+        if self.guest_input is not None:
+            self.guest_input.close()
+
+    def add_shared_reader(self, readable: socket.socket, read: Callable[[], bool]) -> None:
+        """Like `add_reader`, but a waiting guest may call `read` too; see `guest_input`."""
+        if self.guest_input is not None:
+            self.guest_input.add(readable.fileno(), read)
+        self.add_reader(readable, read)
+
+    def remove_reader(self, fd: Any) -> bool:
+        """Also end the guests' access."""
+        if self.guest_input is not None:
+            self.guest_input.remove(fd if isinstance(fd, int) else fd.fileno())
+        return super().remove_reader(fd)
+
+    def read_as_guest(self, descriptors: list[int]) -> bool:
+        """Read these sockets in this thread, or return False and let the loop do it."""
+        if not (self.lock.locked() or self._waiting.pausing or self._waiting.pauses):
+            try:
+                without_signals(self._visit, self._read, (descriptors,))
+                return True
+            except LoopBlockedError:
+                pass
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self.call_soon_threadsafe(self._read, descriptors)
+        return False
+
+    def _read(self, descriptors: list[int]) -> None:
+        """The kernel does not report this input to the loop, so all of it is read from here."""
+        assert self.guest_input is not None
+        for descriptor in descriptors:
+            try:
+                read = self.guest_input.readers.get(descriptor)
+                if read is not None and read():
+                    self._hand_over(descriptor)
+            except Exception as error:
+                self.call_exception_handler({"message": "receiving failed", "exception": error})
+
+    def _hand_over(self, descriptor: int) -> None:
+        if (key := self._waiting.get_map().get(descriptor)) is not None:
+            self._waiting.modify(key.fileobj, key.events, key.data)  # reports what is waiting
 
     def is_inside(self) -> bool:
         """Whether the calling thread runs the loop or is visiting it."""
@@ -151,6 +213,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
     def pause_with(self, pause: Callable[[], None]) -> None:
         """Call a blocking function without the lock, before the loop next reads its sockets."""
         self._waiting.pauses.add(pause)
+        self._must_wake |= self.has_guest
 
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Any = None

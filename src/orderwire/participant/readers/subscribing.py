@@ -40,6 +40,7 @@ from orderwire.participant.readers.status import (
     check_events,
 )
 from orderwire.participant.reading import asked_for, check_options, wants_history
+from orderwire.participant.serialization import decoder_of_views
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Decode, Topic
 from orderwire.participant.transient.reader import TransientReader
@@ -84,6 +85,7 @@ class Subscribing(Finding):
         deadline_ms: float | None = None,
         on_deadline: DeadlineHandler | None = None,
         on_writer: WriterHandler | None = None,
+        zero_copy: bool = False,
     ) -> Reader:
         """Create a reader for a topic, or for all topics that match a pattern.
 
@@ -115,6 +117,9 @@ class Subscribing(Finding):
                 it resumes. By default each topic's first miss is logged.
             on_writer: Called with a `WriterEvent` when a matching writer appears or is lost. Both
                 handlers may be coroutine functions, and run one event at a time.
+            zero_copy: Return payloads as read-only `memoryview`s, or as read-only arrays for
+                `type=numpy.ndarray`; a `decode` function gets the view. Large payloads from this
+                host are then not copied. A view stays valid for as long as it is kept.
 
         Returns:
             The reader.
@@ -137,8 +142,9 @@ class Subscribing(Finding):
             create = partial(self._persistent.reader, pattern, start, durability, self.id)
         elif wants_history(pattern, durability):
             create = partial(TransientReader, joining=self._is_connecting)
+        viewing = decoder_of_views(asked.decode) if zero_copy else None
         options: dict[str, Any] = {
-            "decode": asked.decode,
+            "decode": viewing or asked.decode,
             "own": own,
             "queue_samples_max": queue_samples_max,
             "queue_bytes_max": queue_bytes_max,
@@ -163,6 +169,7 @@ class Subscribing(Finding):
             overflow=policy,
             **options,
         )
+        reader.takes_views = viewing is not None and not persistent
         self._readers[reader] = None
         if self._drops is not None:
             self._drops.track(reader)
@@ -212,6 +219,6 @@ class Subscribing(Finding):
             part.durability = PERSISTENT
         else:
             self.matching.accepts_volatile.add(part)
-        part._parent = parent
+        part._parent, part.takes_views = parent, parent.takes_views
         parent._parts.append(part)
         self._subscribe(domain, part, parent._status)

@@ -1,0 +1,182 @@
+"""The path to a member on this host: a Unix socket, and shared memory.  Decision 0143.
+
+It carries the datagrams of `frames`, of any size, without loss or reordering. Packets stay numbered
+and are kept until they are acknowledged, so the network path can take over at any time.
+
+    DATA     a datagram
+    SLOT     slot u64, with its descriptor
+    SHARED   slot u64 · offset u32 · size u32 of a payload; then a DATA datagram of one PDU, which
+             lacks that payload
+    RELEASE  slot u64 · whether it may be overwritten u8
+    RETIRE   slot u64: unmap it
+"""
+
+import asyncio
+import socket
+import struct
+from collections.abc import Callable
+
+from orderwire.aio.net.turn import Turn
+from orderwire.aio.pubsub import frames
+from orderwire.aio.pubsub.local_socket import LocalSocket
+from orderwire.aio.pubsub.outbound import Outbound
+from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Gathered, Packet
+from orderwire.aio.pubsub.shared_memory import Mappings, Pool, Slot
+from orderwire.kernel import NS_PER_MS, Instant, RemoteProtocolError
+
+DATA, SLOT, SHARED, RELEASE, RETIRE = range(5)
+
+WINDOW_BYTES = 8 << 20
+"""What a lane may send without acknowledgement. It bounds the backlog of a paused lane."""
+HEARTBEAT_PAUSE_NS = 250 * NS_PER_MS
+"""Nothing is lost here, so a sender that waits for nothing seldom asks for acknowledgements."""
+UNSENT_PARTS_MAX = 4_096
+"""Beyond this, signals to a member that does not read are dropped, as on a network."""
+RELEASE_CHECK_S = 0.05
+"""How often a reader that receives nothing looks for views that were dropped."""
+
+_NUMBER = struct.Struct("<Q")
+_SHARED = struct.Struct("<QII")
+_RELEASE = struct.Struct("<Q?")
+
+
+class LocalLink:
+    """One member's end.
+
+    Args:
+        connected: The socket.
+        pool: The endpoint's slots.
+        turn: The endpoint's receive budget.
+        received: Takes a datagram. If its `obj` is `Gathered`, that has the payload.
+        drained: Follows each read.
+        unblocked: Called when the socket takes packets again.
+        closed: Called once, with the peer's fault if there was one.
+    """
+
+    def __init__(
+        self,
+        connected: socket.socket,
+        pool: Pool,
+        turn: Turn,
+        *,
+        received: Callable[[memoryview], None],
+        drained: Callable[[], None],
+        unblocked: Callable[[], None],
+        closed: Callable[[RemoteProtocolError | None], None],
+    ) -> None:
+        self.borrowed: dict[int, Slot] = {}
+        """Our slots that the member has not released."""
+        self.unblocked = unblocked
+        self._received, self._drained, self._closed = received, drained, closed
+        self._pool, self._mappings = pool, Mappings()
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self.socket = LocalSocket(connected, self, turn)
+
+    # Sending.
+
+    def has_room(self, out: Outbound) -> bool:
+        """Whether this lane may send a packet."""
+        return out.flight_cost < WINDOW_BYTES and not self.socket.unsent
+
+    def send(self, out: Outbound, packet: Packet, now: Instant) -> int:
+        """Send a packet for the first time; return its cost."""
+        packet.streamed, packet.segments = False, 1
+        cost = packet.cost = packet.size + OVERHEAD_BYTES * (packet.last - packet.first + 1)
+        out.in_flight(packet, now)
+        out.steady_pause_ns = HEARTBEAT_PAUSE_NS
+        out.unpolled_cost += cost
+        poll = packet.large or out.unpolled_cost > WINDOW_BYTES >> 2  # a packet keeps its slot
+        if poll:
+            out.unpolled_cost = 0
+        self.transmit(frames.polling(packet.data) if poll else packet.data, packet.body)
+        return cost
+
+    def transmit(self, head: bytes, body: bytes | memoryview) -> None:
+        """Send a datagram, and its body by reference if that is in a slot for this member."""
+        slot = body.obj if type(body) is memoryview else None
+        if isinstance(slot, Slot) and self._lend(slot):
+            self.socket.send(SHARED, _SHARED.pack(slot.number, slot.offset, len(body)) + head)
+        else:
+            self.socket.send(DATA, head, body)
+
+    def _lend(self, slot: Slot) -> bool:
+        if self not in slot.addressees or self in slot.borrowers:
+            return False
+        if self not in slot.audience:
+            if not self.socket.send_descriptor(SLOT, _NUMBER.pack(slot.number), slot.descriptor):
+                return False
+            slot.audience.add(self)
+        slot.borrowers.add(self)
+        self.borrowed[slot.number] = slot
+        return True
+
+    def send_signals(self, datagrams: list[bytes]) -> None:
+        """Send datagrams that may be lost."""
+        if len(self.socket.unsent) < UNSENT_PARTS_MAX:
+            for datagram in datagrams:
+                self.socket.send(DATA, datagram)
+
+    def retire(self, slot: Slot) -> None:
+        """Tell the member to unmap a slot once it has no views of it."""
+        self.borrowed.pop(slot.number, None)
+        self.socket.send(RETIRE, _NUMBER.pack(slot.number))
+
+    # Receiving: what the socket calls.
+
+    def take_frame(self, kind: int, content: memoryview) -> None:
+        """Take a frame. Raises RemoteProtocolError."""
+        if kind == DATA:
+            self._received(content)
+            return
+        try:
+            if kind == SHARED:
+                self._take_shared(content)
+            elif kind == RELEASE:
+                self._released(*_RELEASE.unpack(content))
+            elif kind == RETIRE:
+                self._mappings.remove(*_NUMBER.unpack(content))
+            elif kind == SLOT and self.socket.descriptors:
+                self._mappings.add(*_NUMBER.unpack(content), self.socket.descriptors.popleft())
+            else:
+                raise RemoteProtocolError(f"unexpected local frame of kind {kind}")
+        except struct.error:
+            raise RemoteProtocolError(f"frame of kind {kind} has {len(content)} bytes") from None
+
+    def _take_shared(self, content: memoryview) -> None:
+        head = content[_SHARED.size :]
+        kind, flags, *_ = frames.HEAD.unpack_from(head)
+        if kind != frames.DATA or not flags & frames.LONG or len(head) > LARGE_BYTES:
+            raise RemoteProtocolError(f"shared payload with a datagram of kind {kind:#x}")
+        payload = self._mappings.view(*_SHARED.unpack_from(content))
+        self._received(memoryview(Gathered(bytes(head), payload)))
+
+    def _released(self, number: int, reusable: bool) -> None:
+        if (slot := self.borrowed.pop(number, None)) is not None:
+            slot.borrowers.remove(self)
+            if not reusable:
+                self._pool.discard(number)
+
+    def end_read(self) -> None:
+        """End the batch, and return the slots whose payloads have been copied or dropped."""
+        if self._mappings.borrowed:
+            self._release()
+        self._drained()
+
+    def _release(self) -> None:
+        for released in self._mappings.release():
+            self.socket.send(RELEASE, _RELEASE.pack(*released))
+        if self._mappings.borrowed and self._timer is None:
+            self._timer = self._loop.call_later(RELEASE_CHECK_S, self._check_views)
+
+    def _check_views(self) -> None:
+        self._timer = None
+        self._release()
+
+    def closed(self, error: RemoteProtocolError | None) -> None:
+        """Free both sides' slots. Views that the application has stay valid."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._mappings = Mappings()
+        self._pool.forget(self)
+        self._closed(error)

@@ -1,0 +1,130 @@
+"""Connects the members of one host, user and network namespace by Unix sockets.  Decision 0143.
+
+After a handshake in which both offer the feature, the lower id sends two random abstract addresses
+over the stream: one at which it listens, and one from which the other member must connect. Abstract
+addresses exist only in a network namespace and vanish with their sockets.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+import socket
+import struct
+import sys
+from collections.abc import Callable
+
+from orderwire.aio.net.addresses import is_assigned
+from orderwire.aio.net.fork import close_on_fork
+from orderwire.aio.pubsub.stream import TOKEN_BYTES, FrameKind, Stream
+from orderwire.kernel import ProcessId, RemoteProtocolError
+
+_LOG = logging.getLogger(__name__)
+
+VARIABLE = "ORDERWIRE_LOCAL_LINK"
+INVITATION_S = 5.0
+"""How long a member listens for the one that it has invited."""
+
+_CREDENTIALS = struct.Struct("iII")
+_PEER_CREDENTIALS = getattr(socket, "SO_PEERCRED", 0)
+_UNMAPPED_USER = 65_534
+"""What the kernel reports for any user from outside of this user namespace."""
+
+
+def is_available() -> bool:
+    """Whether this system has local links, and the environment allows them."""
+    return sys.platform == "linux" and os.environ.get(VARIABLE) != "0"
+
+
+def _address(token: bytes) -> bytes:
+    return b"\0orderwire-" + token.hex().encode()
+
+
+def _new_socket(token: bytes) -> socket.socket:
+    bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        bound.setblocking(False)
+        bound.bind(_address(token))
+    except OSError:
+        bound.close()
+        raise
+    close_on_fork(bound)
+    return bound
+
+
+def _is_same_user(connected: socket.socket) -> bool:
+    credentials = connected.getsockopt(socket.SOL_SOCKET, _PEER_CREDENTIALS, _CREDENTIALS.size)
+    user: int = _CREDENTIALS.unpack(credentials)[1]
+    return user == os.geteuid() != _UNMAPPED_USER
+
+
+class Pairing:
+    """One endpoint's invitations. `paired(peer, socket)` takes over each connection.
+
+    A member that cannot be paired stays on the network path.
+    """
+
+    def __init__(self, paired: Callable[[ProcessId, socket.socket], None]) -> None:
+        self._paired = paired
+        self._loop = asyncio.get_running_loop()
+        self._listeners: dict[ProcessId, tuple[socket.socket, asyncio.TimerHandle]] = {}
+
+    def invite(self, peer: ProcessId, stream: Stream) -> None:
+        """Offer a socket to a member whose address is one of this host's."""
+        if stream.tunnelled or not stream.local_host or not is_assigned(stream.host):
+            return
+        mine, theirs = secrets.token_bytes(TOKEN_BYTES), secrets.token_bytes(TOKEN_BYTES)
+        try:
+            listener = _new_socket(mine)
+            listener.listen()
+        except OSError as error:
+            _LOG.debug("no local link to member %d: %s", peer, error)
+            return
+        self._loop.add_reader(listener, self._accept, peer, listener, _address(theirs))
+        self._listeners[peer] = listener, self._loop.call_later(INVITATION_S, self.withdraw, peer)
+        stream.send(FrameKind.LOCAL, mine, theirs)
+
+    def _accept(self, peer: ProcessId, listener: socket.socket, expected: bytes) -> None:
+        try:
+            connected, source = listener.accept()
+        except BlockingIOError:
+            return
+        except OSError:  # out of descriptors
+            self.withdraw(peer)
+            return
+        if source != expected or not _is_same_user(connected):
+            connected.close()
+            return
+        self.withdraw(peer)
+        close_on_fork(connected)
+        self._paired(peer, connected)
+
+    def join(self, peer: ProcessId, invitation: memoryview) -> None:
+        """Connect to a member that has invited this one. Raises RemoteProtocolError."""
+        if len(invitation) != 2 * TOKEN_BYTES:
+            raise RemoteProtocolError(f"local invitation of {len(invitation)} bytes")
+        with contextlib.ExitStack() as stack:
+            try:
+                connected = stack.enter_context(_new_socket(bytes(invitation[TOKEN_BYTES:])))
+                connected.connect(_address(bytes(invitation[:TOKEN_BYTES])))
+            except OSError as error:
+                _LOG.debug("no local link to member %d: %s", peer, error)
+                return
+            if not _is_same_user(connected):
+                return
+            stack.pop_all()
+        self._paired(peer, connected)
+
+    def withdraw(self, peer: ProcessId) -> None:
+        """Stop listening for a member."""
+        if peer in self._listeners:
+            listener, timer = self._listeners.pop(peer)
+            timer.cancel()
+            self._loop.remove_reader(listener)
+            listener.close()
+
+    def close(self) -> None:
+        """Stop listening."""
+        for peer in list(self._listeners):
+            self.withdraw(peer)
