@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from loopback import free_members
+from protocol_harness.endpoints import until
 
 from orderwire import (
     ClosedError,
@@ -129,12 +130,17 @@ async def test_topics_with_different_readers_share_a_burst(order, monkeypatch):
             assert member.counters.unclaimed == 0
 
 
+@pytest.mark.parametrize("local", [False, True])
 @on_loop
-async def test_a_lone_message_is_sent_before_write_returns():
-    async with pair() as (ana, writer, reader):
+async def test_a_lone_message_is_sent_before_write_returns(local, monkeypatch):
+    monkeypatch.delenv("ORDERWIRE_LOCAL_LINK", raising=False)
+    async with pair(settings=EndpointSettings(local=local)) as (ana, writer, reader):
+        link = ana._endpoint.link(1)
+        await until(lambda: (link.local is not None) == local)
         before = ana._endpoint.sends
         writer.write(b"now")
-        assert ana._endpoint.sends > before
+        assert [lane.outbound.unsent for lane in link.lanes.values() if lane.outbound.flight] == [1]
+        assert not link.local.socket.unsent if local else ana._endpoint.sends > before
         assert (await reader.read()).data == b"now"
 
 

@@ -5,6 +5,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from orderwire.aio.net.impairment import Fates, Impairment
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
@@ -75,8 +77,10 @@ async def endpoints(
     settings: EndpointSettings | None = None,
     impairment: Impairment | None = None,
     fates: Callable[[ProcessId], Fates] | None = None,
+    local: bool = False,
 ) -> AsyncIterator[list[Endpoint]]:
     """Open endpoints at free ports that all know each other and are connected."""
+    settings = replace(settings or EndpointSettings(), local=local)
     async with AsyncExitStack() as stack:
         opened = []
         for index in range(count):
