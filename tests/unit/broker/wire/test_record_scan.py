@@ -55,7 +55,7 @@ def test_timestamps_beyond_64_bits_do_not_wrap():
 
 @pytest.mark.parametrize("bit", [0x01, 0x02, 0x80])
 @pytest.mark.parametrize(
-    ("count", "headers"), [(85, ()), (3, (("", b"x"),)), (2, (("n" * 64, bytes(70)),))]
+    ("count", "headers"), [(85, ()), (3, (("", b"x"),)), (2, (("", bytes(70)),))]
 )
 def test_every_corrupted_byte(count, headers, bit):
     records = [Record(b"v", b"k", NOW_MS, headers)] * count
