@@ -6,8 +6,10 @@ from pathlib import Path
 
 import click
 import msgspec
+from click.core import ParameterSource
 
 from orderwire.aio.launch.console import CONSOLE_LISTEN, start_console
+from orderwire.aio.launch.hosts import HostSupervisor, find_own_host
 from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
 from orderwire.aio.net.addresses import (
     is_loopback,
@@ -34,10 +36,17 @@ from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_
     help="Directory for the data and log files of all services.",
 )
 @click.option(
+    "--hosts",
+    metavar="HOST[:PORT],…",
+    help="Form one deployment with these 3 to 9 hosts, this one included, which survives the loss "
+    "of any one. Run the same command on each. --listen then only selects this host's entry.",
+)
+@click.option(
     "--replicas",
     type=click.IntRange(1, REPLICAS_MAX),
     help="Number of brokers, and of replicas of a new topic. It can grow but not shrink. Default: "
-    "as many as --data holds, or 1.",
+    "as many as --data holds, or 1. With --hosts: the number of brokers on all hosts together, by "
+    "default one on each; topics get 3 replicas, on different hosts.",
 )
 @click.option(
     "--listen",
@@ -92,6 +101,7 @@ def command(
     no_web: bool = False,
     web_options: tuple[str, ...] = (),
     tied: bool = False,
+    hosts: str | None = None,
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -99,6 +109,8 @@ def command(
     one broker and discovery. Runs until SIGINT or SIGTERM.
     """
     check_listen(listen, is_protected=insecure or tls_cert is not None)
+    source = click.get_current_context().get_parameter_source("listen")
+    chosen = None if source is ParameterSource.DEFAULT else listen
     if users is not None:
         broker_options = ("--sasl=SCRAM-SHA-256", f"--users={users}", *broker_options)
 
@@ -106,13 +118,23 @@ def command(
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)
         split_address(web)
-        _, (host, port) = await looked_up(listen)
+        listed: tuple[str, ...] = ()
+        own, cause = listen, f"--listen {listen}"
+        if hosts is not None:
+            listed, own = await find_own_host(hosts, chosen, split_address(listen)[1])
+            cause = "--hosts"
+        _, (host, port) = await looked_up(own)
+        secured = credentials(tls_cert, tls_key, tls_ca) is not None
+        if not (insecure or secured or is_loopback(host)):
+            raise click.UsageError(
+                f"{cause} needs encryption; pass --tls-cert, --tls-key, --tls-ca and --users, or "
+                "--insecure"
+            )
         if not (insecure or users or is_loopback(host)):
             raise click.UsageError(
-                f"--listen {listen} lets other machines use the brokers without authentication; "
+                f"{cause} lets other machines use the brokers without authentication; "
                 "pass --users or --insecure"
             )
-        secured = credentials(tls_cert, tls_key, tls_ca) is not None
         settings = SupervisorSettings(
             data=data.absolute(),
             host=host,
@@ -126,7 +148,7 @@ def command(
 
         async def serve(supervisor: Supervisor) -> None:
             ports = await supervisor.start()
-            address = join_address(settings.local_host, ports.brokers[0])
+            address = ",".join(listed) or join_address(settings.local_host, ports.brokers[0])
             found, url = Deployment.at(settings.local_host, ports), None
             if not no_web:
                 url = await start_console(supervisor, settings, found, web, users, web_options)
@@ -145,7 +167,12 @@ def command(
             await stop.wait()
 
         async with AsyncExitStack() as stack:
-            await first_of(serve(Supervisor(settings, stack)), stop.wait())
+            supervisor = (
+                HostSupervisor(settings, stack, listed, own)
+                if listed
+                else Supervisor(settings, stack)
+            )
+            await first_of(serve(supervisor), supervisor.watch(), stop.wait())
         return EXIT_GOOD
 
     run_until_stopped(work)

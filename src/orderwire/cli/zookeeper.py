@@ -6,9 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 
 from orderwire.aio.monitoring.families import Family, Source, counter, gauge
 from orderwire.aio.net.addresses import PORT_MAX, is_loopback
+from orderwire.aio.zookeeper.ensemble import EnsembleMember
 from orderwire.aio.zookeeper.server import (
     HEAP_MIB,
     ManagedZookeeper,
@@ -54,6 +56,7 @@ def heap_option(name: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]
 @heap_option("--heap-mib")
 @protected
 @END_WITH_INPUT
+@click.option("--ensemble", hidden=True, help="Set by `orderwire up --hosts`.")
 @click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once serving.")
 def command(
     port: int,
@@ -66,11 +69,12 @@ def command(
     as_json: bool,
     heap_mib: int = HEAP_MIB,
     tied: bool = False,
+    ensemble: str | None = None,
 ) -> None:
     """Run a standalone ZooKeeper server, optionally with mutual TLS.
 
     Requires Java 17; the server itself is installed with PySpark.  Runs until SIGINT or
-    SIGTERM.  For fault tolerance, deploy an Apache ZooKeeper ensemble instead.
+    SIGTERM.  For fault tolerance, use `orderwire up --hosts` or an Apache ZooKeeper ensemble.
     """
     tls = None
     if credentials(tls_cert, tls_key, tls_ca) is not None:
@@ -88,8 +92,9 @@ def command(
     async def work(stop: asyncio.Event) -> int:
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)
+        member = None if ensemble is None else msgspec.json.decode(ensemble, type=EnsembleMember)
         settings = ZookeeperServerSettings(
-            host=host, port=port, insecure=insecure, tls=tls, heap_mib=heap_mib
+            host=host, port=port, insecure=insecure, tls=tls, heap_mib=heap_mib, ensemble=member
         )
         async with managed_zookeeper(data, settings) as server:
             http = monitor(_source(server), stop)
@@ -130,4 +135,8 @@ def _source(server: ManagedZookeeper) -> Source:
     async def unhealthy() -> list[str]:
         return [] if await asyncio.to_thread(server.responds) else ["ZooKeeper does not respond"]
 
-    return Source(metrics, unhealthy=unhealthy)
+    async def unready() -> list[str]:
+        is_ready = server.settings.ensemble is None or await asyncio.to_thread(server.has_leader)
+        return [] if is_ready else ["ZooKeeper has no leader"]
+
+    return Source(metrics, unready, unhealthy=unhealthy)

@@ -32,7 +32,8 @@ class Brokers:
         if not servers and (address := self._address or local_deployment(DEFAULT_DOMAIN)):
             servers = address
             with suppress(OSError):  # a plain broker has no list of services
-                servers = (await resolve(address, _RESOLVE_S, tcp=False)).brokers
+                found = await resolve(address, _RESOLVE_S, tcp=False)
+                servers = address if found.hosts else found.brokers
         if not servers:
             raise UnavailableError(
                 "no brokers are known; run `orderwire up`, or start the console with --brokers"

@@ -55,7 +55,7 @@ async def start_console(
         listening = await supervisor.add(
             "web",
             f"--listen={await _available(listen)}",
-            f"--address={deployment.brokers.partition(',')[0]}",
+            f"--address={','.join(deployment.hosts) or deployment.brokers.partition(',')[0]}",
             f"--brokers={deployment.brokers}",
             *_security(settings, users),
             *options,

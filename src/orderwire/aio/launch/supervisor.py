@@ -15,6 +15,7 @@ import msgspec
 from orderwire.aio.child_process import log_tail, reap_async, spawn_async
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.discovery.local import registered_deployment
+from orderwire.aio.launch.host_record import read_host_record
 from orderwire.aio.launch.relays import run_relays
 from orderwire.aio.launch.service import ORDERWIRE, START_S, Service
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
@@ -88,6 +89,11 @@ class Supervisor:
     async def start(self) -> Ports:
         """Return once all services listen. Raises OrderwireError, OSError."""
         settings, host = self._settings, self._settings.host
+        if (record := read_host_record(self._data)) is not None and record.deployment:
+            raise LocalProtocolError(
+                f"{self._data} belongs to a deployment on several hosts; pass --hosts "
+                f"{','.join(record.hosts)}, or choose another --data"
+            )
         members = self._cluster_members()
         needed = max(members, default=0) + 1
         replicas = settings.replicas or needed
@@ -97,20 +103,12 @@ class Supervisor:
                 f"replicas; pass {needed} or more, or choose another --data"
             )
         clustered = bool(members) or replicas > 1
-        has_java = await asyncio.to_thread(_can_run_zookeeper, required=clustered)
+        has_java = await asyncio.to_thread(can_run_zookeeper, required=clustered)
         responder = PortResponder()
         ports = await self._assign_ports(responder, replicas, has_java, clustered)
         address = join_address(settings.local_host, ports.brokers[0])
-        try:  # before the services start, so that participants wait for them
-            self._stack.enter_context(
-                registered_deployment(DEFAULT_DOMAIN, address, joinable=self._is_private)
-            )
-        except OSError as error:
-            _LOG.warning("participants on this machine need the address: %s", error)
-
-        state = f"--state={self._data / 'bootstrap.json'}"
-        listen = f"--listen={join_address(host, ports.bootstrap)}"
-        first = [self._service("discovery", "bootstrap", listen, state, "--first", *self._secured)]
+        self._register(address, joinable=self._is_private)
+        first = [self._discovery(ports)]
         if ports.metadata:
             first.append(self._zookeeper("zookeeper", ports.metadata))
         if ports.zookeeper != ports.metadata:
@@ -125,6 +123,10 @@ class Supervisor:
             await self._start_relays(join_address(settings.local_host, ports.zookeeper))
         responder.ports = ports
         return ports
+
+    async def watch(self) -> None:
+        """Wait until cancelled, or raise the reason why the services must stop."""
+        await asyncio.Event().wait()
 
     def source(self) -> Source:
         """Return the metrics and readiness of all services."""
@@ -159,6 +161,15 @@ class Supervisor:
     def _tls_options(self, prefix: str) -> list[str]:
         tls = self._settings.tls
         return [f"--{prefix}-{name}={getattr(tls, name)}" for name in ("cert", "key", "ca") if tls]
+
+    def _register(self, address: str, *, joinable: bool) -> None:
+        """Call before the services start, so that participants on this machine wait for them."""
+        try:
+            self._stack.enter_context(
+                registered_deployment(DEFAULT_DOMAIN, address, joinable=joinable)
+            )
+        except OSError as error:
+            _LOG.warning("participants on this machine need the address: %s", error)
 
     def _cluster_members(self) -> list[int]:
         found = {path.name.removeprefix("broker-"): path for path in self._data.glob("broker-*")}
@@ -229,20 +240,29 @@ class Supervisor:
         self._services[name] = Service(name, arguments, self._data, self._lock)
         return self._services[name]
 
+    def _discovery(self, ports: Ports) -> Service:
+        state = f"--state={self._data / 'bootstrap.json'}"
+        listen = f"--listen={join_address(self._settings.host, ports.bootstrap)}"
+        return self._service("discovery", "bootstrap", listen, state, "--first", *self._secured)
+
     def _zookeeper(self, name: str, port: int, *options: str) -> Service:
         data = f"--data={self._data / name}"
         return self._service(name, "zookeeper", data, f"--port={port}", *options)
 
-    def _broker(self, index: int, ports: Ports, *options: str) -> Service:
+    def _broker(
+        self, index: int, ports: Ports, *options: str, position: int | None = None
+    ) -> Service:
+        """`position` is that of its port in `ports`, if that is not its node id `index`."""
+        port = ports.brokers[index if position is None else position]
         if self._settings.host == "::":
-            options = (*options, self._ipv4_listener(ports.brokers[index]))
+            options = (*options, self._ipv4_listener(port))
         return self._service(
             f"broker-{index}",
             "broker",
             f"--data={self._data / f'broker-{index}'}",
             f"--node-id={index}",
             f"--deployment-ports={msgspec.json.encode(ports).decode()}",
-            f"--listen={join_address(self._settings.host, ports.brokers[index])}",
+            f"--listen={join_address(self._settings.host, port)}",
             *(option for option in self._secured if not option.startswith("--tls-ca")),
             *options,
             *self._settings.broker_options,
@@ -305,13 +325,16 @@ class Supervisor:
         client = ZookeeperClient(zookeeper, access=self._settings.tls)
         try:
             await self._stack.enter_async_context(client)
-            await client.exists("/")
+            await self._await_zookeeper(client)
         except ZookeeperUnavailable as error:
             hint = f"; --tls-cert must name the host {self._settings.local_host}"
             raise OSError(f"{error}{hint if self._settings.tls else ''}") from None
         task = asyncio.create_task(run_relays(client, relay_for))
         self._stack.push_async_callback(asyncio.wait, [task])
         self._stack.callback(task.cancel)
+
+    async def _await_zookeeper(self, client: ZookeeperClient) -> None:
+        await client.exists("/")
 
 
 async def _peer_count(broker: Service) -> int:
@@ -322,7 +345,8 @@ async def _peer_count(broker: Service) -> int:
     return 0
 
 
-def _can_run_zookeeper(*, required: bool) -> bool:
+def can_run_zookeeper(*, required: bool) -> bool:
+    """Whether Java and ZooKeeper's jars are installed. Raises JavaMissingError if `required`."""
     try:
         find_java("ZooKeeper")
         if importlib.util.find_spec("pyspark") is None:

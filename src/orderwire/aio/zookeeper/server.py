@@ -32,6 +32,7 @@ from orderwire.aio.child_process import log_tail, reap, spawn
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.net.renewal import CHECK_S, TlsFiles, files_of
 from orderwire.aio.net.tls import Credentials
+from orderwire.aio.zookeeper.ensemble import JAVA_OPTIONS, EnsembleMember
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.java import find_java
@@ -67,6 +68,7 @@ HEAP_MIB = 512
 _INITIAL_HEAP_MIB = 64
 _PROBE_S = 0.05
 _PROBE_BYTES_MAX = 8_192
+_NO_LEADER = b"not currently serving requests"
 
 _LOGGING = """
 status = error
@@ -125,6 +127,8 @@ class ZookeeperServerSettings(
     """Listen beyond this machine, though nothing is encrypted and nobody authenticated."""
     tls: ZookeeperTls | None = None
     """Listen with mutual TLS, and without it nowhere."""
+    ensemble: EnsembleMember | None = None
+    """Run as one of an ensemble. The server then starts before it has a leader."""
     tick_ms: int = 500
     """Sessions end at a multiple of it."""
     session_ms_min: int = 1_000
@@ -207,7 +211,15 @@ class ManagedZookeeper:
 
     def responds(self) -> bool:
         """Whether it answers a request within a second. Blocks."""
+        reply = _asked(self.settings.host, self._port, self._probe)
+        return b"dataDir=" in reply or self._lacks_leader(reply)
+
+    def has_leader(self) -> bool:
+        """Whether it serves clients. Blocks."""
         return b"dataDir=" in _asked(self.settings.host, self._port, self._probe)
+
+    def _lacks_leader(self, reply: bytes) -> bool:
+        return self.settings.ensemble is not None and _NO_LEADER in reply
 
     def start(self) -> None:
         """Start and wait until it serves; again after `kill`, over the same data and port.
@@ -218,7 +230,7 @@ class ManagedZookeeper:
         if self._java is not None:
             raise LocalProtocolError(f"the ZooKeeper at {self.address} is already running")
         java, _ = find_java("ZooKeeper")
-        jars = _jars(JARS + (TLS_JARS if self.settings.tls is not None else ()))
+        jars = _jars(JARS + (TLS_JARS if self.settings.tls or self.settings.ensemble else ()))
         if self._data is None and self._given is None:
             self._data = Path(tempfile.mkdtemp(prefix="orderwire-zookeeper-"))
         elif self._data is None:
@@ -281,6 +293,7 @@ class ManagedZookeeper:
             order += [f"-Dzookeeper.preAllocSize={settings.log_kib}"]
             order += ["-Dlog4j2.configurationFile=logging.properties"]
             order += [f"-Dzookeeper.snapCount={settings.snapshot_transactions}"]
+            order += JAVA_OPTIONS if settings.ensemble else ()
             order += ["-Dzookeeper.jmx.log4j.disable=true", "-cp", os.pathsep.join(map(str, jars))]
             order += ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(config)]
             (data / "zookeeper.out").unlink(missing_ok=True)
@@ -317,7 +330,8 @@ class ManagedZookeeper:
             status = self._java.poll()
             if status is not None:
                 raise ZookeeperDidNotStart(f"ZooKeeper exited with status {status}: {self.said()}")
-            if ours in _asked(self.settings.host, port, self._probe):
+            reply = _asked(self.settings.host, port, self._probe)
+            if ours in reply or self._lacks_leader(reply):
                 return
             time.sleep(_PROBE_S)
         raise ZookeeperDidNotStart(
@@ -461,6 +475,7 @@ def _configuration(
         "dataDir": data,
         where: settings.host,
         **ports,
+        **(settings.ensemble.configure(data) if settings.ensemble else {}),
         "maxClientCnxns": settings.connections_max,
         "maxCnxns": settings.connections_max,
         "minSessionTimeout": settings.session_ms_min,

@@ -134,8 +134,10 @@ async def check_network(
             remedy = "To check peers, paths and QoS, add --join or --address"
             add(Finding("discovery", "note", "no participant was contacted", remedy))
             return
-    if joining.address and not await _deployment(joining.address, add, timeout_s):
-        return
+    if joining.address:
+        hosts = joining.address.split(",")
+        if not any([await _deployment(each.strip(), add, timeout_s) for each in hosts]):
+            return
     if joining.bootstrap:
         add(reached := await _tcp("the bootstrap server", joining.bootstrap, timeout_s))
         if reached.status != "ok":

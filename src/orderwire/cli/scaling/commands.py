@@ -9,11 +9,11 @@ from typing import Any
 import click
 
 from orderwire.aio.net.addresses import is_bindable, split_address
-from orderwire.aio.net.deployment import resolve
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.broker.coordination.balance import TooFewBrokers
 from orderwire.broker.coordination.layout import BROKER_ID_MAX
 from orderwire.cli.options.address import address_option
+from orderwire.cli.options.hosts import host_data_option, metadata_of
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.running import run_until_stopped
@@ -30,6 +30,7 @@ def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
         help="The cluster's ZooKeeper connection string.",
     )
     @zookeeper_options
+    @host_data_option
     @click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
     @click.option("--no-wait", is_flag=True, help="Exit once the moves have started.")
     @click.option(
@@ -62,7 +63,7 @@ def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
 async def _ensemble_of(address: str | None) -> str:
     if address is None:
         raise click.UsageError("pass --zookeeper or --address")
-    ensemble = (await resolve(address)).metadata
+    ensemble = await metadata_of(address)
     if ensemble is None:
         raise click.ClickException(f"{address} has one broker, so there are no replicas to move")
     if not is_bindable(split_address(address)[0]):

@@ -13,6 +13,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -246,8 +247,11 @@ class Discovering:
             raise
         try:
             if settings.rendezvous is not None:
-                server = await resolved(settings.rendezvous)
-                await transport.attach([server], members=True, now=True)
+                servers = []
+                for each in settings.rendezvous.split(","):
+                    with suppress(OSError):  # the name of a host that is down may be unknown
+                        servers.append(await resolved(each))
+                await transport.attach(servers, members=True, now=True)
             else:
                 await transport.attach(contacts, members=bootstrap is None)
             if self._registry is not None:

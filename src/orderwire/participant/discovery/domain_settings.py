@@ -3,6 +3,7 @@
 import msgspec
 
 from orderwire.aio.net.addresses import PORT_MAX, is_loopback, resolved, split_address
+from orderwire.aio.net.deployment import split_list
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.discovery.settings import FEW_MESSAGES, DiscoverySettings
@@ -51,13 +52,13 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Where we are ready to stand for our domain."""
     discovery: DiscoverySettings = LIVE_SETTINGS
     address: str | None = None
-    """`host:port` of `orderwire up`, which `locate` replaces with one of its services."""
+    """`host:port,…` of `orderwire up`, which `locate` replaces with one of its services."""
     mdns: bool = False
     """Find seeds with multicast DNS."""
     observer: bool = False
     """Only list the members, and stay out of their `peers`."""
     rendezvous: str | None = None
-    """With `zookeeper`: the bootstrap server of `orderwire up`, to reach members indirectly."""
+    """With `zookeeper`: the bootstrap servers of `orderwire up`, to reach members indirectly."""
 
     @property
     def is_local(self) -> bool:
@@ -82,7 +83,7 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
                 "mdns=True, or none of them for this machine only"
             )
         if self.address is not None:
-            split_address(self.address)
+            split_list(self.address)
         if self.is_local and (self.advertise or not is_loopback(split_address(self.listen)[0])):
             raise LocalProtocolError(
                 f"local discovery cannot reach other hosts from {self.advertise or self.listen}; "

@@ -15,13 +15,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from orderwire.aio.net.addresses import (
-    interface_to,
     is_loopback,
     join_address,
     looked_up,
     split_address,
 )
-from orderwire.aio.net.deployment import Deployment
+from orderwire.aio.net.deployment import Deployment, interface_to_any
 from orderwire.aio.pubsub.endpoint import Address, Endpoint
 from orderwire.discovery.commands import Joined
 from orderwire.kernel import LocalProtocolError, ProcessId
@@ -45,7 +44,7 @@ async def offline_settings(settings: DomainSettings) -> DomainSettings:
     _, (host, port) = await looked_up(settings.listen)
     if settings.address is not None and settings.listen == DEFAULT_LISTEN:
         try:
-            host = await interface_to(settings.address)
+            host = await interface_to_any(settings.address)
         except OSError:  # the interface that will lead there is still down
             host = "::" if settings.address.startswith("[") else "0.0.0.0"
     if not (is_loopback(host) or settings.insecure or settings.credentials is not None):

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from msgspec.structs import replace
 
 from orderwire.aio.discovery.local import local_deployment
-from orderwire.aio.net.addresses import interface_to, join_address
-from orderwire.aio.net.deployment import DEFAULT_DOMAIN, Deployment, resolve
+from orderwire.aio.net.addresses import join_address
+from orderwire.aio.net.deployment import DEFAULT_DOMAIN, Deployment, interface_to_any, resolve
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.kernel import LocalProtocolError
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
@@ -24,8 +24,9 @@ async def locate(settings: DomainSettings) -> tuple[DomainSettings, Deployment |
         settings = replace(settings, address=local_deployment(settings.domain))
     target = MDNS_GROUP if settings.mdns else settings.address
     if settings.address is not None:
-        deployment = await resolve(settings.address, settings.join_s)
-        if settings.domain == DEFAULT_DOMAIN:
+        tls = settings.credentials and settings.credentials.client
+        deployment = await resolve(settings.address, settings.join_s, all_hosts=True, tls=tls)
+        if settings.domain == DEFAULT_DOMAIN and not deployment.hosts:
             settings = replace(
                 settings, address=None, bootstrap=deployment.bootstrap, zookeeper_access=None
             )
@@ -43,7 +44,7 @@ async def locate(settings: DomainSettings) -> tuple[DomainSettings, Deployment |
                 f"{settings.address} runs without it; use the default domain or install Java there"
             )
     if target is not None and settings.listen == DEFAULT_LISTEN:
-        settings = replace(settings, listen=join_address(await interface_to(target), 0))
+        settings = replace(settings, listen=join_address(await interface_to_any(target), 0))
     elif settings.listen == DEFAULT_LISTEN and _is_on_ipv6_loopback(settings):
         settings = replace(settings, listen="[::1]:0")
     return settings, deployment
