@@ -19,7 +19,6 @@ from orderwire.aio.launch.cluster import REPLICAS_MAX, ClusterProcess
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
 from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.addresses import is_bindable, split_address
-from orderwire.aio.net.deployment import resolve
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import HEAP_MIB
@@ -27,6 +26,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster_recover import command as recover
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.cluster import internal_tls_options, session_option
+from orderwire.cli.options.hosts import host_data_option, metadata_of
 from orderwire.cli.options.protection import credentials
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
@@ -260,6 +260,7 @@ def _tell(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> No
     help="Internal listener of a broker to query. Repeatable.",
 )
 @internal_tls_options
+@host_data_option
 @click.option("--topic", multiple=True, help="Show only this topic. Repeatable.")
 @click.option(
     "--check",
@@ -292,7 +293,7 @@ def status(
         tls = credentials(internal_cert, internal_key, internal_ca, options="--internal")
         addresses, ensemble = list(broker), zookeeper
         if address and not (broker or zookeeper):
-            ensemble = (await resolve(address)).metadata
+            ensemble = await metadata_of(address)
             if ensemble is None:
                 progress(f"{address} has one broker and no replicas; see `orderwire topic list`")
                 if check:  # `up` itself responds even while its broker is down

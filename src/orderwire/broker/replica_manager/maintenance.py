@@ -11,7 +11,7 @@ import msgspec
 
 from orderwire.broker.coordination.reassignment import finish_moves, may_finish
 from orderwire.broker.metadata.cluster import eligible_brokers
-from orderwire.broker.metadata.racks import Racks, next_replica
+from orderwire.broker.metadata.racks import Racks, free_brokers, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.partitions import Partition
@@ -174,8 +174,9 @@ class Upkeep:
             return
         alive = [one.broker_id for one in eligible_brokers(replicas.cluster)]
         racks = {one.broker_id: one.rack for one in replicas.cluster.brokers()}
+        one_per_rack = self._broker.settings.one_replica_per_rack
         for topic in topics:
-            filled = filled_up(topic, alive, topics, racks)
+            filled = filled_up(topic, alive, topics, racks, one_per_rack=one_per_rack)
             if filled is None:
                 continue
             self._changing = True
@@ -194,12 +195,18 @@ def _later(refusal: Refusal | None) -> None:
 
 
 def filled_up(
-    topic: Topic, alive: Sequence[BrokerId], topics: Iterable[Topic], racks: Racks | None = None
+    topic: Topic,
+    alive: Sequence[BrokerId],
+    topics: Iterable[Topic],
+    racks: Racks | None = None,
+    *,
+    one_per_rack: bool = False,
 ) -> Topic | None:
     """Return the topic with more replicas, at those that live and have fewest; None: it lacks
     none, or nobody could take one. A topic that is being reassigned is left as it is."""
+    free = partial(free_brokers, alive, racks=racks or {}, one_per_rack=one_per_rack)
     if topic.moves or all(
-        len(members) >= topic.replication or set(alive) <= set(members)
+        len(members) >= topic.replication or not free(list(map(BrokerId, members)))
         for members in topic.replicas
     ):
         return None
@@ -207,8 +214,8 @@ def filled_up(
     replicas = []
     for members in topic.replicas:
         more = list(map(BrokerId, members))
-        while len(more) < topic.replication and not set(alive) <= set(more):
-            chosen = next_replica(sorted(alive, key=load.__getitem__), more, racks or {})
+        while len(more) < topic.replication and (candidates := free(more)):
+            chosen = next_replica(sorted(candidates, key=load.__getitem__), more, racks or {})
             load[chosen] += 1
             more.append(chosen)
         replicas.append(tuple(more))
