@@ -411,7 +411,7 @@ DISKS: Mapping[str, tuple[Fault, int]] = {
         for scope in get_args(Scope)
     },
     "no-space": (no_space, 2),
-    "hung-sync": (hung_sync, 2),
+    "hung-sync": (hung_sync, 1),
 }
 """The faults that are checked on a topic of their own."""
 FAULTS: Mapping[str, tuple[Fault, int]] = {

@@ -18,4 +18,6 @@ def test_plain_and_encrypted_rounds_are_valid(tmp_path):
     assert done.exit_code == 0, done.output
     report = json.loads(done.stdout)
     assert (report["verdict"], report["rounds"], report["encrypted_rounds"]) == ("VALID", 4, 2)
-    assert all(report["exercised"][name] for name in ("delivered", "replayed", "replies"))
+    names = ["delivered", "replayed", "replies", "large_deliveries", "shared_memory_views"]
+    names += ["network_rounds", "local_rounds", "mixed_rounds", "local_links"]
+    assert [name for name in names if not report["exercised"][name]] == []

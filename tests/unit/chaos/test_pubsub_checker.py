@@ -3,6 +3,10 @@
 import ast
 import copy
 import itertools
+import mmap
+import os
+import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -10,7 +14,8 @@ import pytest
 
 from orderwire.chaos.pubsub import checker
 from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.plan import DURABILITIES, FAULTS, ORDERS, SERVER_FAULTS, draw
+from orderwire.chaos.pubsub.local import KeptViews, is_shared, unix_peers
+from orderwire.chaos.pubsub.plan import DURABILITIES, FAULTS, GROUPS, ORDERS, SERVER_FAULTS, draw
 
 
 class Story:
@@ -325,6 +330,39 @@ def test_recovery():
     ]
 
 
+def test_exactly_the_members_of_one_host_have_local_links():
+    story = Story()
+    for pid, (name, host) in enumerate([("ana", "a"), ("ben", "a"), ("carl", "c")]):
+        story.add("started", name, name=name, host=host, pid=pid)
+    assert story.add("linked", "ana", pid=0).add("linked", "ana", pid=9).broken == {"local-link"}
+    assert story.add("linked", "ben", pid=0).broken == set()
+    assert story.add("linked", "ben", pid=2).broken == {"local-link"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has local links")
+def test_the_kernel_names_the_peer_of_a_unix_socket():
+    ours, theirs = socket.socketpair()
+    code = "from orderwire.chaos.pubsub.local import unix_peers; print(*unix_peers())"
+    with ours, theirs:
+        printed = subprocess.check_output([sys.executable, "-c", code], stdin=theirs, text=True)
+        assert os.getpid() in map(int, printed.split())
+        assert os.getpid() in unix_peers()
+
+
+def test_a_view_that_is_writable_or_changes_later(tmp_path):
+    views, events = KeptViews(Journal(tmp_path, "ana"), "reader"), Journals(tmp_path).read
+    memory = mmap.mmap(-1, 10_000)
+    view, other = memoryview(memory).toreadonly(), memoryview(bytes(10_000))
+    assert (is_shared(view), is_shared(other)) == (True, False)
+    views.add(view)
+    views.add(other)
+    assert events() == []
+    memory[0] = 1
+    for data in other, memoryview(memory), b"bytes":
+        views.add(data)
+    assert [each["text"].split()[1] for each in events()] == ["kept", "got", "got"]
+
+
 def test_an_unexpected_exception():
     assert Story().add("error", "ana", text="KeyError").broken == {"error"}
 
@@ -351,6 +389,8 @@ def test_the_rounds_of_a_seed_cover_every_fault_order_and_durability():
     assert plans[4] == draw(7, 5, FAULTS) != draw(8, 5, FAULTS)
     assert sorted(plan.faults[0].kind for plan in plans) == sorted(FAULTS * 2)
     assert all(each.kind not in SERVER_FAULTS for plan in plans for each in plan.faults[1:])
+    assert sorted(plan.group for plan in plans[:30]) == sorted(GROUPS * 10)
+    assert {len(plan.local) for plan in plans} == {0, 2, 3, 4}
     pairs = {(each.order, each.durability) for plan in plans for each in plan.channels}
     assert pairs == set(itertools.product(ORDERS, DURABILITIES))
     channels = [each for plan in plans for each in plan.channels]

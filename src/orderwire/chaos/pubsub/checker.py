@@ -19,6 +19,7 @@ clock, and the `process` that recorded it. A sample is identified by its writer'
 | `request`, `handled`, `reply`, `unanswered` | `id`; `deadline`, `name`, `source` or `error` |
 | `gone`, `stopped` | The process was killed, or got SIGSTOP |
 | `election`, `healed`, `error` | An unclean election; the end of the faults; `text` |
+| `started`, `linked` | A member's `name`, `host` and `pid`; the `pid` of a Unix socket's peer |
 | `trimmed` | One partition of each persistent topic has lost its records |
 """
 
@@ -75,6 +76,13 @@ class History:
         self.committed_before = self._inherited("committed")
         """By reader: what earlier readers of its position have certainly committed."""
         self._maybe_committed = self._inherited("commit")
+
+    def local_links(self) -> set[frozenset[str]]:
+        """Return the pairs of members that were connected by a Unix socket."""
+        by_pid = {each["pid"]: each["name"] for each in self.of["started"]}
+        by_process = {each["process"]: each["name"] for each in self.of["started"]}
+        pairs = ((by_process[e["process"]], by_pid.get(e["pid"])) for e in self.of["linked"])
+        return {frozenset((one, other)) for one, other in pairs if other and other != one}
 
     def predecessors(self, reader: Event) -> list[Event]:
         """Return the earlier readers with the same position."""
@@ -480,6 +488,15 @@ def _recovery(history: History) -> Iterator[str]:
                 yield f"{writer['id']} cannot flush {topic}"
 
 
+def _local_link(history: History) -> Iterator[str]:
+    hosts = {each["name"]: each["host"] for each in history.of["started"]}
+    links = history.local_links()
+    for one, other in combinations(sorted(hosts), 2):
+        if (linked := frozenset((one, other)) in links) != (hosts[one] == hosts[other]):
+            found = "a local link between hosts" if linked else "one host but no local link"
+            yield f"{one} and {other} have {found}"
+
+
 def _error(history: History) -> Iterator[str]:
     return (f"{each['process']}: {each['text']}" for each in history.of["error"])
 
@@ -500,6 +517,7 @@ RULES: dict[str, Callable[[History], Iterator[str]]] = {
     "log-hole": _log_hole,
     "request": _request,
     "recovery": _recovery,
+    "local-link": _local_link,
     "error": _error,
 }
 EVENTUAL = (
@@ -512,6 +530,7 @@ EVENTUAL = (
     "flushed",
     "log-hole",
     "recovery",
+    "local-link",
 )
 """Rules that further events can still satisfy."""
 

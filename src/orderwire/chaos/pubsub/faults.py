@@ -77,13 +77,13 @@ async def _clock(members: Members, fault: Fault, rng: Random) -> None:
 
 
 async def _cut(members: Members, fault: Fault, rng: Random) -> None:
-    """Isolate one member, or cut up to three pairs of hosts, sometimes in one direction."""
+    """Isolate one member's host, or cut up to three pairs of hosts, sometimes in one direction."""
     network = members.servers.network
-    pairs = list(combinations((SERVER, *MEMBERS), 2))
+    pairs = list(combinations(dict.fromkeys(map(members.plan.host_of, (SERVER, *MEMBERS))), 2))
     if rng.random() < 0.25:
-        pairs = [pair for pair in pairs if fault.member in pair]
+        pairs = [pair for pair in pairs if members.plan.host_of(fault.member) in pair]
     else:
-        pairs = rng.sample(pairs, rng.randint(1, 3))
+        pairs = rng.sample(pairs, min(len(pairs), rng.randint(1, 3)))
     with ExitStack() as stack:
         for one, other in pairs:
             directions = rng.sample([(one, other), (other, one)], 1 if rng.random() < 0.2 else 2)
@@ -103,7 +103,8 @@ async def _loss(members: Members, fault: Fault, rng: Random) -> None:
 
 
 async def _rate(members: Members, fault: Fault, rng: Random) -> None:
-    with members.servers.network.limited(fault.member, rng.choice((200, 1_000, 5_000))):
+    host = members.plan.host_of(fault.member)
+    with members.servers.network.limited(host, rng.choice((200, 1_000, 5_000))):
         await asyncio.sleep(fault.seconds)
 
 

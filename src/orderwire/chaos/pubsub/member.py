@@ -30,6 +30,7 @@ import orderwire as ow
 import orderwire.sync
 from orderwire.aio.net.clock import GroupClock
 from orderwire.chaos.pubsub.journal import Journal
+from orderwire.chaos.pubsub.local import KeptViews, is_shared, unix_peers
 from orderwire.chaos.pubsub.plan import MEMBERS, Channel, Plan
 
 EXIT_REJOIN = 3
@@ -39,10 +40,15 @@ LIFETIME_MS = 500
 _WRITE_PAUSE_S = 0.5
 _CALL_TIMEOUT_S = 1.0
 _COMMIT_PAUSE_S = 0.3
+_LINKS_PAUSE_S = 1.0
 _REPLY_SHARE = 0.04
 """Share of the received samples that trigger a write at once, which builds causal chains."""
 _SAMPLES_PER_KEY = 4
-_SIZES = {0: 80, 1_000: 12, 5_000: 5, 30_000: 2, 100_000: 1}
+_SIZES = {0: 780, 1_000: 120, 5_000: 50, 30_000: 20, 64_000: 10, 100_000: 10}
+_SIZES |= {400_000: 5, 1_500_000: 3, 5_000_000: 2}
+_PERSISTENT_BYTES_MAX = 100_000
+_FIELDS_BYTES_MAX = 30_000
+"""Bounds the line of JSON at the start of a payload."""
 _BURSTS = {1: 60, 2: 25, 4: 14, 30: 1}
 _TOTAL_BYTES_MAX = 40_000
 """Larger persistent samples may be replayed out of order around a view change."""
@@ -96,7 +102,7 @@ def _options(spec: Spec) -> dict[str, Any]:
     return spec.options | ({"credentials": ow.Credentials.load(**paths)} if paths else {})
 
 
-def _crc(data: bytes, key: bytes | None, headers: Mapping[str, bytes] | None) -> int:
+def _crc(data: bytes | memoryview, key: bytes | None, headers: Mapping[str, bytes] | None) -> int:
     return zlib.crc32(repr((key, sorted((headers or {}).items()))).encode(), zlib.crc32(data))
 
 
@@ -199,8 +205,9 @@ class _Flow:
             self._wake.clear()
             if channel.durability in self._member.written:
                 sizes = [_pick(rng, _SIZES) for _ in range(_pick(rng, _BURSTS))]
-                if (channel.order, channel.durability) == ("total", "persistent"):
-                    sizes = [min(size, _TOTAL_BYTES_MAX) for size in sizes]
+                if channel.durability == "persistent":
+                    limit = _TOTAL_BYTES_MAX if channel.order == "total" else _PERSISTENT_BYTES_MAX
+                    sizes = [min(size, limit) for size in sizes]
                 await self.write(sizes)
 
     async def write(self, sizes: list[int], topic: str | None = None) -> None:
@@ -281,7 +288,9 @@ class _Flow:
             me = f"{self._journal.process}/{name}"
             fields = {"name": member.spec.name, "late": late, "position": position}
             self._journal.record("reader", id=me, **fields, **_describe(channel))
-            receive = partial(self._receive, me, durability)
+            options["zero_copy"] = self._rng.random() < 0.5
+            views = KeptViews(self._journal, me) if options["zero_copy"] else None
+            receive = partial(self._receive, me, durability, views)
             if not may_raise and self._rng.random() < 0.5:
                 options["callback"] = partial(receive, out_of_order=0)
             reader = await member.call(member.participant.reader, pattern, **options)
@@ -320,9 +329,18 @@ class _Flow:
             if (pause_s := self._member.read_from - time.monotonic()) > 0:
                 await asyncio.sleep(pause_s)
 
-    def _receive(self, me: str, durability: str, sample: ow.Sample, out_of_order: int) -> None:
+    def _receive(
+        self,
+        me: str,
+        durability: str,
+        views: KeptViews | None,
+        sample: ow.Sample,
+        out_of_order: int,
+    ) -> None:
+        if views is not None:
+            views.add(sample.data)
         try:
-            fields = json.loads(sample.data.partition(b"\n")[0])
+            fields = json.loads(bytes(sample.data[:_FIELDS_BYTES_MAX]).partition(b"\n")[0])
         except ValueError:
             fields = {"writer": "unreadable", "seq": 0, "clock": {}}
         self._journal.record(
@@ -333,6 +351,8 @@ class _Flow:
             topic=sample.topic,
             source=sample.source,
             crc=_crc(sample.data, sample.key, sample.headers),
+            size=len(sample.data),
+            shared=is_shared(sample.data),
             replayed=sample.replayed,
             dropped_before=sample.dropped_before,
             out_of_order=out_of_order,
@@ -385,6 +405,7 @@ class _Member:
             for work in *reading, flow.keep_writing(), flow.keep_flushing():
                 self._start(work)
         self._start(self._keep_requesting())
+        self._start(self._watch_links())
         self._start(self._obey())
         self.journal.record("opened")
         try:
@@ -465,6 +486,14 @@ class _Member:
                 record("unanswered", id=me, error=type(error).__name__)
             else:
                 record("reply", id=me, source=reply.source, text=reply.data.decode())
+
+    async def _watch_links(self) -> None:
+        known: set[int] = set()
+        while True:
+            for pid in set(unix_peers()) - known:
+                known.add(pid)
+                self.journal.record("linked", pid=pid)
+            await asyncio.sleep(_LINKS_PAUSE_S)
 
     async def do_match(self) -> None:
         for flow in self._flows:

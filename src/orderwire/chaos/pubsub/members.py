@@ -48,7 +48,12 @@ class Members:
         module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.member")
         command = [*module, msgspec.json.encode(spec).decode()]
         log = self._folder / f"{self.process(name)}.log"
-        process = self.servers.spawn(name, command, log, stdin=subprocess.PIPE, bufsize=0)
+        # Without namespaces, only this variable keeps a member on the network.
+        allowed = self.servers.network.isolated or name in self.plan.local
+        more, host = {"ORDERWIRE_LOCAL_LINK": str(int(allowed))}, self.plan.host_of(name)
+        process = self.servers.spawn(host, command, log, more, stdin=subprocess.PIPE, bufsize=0)
+        fields = {"name": name, "host": host, "pid": process.pid}
+        self.journal.record("started", process=self.process(name), **fields)
         self._running[name] = process
         self._started.append(process)
         self.send(name, "write", self._written)

@@ -40,6 +40,7 @@ class Network:
     """Named hosts, with a 1,500-byte MTU if they are `isolated`."""
 
     def __init__(self, hosts: Sequence[str], stack: ExitStack, *, isolated: bool) -> None:
+        self.isolated = isolated
         self._holders: dict[str, int] = {}
         self._tables = itertools.count()
         self.addresses = {

@@ -12,6 +12,8 @@ SERVER = "server"
 ORDERS = ("unordered", "fifo", "causal", "published", "total")
 DURABILITIES = ("volatile", "transient", "persistent")
 TOPICS_PER_CHANNEL = 2
+GROUPS = ("network", "local", "mixed")
+"""No members, all members, or some members share a host."""
 
 MEMBER_FAULTS = ("kill", "stop", "block", "slow-reader", "fork", "clock")
 NETWORK_FAULTS = ("cut", "loss", "rate")
@@ -75,6 +77,17 @@ class Plan(msgspec.Struct, frozen=True):
     faults: list[Fault]
     cooldown_s: float
     """How long durable topics are written after the faults. Later samples can hide a lost one."""
+    local: list[str] = []
+    """The members that share a host, and therefore use local links."""
+
+    @property
+    def group(self) -> str:
+        """One of `GROUPS`."""
+        return {0: "network", len(MEMBERS): "local"}.get(len(self.local), "mixed")
+
+    def host_of(self, name: str) -> str:
+        """Return the host of a member or of the server."""
+        return self.local[0] if name in self.local else name
 
 
 def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
@@ -101,7 +114,17 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     channels = [_with_readers(each, audience) for each in channels]
     faults = [_fault(rng, kind) for kind in chosen]
     blocking = sorted(rng.sample(MEMBERS, len(MEMBERS) // 2))
-    return Plan(number, rng.getrandbits(32), channels, blocking, faults, rng.choice((0.0, 1.0)))
+    own_seed, cooldown_s = rng.getrandbits(32), rng.choice((0.0, 1.0))
+    return Plan(number, own_seed, channels, blocking, faults, cooldown_s, _local(seed, number))
+
+
+def _local(seed: int, number: int) -> list[str]:
+    """Choose the members that share a host. Each three rounds have one group of each kind."""
+    turn, position = divmod(number - 1, len(GROUPS))
+    group = stream(seed, f"groups-{turn}").sample(GROUPS, len(GROUPS))[position]
+    rng = stream(seed, f"hosts-{number}")
+    count = {"network": 0, "local": len(MEMBERS), "mixed": rng.randrange(2, len(MEMBERS))}[group]
+    return rng.sample(MEMBERS, count)
 
 
 def _spread(channel: Channel, rng: Random, fault: str) -> Channel:

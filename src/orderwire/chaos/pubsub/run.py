@@ -17,6 +17,7 @@ from orderwire.chaos.pubsub.members import Members
 from orderwire.chaos.pubsub.plan import (
     DURABILITIES,
     FAULTS,
+    GROUPS,
     MEMBERS,
     NETWORK_FAULTS,
     SERVER,
@@ -30,6 +31,7 @@ from orderwire.chaos.status import ChaosFailed
 SETTLE_S = 60.0
 """Time for the members to match, to reconnect after the faults, and to catch up."""
 _POLL_S = 0.4
+_LARGE_BYTES = 64_000
 _PROC_FAULTS = ("kill-service", "unclean-election", "stall-broker")
 
 
@@ -54,6 +56,8 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     counts: dict[str, int]
     violations: list[Violation]
+    group: str = ""
+    """One of `GROUPS`, for the pubsub workload."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,7 +74,7 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
     """Run the rounds. The histories and logs of invalid rounds stay in `folder`."""
     problem = network.obstacle()
     unavailable = dict.fromkeys(NETWORK_FAULTS, problem) if problem else {}
-    if not Path("/proc/self/stat").exists():
+    if not (is_linux := Path("/proc/self/stat").exists()):
         unavailable |= dict.fromkeys(_PROC_FAULTS, "finding the services needs Linux's /proc")
     skipped = {kind: why for kind, why in unavailable.items() if kind in settings.faults}
     kinds = [kind for kind in FAULTS if kind in settings.faults and kind not in skipped]
@@ -107,7 +111,10 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
         plans: dict[bool, list[Plan]] = {}
         for number in numbers:
             encrypted = {"on": True, "off": False, "both": number % 2 == 0}[settings.encryption]
-            plans.setdefault(encrypted, []).append(draw(settings.seed, number, kinds))
+            plan = draw(settings.seed, number, kinds)
+            if not is_linux:  # Other systems have no local links.
+                plan = msgspec.structs.replace(plan, local=[])
+            plans.setdefault(encrypted, []).append(plan)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(deployment(own, encrypted=on)) for on, own in plans.items()]
 
@@ -129,7 +136,8 @@ def describe(outcome: RoundResult) -> str:
     rules = ", ".join(dict.fromkeys(each.rule for each in outcome.violations))
     faults = ", ".join(f"{each.kind} {each.member} {each.seconds:g} s" for each in outcome.faults)
     verdict = f"INVALID ({rules})" if rules else "VALID"
-    return f"round {outcome.number}: {verdict} after {outcome.seconds:.0f} s; {faults}"
+    group = f" ({outcome.group})" if outcome.group else ""
+    return f"round {outcome.number}{group}: {verdict} after {outcome.seconds:.0f} s; {faults}"
 
 
 async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
@@ -162,8 +170,13 @@ async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
             "commits": len(history.of["committed"]),
             "resumed_readers": sum(map(bool, history.committed_before.values())),
             "replies": len(history.of["reply"]),
+            **{f"{each}_rounds": int(each == plan.group) for each in GROUPS},
+            "local_links": len(history.local_links()),
+            "large_deliveries": sum(each["size"] >= _LARGE_BYTES for each in history.of["deliver"]),
+            "shared_memory_views": sum(each["shared"] for each in history.of["deliver"]),
         },
         violations=violations,
+        group=plan.group,
     )
 
 
