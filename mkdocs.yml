@@ -39,6 +39,7 @@ nav:
       - guides/performance.md
       - guides/discovery.md
       - guides/two-hosts.md
+      - guides/three-hosts.md
       - guides/networks.md
       - guides/clocks.md
       - guides/kafka.md

@@ -20,6 +20,7 @@ TARGETS = (
     "streams",
     "envelopes",
     "ordering",
+    "hosts",
 )
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import ipaddress
+import itertools
 import logging
 import os
 import secrets
@@ -12,7 +13,13 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.aio.launch.host_record import HostRecord, conflict, read_host_record, updated
+from orderwire.aio.launch.host_record import (
+    RECORD_FILE,
+    HostRecord,
+    conflict,
+    read_host_record,
+    updated,
+)
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
@@ -28,6 +35,8 @@ REQUEST = b"orderwire-hosts/1\n"
 RESPONSE_S = 3.0
 STARTING_POLL_S = 0.25
 POLL_S = 2.0
+_QUIET_ROUNDS = 3
+"""Joining takes this many rounds even if all hosts respond."""
 _RESPONSE_BYTES_MAX = 1 << 16
 _SAME_CERTIFICATES = "give every host --tls-cert, --tls-key and --tls-ca from one `orderwire certs`"
 
@@ -54,12 +63,12 @@ def _is_certified_for(writer: asyncio.StreamWriter, *hosts: str) -> bool:
 
 def _open_record(data: Path, hosts: tuple[str, ...], host: str) -> HostRecord:
     record = read_host_record(data)
-    if record is None and any([*data.glob("broker-*/"), *data.glob(ENSEMBLE_DIRECTORY)]):
-        raise LocalProtocolError(
-            f"{data} holds the data of a deployment that was started without --hosts; leave out "
-            "--hosts, or choose an empty --data"
-        )
     if record is None or not record.deployment:
+        if any([*data.glob("broker-*/"), *data.glob(f"{ENSEMBLE_DIRECTORY}/myid")]):
+            raise LocalProtocolError(
+                f"{data} holds the data of `orderwire up` without --hosts, or has lost its "
+                f"{RECORD_FILE}; leave out --hosts, or choose an empty --data"
+            )
         disk = secrets.token_hex(8) if record is None else record.disk
         record = HostRecord(hosts=hosts, host=host, disk=disk)
         record.save(data)
@@ -107,19 +116,18 @@ class HostExchange:
             raise LocalProtocolError(f"this host, {host}, {error}") from None
         is_new = not self.record.deployment
         reported = ""
-        while True:
+        for attempt in itertools.count():
             conflicts = await self._round()
             record = self.record
             # Of two hosts that disagree, the one that started later exits.
-            is_outvoted = is_new and len(self.peers) + 1 < record.majority
+            is_outvoted = is_new and not attempt and len(self.peers) + 1 < record.majority
             if len(conflicts) >= record.majority or (conflicts and is_outvoted):
                 raise LocalProtocolError("\n".join(conflicts))
             members = 1 + sum(bool(peer.deployment) for peer in self.peers)
             if record.deployment and members >= record.majority:
                 return
-            if (state := self._waiting_for()) != reported:
+            if attempt >= _QUIET_ROUNDS and (state := self._waiting_for()) != reported:
                 _LOG.warning("%s", reported := state)
-            is_new = False
             await asyncio.sleep(STARTING_POLL_S)
 
     async def follow(self) -> None:
@@ -217,7 +225,7 @@ class HostExchange:
             raise OSError(f"it closed the connection; {_SAME_CERTIFICATES} directory") from None
         except (RemoteProtocolError, asyncio.LimitOverrunError) as error:
             raise _Conflict(f"{error}; run the same release of `orderwire up` there") from None
-        if why := conflict(self.record, peer) or "":
+        if why := conflict(self.record, peer):
             raise _Conflict(why)
         if peer.host != host:
             raise _Conflict(f"is the same machine as {peer.host}; correct --hosts")

@@ -61,6 +61,7 @@ LEAVE_S = 2.0
 """Timeout for recording a clean leave. Without the record, the member counts as failed."""
 NEEDED_SESSIONS = 15
 """An unresponsive member that a majority needs is awaited for this many session timeouts."""
+_PROBES_PER_SESSION = 5
 _EXPELLED: Epoch = (1 << 62, 0)
 """Recorded as an expelled member's last epoch, so that it counts as failed for a majority."""
 _FAILED = (ZookeeperUnavailable, ZookeeperRefused, ZnodeFailure)
@@ -108,15 +109,37 @@ class _Registered:
             on_session=self._on_session,
         )
         self.scope = SessionScope(self.client)
+        self._probing: asyncio.Task[None] | None = None
+
+    async def _probe(self) -> None:
+        """Leave an unresponsive server in time to continue the session on another.
+
+        kazoo needs two thirds of the session timeout to notice, counted from the latest request.
+        """
+        client = self.client
+        while True:
+            interval_s = client.session_ns / NS_PER_S / _PROBES_PER_SESSION
+            await asyncio.sleep(interval_s)
+            if client.session is Session.CONNECTED:
+                try:
+                    async with asyncio.timeout(interval_s):
+                        with contextlib.suppress(*_FAILED):
+                            await client.exists(self.path)
+                except TimeoutError:
+                    client.hang_up()
 
     async def _open(self) -> None:
         await self.client.open()
+        if "," in self.client.ensemble:
+            self._probing = asyncio.create_task(self._probe())
         for name in ("members", "relays", "state"):
             await self.client.ensure(f"{self.path}/{name}")
 
     async def close(self) -> None:
         """End the session, and with it what was entered."""
         self.scope.cancel()
+        if self._probing is not None:
+            self._probing.cancel()
         await self.client.close()
 
     def _on_session(self, session: Session) -> None:

@@ -1,0 +1,139 @@
+"""The three-host guide, run in network namespaces under traffic while one link is captured."""
+
+import json
+import os
+import shutil
+import socket
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+from namespaces import INTERFACE, network
+from snippets import ROOT, snippets
+
+pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(600)]
+
+ETH_P_ALL = 3
+SCP = 'scp() { local to=${!#}; cp -p "${@:1:$#-1}" "../${to%:}"; }\n'
+
+
+class Guide:
+    """The guide's blocks, with the addresses of three servers and a client."""
+
+    def __init__(self, hosts, folder):
+        self.hosts, self.folder = hosts, folder
+        page = (ROOT / "docs/guides/three-hosts.md").read_text(encoding="utf-8")
+        assert "insecure" not in page
+        for number, host in enumerate(hosts, 1):
+            page = page.replace(f"10.0.0.{number}", host.address)
+            (folder / host.address).mkdir()
+        certs, self.up, program, self.first, self.second, self.check = snippets(page)
+        self.address = self.up.output.strip().partition("=")[2]
+        (folder / hosts[3].address / program.file).write_text(program.code)
+        assert self.start(hosts[3], SCP + certs.code).wait(60) == 0
+
+    def start(self, host, code):
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        folder = self.folder / host.address
+        return host.start("bash", "-ec", code, cwd=folder, env=os.environ | {"PATH": path})
+
+    def run(self, block, more=""):
+        """Return the status and output of a block, on the host that its comment names."""
+        [host] = [each for each in self.hosts if block.code.startswith(f"# on {each.address}\n")]
+        process = self.start(host, block.code.rstrip() + more)
+        output = process.communicate(timeout=120)[0]
+        return process.returncode, output
+
+    def serve(self, hosts, options):
+        command = self.up.code.partition("\n")[2].rstrip()
+        servers = [self.start(host, f"exec {command} {options}") for host in hosts]
+        assert [each.stdout.readline() for each in servers] == [self.up.output] * len(hosts)
+        return servers
+
+    def wait_until_replicated(self):
+        deadline = time.monotonic() + 120
+        while self.run(self.check)[0]:
+            assert time.monotonic() < deadline
+
+
+def power_off(server):
+    processes = [parent := psutil.Process(server.pid), *parent.children(recursive=True)]
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    server.wait()
+
+
+def captured(tap):
+    frames = []
+    with suppress(BlockingIOError):
+        while True:
+            frames.append(tap.recv(65_536, socket.MSG_DONTWAIT))
+    return frames
+
+
+@pytest.mark.parametrize(
+    "brokers",
+    [pytest.param(3, marks=pytest.mark.extended), pytest.param(6, marks=pytest.mark.release)],
+)
+def test_no_flushed_sample_is_lost_with_a_host(tmp_path, brokers):
+    with network(4) as hosts:
+        guide, (first, _, third, client) = Guide(hosts, tmp_path), hosts
+        with first.entered():
+            tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+        servers = []
+        try:
+            with tap:
+                tap.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 20)
+                tap.bind((INTERFACE, ETH_P_ALL))
+                servers += guide.serve(hosts[:3], "" if brokers == 3 else f"--replicas {brokers}")
+                script = Path(__file__).with_name("traffic.py")
+                arguments = f"{script} {first.address}:9092 {guide.address}"
+                traffic = guide.start(client, f"exec python {arguments}")
+
+                def await_traffic():
+                    print(file=traffic.stdin, flush=True)
+                    line = traffic.stdout.readline()
+                    assert line
+                    print(time.strftime("%X"), "samples flushed:", line, end="")
+
+                assert guide.run(guide.first) == (0, guide.first.output)
+                await_traffic()
+                frames = captured(tap)
+            ports = {int.from_bytes(frame[at : at + 2]) for frame in frames for at in (34, 36)}
+            assert ports >= {9092, 9102, 9104, 9105, 9106, 9107}
+            for text in (b"plant.orders", b"traffic", b"PRIVATE KEY", b"orderwire:", b"/brokers"):
+                assert text not in b"".join(frames)
+
+            first.drop()
+            await_traffic()
+            assert guide.run(guide.second) == (0, guide.second.output)
+            if brokers > 3:  # a topic that is created while a host is down
+                created = guide.second._replace(code=guide.second.code.replace("orders", "late"))
+                program = (tmp_path / client.address / "orders.py").read_text()
+                (tmp_path / client.address / "late.py").write_text(
+                    program.replace("orders", "late")
+                )
+                assert guide.run(created) == (0, "close\n")
+
+            power_off(servers[0])
+            shutil.rmtree(tmp_path / first.address / "orderwire-data")
+            first.restore()
+            servers[0] = guide.serve([first], "")[0]
+            guide.wait_until_replicated()
+            await_traffic()
+            status = json.loads(guide.run(guide.check, " --json")[1])
+            assert len(status["brokers"]) == brokers
+            for partition in (one for each in status["brokers"] for one in each["partitions"]):
+                assert sorted(node % 3 for node in partition["replicas"]) == [0, 1, 2], partition
+
+            third.drop()  # the replaced host is now needed for ZooKeeper's quorum and for the ISR
+            await_traffic()
+            traffic.stdin.close()
+            assert traffic.wait(120) == 0
+        finally:
+            for server in servers:
+                power_off(server)
