@@ -16,6 +16,7 @@ from types import ModuleType
 MODULES = (
     "orderwire.aio.pubsub.segments",
     "orderwire.broker.compaction.offset_map",
+    "orderwire.broker.wire.record_scan",
     "orderwire.ordering.bursts",
     "orderwire.participant.bursts.queue",
     "orderwire.participant.bursts.receiving",
@@ -25,6 +26,7 @@ MODULES = (
     "orderwire.participant.persistent.sender",
     "orderwire.participant.persistent.stream",
     "orderwire.participant.transient.history",
+    "orderwire.persistence.past",
 )
 """A `.pxd` file beside a module declares its C types."""
 

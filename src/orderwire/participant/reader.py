@@ -112,8 +112,8 @@ class Reader(ReaderBase):
     durability = VOLATILE
     """Internal: rank of the requested durability."""
 
-    takes_views = False
-    """Internal: whether large payloads may be queued as views of a receive buffer."""
+    _takes_views = False
+    """Whether large payloads may be queued as views of a receive buffer."""
 
     _lost_error: type[Exception] = MembershipLostError
 

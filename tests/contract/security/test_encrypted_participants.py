@@ -49,7 +49,8 @@ def ca(tmp_path):
 
 @pytest.fixture
 def capture(monkeypatch):
-    """(socket, bytes, address, call) of everything that this process sends."""
+    """(socket, bytes, address, call) of everything that this process sends. All use the network."""
+    monkeypatch.setenv("ORDERWIRE_LOCAL_LINK", "0")
     sent = []
 
     def tap(call):

@@ -61,8 +61,8 @@ async def group(*names, **settings):
 
 
 @asynccontextmanager
-async def pair():
-    async with group("ana", "ben") as (ana, ben):
+async def pair(**settings):
+    async with group("ana", "ben", **settings) as (ana, ben):
         reader, writer = ben.reader(TOPIC), ana.writer(TOPIC)
         await writer.wait_matched()
         yield ana, writer, reader

@@ -10,8 +10,9 @@ from loopback import free_members
 
 from orderwire import Fifo, Participant, Topic
 from orderwire.aio.net.addresses import split_address
+from orderwire.aio.pubsub.local_pairing import is_available
 from orderwire.aio.pubsub.stream import Hello
-from orderwire.aio.pubsub.version import LEGACY_REFUSAL, WIRE_VERSION, Offer
+from orderwire.aio.pubsub.version import LEGACY_REFUSAL, LOCAL_LINK, WIRE_VERSION, Offer
 
 pytestmark = pytest.mark.network
 
@@ -46,7 +47,7 @@ async def test_a_later_release_works_with_this_one(later, monkeypatch):
     """It offers more versions and features, and appends fields to its hello."""
     encode = Hello.encode
     monkeypatch.setattr(
-        Hello, "encode", lambda self: encode(self) + b"new field" * (self.offer != Offer())
+        Hello, "encode", lambda self: encode(self) + b"new field" * (self.offer == LATER)
     )
     members, topic = free_members("ana", "ben"), Topic("t", Fifo())
     async with Participant("ana", members=members) as ana:
@@ -60,8 +61,9 @@ async def test_a_later_release_works_with_this_one(later, monkeypatch):
             await writer.wait_matched()
             writer.write(b"understood")
             assert (await reader.read()).data == b"understood"
+            features = LATER.features & LOCAL_LINK if is_available() else 0
             for one, other in ((ana, ben), (ben, ana)):
-                assert one._endpoint.connections.agreements == {other.id: (WIRE_VERSION, 0)}
+                assert one._endpoint.connections.agreements == {other.id: (WIRE_VERSION, features)}
 
 
 def test_members_use_the_newest_version_and_the_features_that_both_have():

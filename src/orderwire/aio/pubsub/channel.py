@@ -57,6 +57,7 @@ class ChannelOwner(Protocol):
     multicasts: bool
     overhead_bytes: int
     pool: Pool
+    is_impaired: bool
 
     def schedule(self, lane: Lane) -> None:
         """Send the lane's PDUs in the next event-loop iteration."""
@@ -273,7 +274,7 @@ class Channel:
         size, rtt_ns = out.bulk_flow.burst_bytes(), link.trip.rtt_ns
         if link.trip.least_ns < NEAR_NS and out.last_sent_at >= lane.repairing_until:
             size *= min(NEAR_BURST_MS, max(1, lifetime_ns // (64 * NS_PER_MS)))
-        if size > 2 * LARGE_BYTES:
+        if size > 2 * LARGE_BYTES and not self._endpoint.is_impaired:
             return min(size, BURST_BYTES_MAX)
         count, content = 1, out.fit - segments.EXTRA_BYTES
         if lifetime_ns >= rtt_ns + REPAIRS_MIN * (rtt_ns + out.heartbeat_pause_ns):

@@ -83,6 +83,8 @@ class Endpoint:
         self.overhead_bytes = 0
         """What encryption adds to each datagram."""
         self.multicasts = settings.multicast is not None
+        self.is_impaired = impairment is not None
+        """Whether datagrams get simulated faults, which other paths would avoid."""
         self._loop = asyncio.get_running_loop()
         self._server = server
         self.connections = Connections(

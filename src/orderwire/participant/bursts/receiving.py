@@ -110,7 +110,7 @@ class Delivery:
 
 
 def _take_views(readers: Sequence[Any]) -> bool:
-    return all(getattr(reader, "takes_views", False) for reader in readers)
+    return all(getattr(reader, "_takes_views", False) for reader in readers)
 
 
 def route_of(field: bytes, source: int, by_number: ByNumber, by_name: ByName) -> _Route | None:

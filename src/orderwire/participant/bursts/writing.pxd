@@ -5,7 +5,7 @@ from orderwire.participant.bursts.sending cimport Coalescer, OutletState
 cdef Py_ssize_t _DATA_BYTES_MAX, _LARGE_BYTES
 
 cdef class WriterBase:
-    cdef public object _owner, _tap
+    cdef public object _owner, _tap, _send_one
     cdef public Coalescer _coalescer
     cdef public bint _ready
     cdef object _name, _encode, _acquire, _release

@@ -43,6 +43,8 @@ class WriterBase:
         """None if `_send` must see every sample."""
         self._tap: Callable[[Sequence[Envelope]], None] | None = None
         """Takes written samples while the web console follows the topic."""
+        self._send_one: Callable[..., Written | None] | None = None
+        """Replaces `_send` for a single sample, and takes the arguments of `_pass_on`."""
         self._ready = False
         """Whether the writer is open and has been prepared."""
         loop = self._owner.loop
@@ -112,6 +114,8 @@ class WriterBase:
     ) -> Written | None:
         if self._coalescer is not None:
             written = self._coalescer.write(self._state, data, key, headers, None, lifetime_ns)
+        elif self._send_one is not None:
+            written = self._send_one(bytes(data), key, headers, lifetime_ns)
         else:
             sent = self._send([_envelope(data, key, headers)], lifetime_ns)
             written = sent[0][0] if sent else None

@@ -169,7 +169,7 @@ class Subscribing(Finding):
             overflow=policy,
             **options,
         )
-        reader.takes_views = viewing is not None and not persistent
+        reader._takes_views = viewing is not None and not persistent
         self._readers[reader] = None
         if self._drops is not None:
             self._drops.track(reader)
@@ -219,6 +219,6 @@ class Subscribing(Finding):
             part.durability = PERSISTENT
         else:
             self.matching.accepts_volatile.add(part)
-        part._parent, part.takes_views = parent, parent.takes_views
+        part._parent, part._takes_views = parent, parent._takes_views
         parent._parts.append(part)
         self._subscribe(domain, part, parent._status)
