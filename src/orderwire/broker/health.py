@@ -22,7 +22,7 @@ def offline_partitions(broker: BrokerState) -> Iterator[tuple[str, int]]:
         for index in range(topic.partitions):
             if replicas is None:
                 partition = broker.partition(topic.name, index)
-                online = partition is not None and partition.log.damage is None
+                online = partition is not None and partition.log.is_readable
             else:
                 view = replicas.cluster.view(topic, index)
                 online = view is not None and view.original in live

@@ -28,6 +28,7 @@ from orderwire.broker.ports import PartitionOwner
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.standalone_logs import StandaloneLogs
+from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.records import Record, build_batch, read_records
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
 from orderwire.kernel.parsing import UNREADABLE
@@ -254,9 +255,9 @@ class StateShard(ABC):
             for record in read_records(data):
                 if record.offset >= at:
                     self.replay(record, now)
-                    at = record.offset + 1
                 if (count := count + 1) % REPLAY_RECORDS == 0:
                     now = yield
+            at = max(header.last_offset for _, header in walk(data)) + 1
         yield from self.prepare(now)
 
     def write(self, records: Iterable[Record], now: Instant) -> None:
@@ -560,6 +561,9 @@ class StateShards(Generic[S]):
             self._load(shard, now)
 
     def _load(self, shard: S, now: Instant) -> None:
+        log = shard.partition.log
+        if log.holes.blocking(log.start_offset) is not None:
+            return  # another replica may still have those records
         try:
             shard.load(now)
         except LogDamaged as damage:

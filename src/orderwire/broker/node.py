@@ -117,6 +117,7 @@ class Broker(BrokerState):
         if of_scrub is not None:
             due = min(due, of_scrub)
         due = min(due, self.cleaner.next_deadline() or due)
+        due = min(due, self.repairs.next_deadline() or due)
         of_parked = self.parked.next_deadline()
         if of_parked is not None:
             due = min(due, of_parked)
@@ -136,6 +137,7 @@ class Broker(BrokerState):
         self.parked.wake(now)
         self.scrub.wake(now)
         self.cleaner.wake(now)
+        self.repairs.wake(now)
         for shards in self.internal.values():
             shards.wake(now)
         if self._next_retention <= now:
@@ -213,7 +215,9 @@ class Broker(BrokerState):
             unopened, self._unopened = self._unopened, set()
             for name, index in sorted(unopened):
                 topic = self.topics.get(name)
-                if topic and self.exists(name, index) and self.partition(name, index) is None:
+                if topic and (topic.topic_id, index) in self.opening.corrupt:
+                    self._unopened.add((name, index))
+                elif topic and self.exists(name, index) and self.partition(name, index) is None:
                     self.log_opened(topic, index, self.opening.open_now(topic, index, now), now)
 
     def follow_wall_clock(self, wall_ns: int, now: Instant) -> None:
@@ -272,6 +276,7 @@ class Broker(BrokerState):
                 self._end_sync(self.replicas, partition, job, now)
             elif self.replicas is not None and partition in self.gate.held:
                 self.replicas.carry_out(partition, [], now)
+        self.repairs.reopen_idle(now)
 
     def _end_sync(
         self, replicas: Replicas, partition: Partition, job: SyncJob | SyncWork, now: Instant

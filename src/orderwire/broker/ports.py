@@ -99,6 +99,8 @@ class PartitionLookup(Protocol):
 class PartitionOwner(PartitionLookup, Protocol):
     """Also trims partitions, takes them offline and reopens them."""
 
+    aside: DoAside
+
     def delete_records(self, partition: Partition, before: int, now: Instant) -> int | Refused:
         """Delete the records below an offset and return the new log start."""
 
@@ -120,7 +122,6 @@ class PartitionOwner(PartitionLookup, Protocol):
 class ReplicaHost(PartitionOwner, Protocol):
     """What `Replicas` needs to open replicas and apply their effects."""
 
-    aside: DoAside
     gate: FlushGate
     parked: ParkedRequests
     refused: RefusedProducers

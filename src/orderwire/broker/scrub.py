@@ -125,7 +125,7 @@ class Scrub:
         self.bytes_read += size
         self._due = Instant(now + size * NS_PER_S // self._bytes_per_s)
         if found.fault is not None:
-            self._look(piece, found)
+            self._look(piece.partition, found.offset)
             self._left = self._left[1:]
             self._at = -1
             return
@@ -135,15 +135,16 @@ class Scrub:
     def failed(self, now: Instant) -> None:
         """It could not be read: whoever needs it will hear why."""
         self._running = False
+        if self._left:
+            self._look(self._left[0], self._at)  # its file may be missing
         self._left, self._at = self._left[1:], -1
         self._due = Instant(now + NS_PER_S)
 
-    def _look(self, piece: Piece, found: Checked) -> None:
+    def _look(self, partition: Partition, offset: int) -> None:
         """See whether it is still so: then the log says it itself."""
-        partition = piece.partition
-        if not self._broker.has(partition):
+        if not self._broker.has(partition) or not partition.log.is_usable:
             return
-        offset = max(found.offset, partition.log.start_offset)
+        offset = max(offset, partition.log.start_offset)
         known = partition.log.damage is not None
         try:
             partition.log.copy(offset, 1)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol, TypeAlias
 
-from orderwire.broker.log import LogConfig, PartitionLog, StorageFull
+from orderwire.broker.log import LogConfig, LogDamaged, PartitionLog, StorageError, StorageFull
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.partitions import Partition
@@ -29,7 +29,7 @@ class LogOwner(Protocol):
         """Return the configuration of the topic's logs."""
 
     def log_opened(self, topic: Topic, index: int, found: Partition | None, now: Instant) -> None:
-        """Take a partition, or None if the disk is too full to open it."""
+        """Take a partition, or None if it is corrupt or the disk is too full to open it."""
 
     def remove_logs(self, topic: Topic) -> None:
         """Delete the files of a deleted topic."""
@@ -47,6 +47,8 @@ class StandaloneLogs:
         """Queued logs that go first."""
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}
         self._starting = False
+        self.corrupt: set[_Key] = set()
+        """Logs that cannot be repaired. They stay offline until the next start."""
 
     def __len__(self) -> int:
         return len(self._queued) + len(self._running)
@@ -62,7 +64,7 @@ class StandaloneLogs:
         return any(topic_id == topic.topic_id for topic_id, _ in self._running)
 
     def open_now(self, topic: Topic, index: int, now: Instant) -> Partition | None:
-        """Open a log in this thread; None if the disk is full."""
+        """Open a log in this thread; None if it is corrupt or the disk is full."""
         found = self._open(topic, index, self._broker.log_config(topic))
         return self._partition(topic, index, found, now)
 
@@ -105,23 +107,26 @@ class StandaloneLogs:
         finally:
             self._starting = False
 
-    def _open(self, topic: Topic, index: int, config: LogConfig) -> PartitionLog | StorageFull:
+    def _open(self, topic: Topic, index: int, config: LogConfig) -> PartitionLog | StorageError:
         try:
             return self._open_log(topic, index, config)
-        except StorageFull as full:
-            return full
+        except (StorageFull, LogDamaged) as error:
+            return error
 
     def _partition(
-        self, topic: Topic, index: int, found: PartitionLog | StorageFull, now: Instant
+        self, topic: Topic, index: int, found: PartitionLog | StorageError, now: Instant
     ) -> Partition | None:
         if isinstance(found, PartitionLog):
             return Partition(topic, index, found)
         message = f"{topic.name}-{index} is offline: {found}"
-        self._broker.warnings.add("partition offline", message, now)
+        if isinstance(found, LogDamaged):
+            self.corrupt.add((topic.topic_id, index))
+        kind = message if isinstance(found, LogDamaged) else "partition offline"
+        self._broker.warnings.add(kind, message, now)
         return None
 
     def _opened(
-        self, topic: Topic, index: int, found: PartitionLog | StorageFull, now: Instant
+        self, topic: Topic, index: int, found: PartitionLog | StorageError, now: Instant
     ) -> None:
         broker = self._broker
         self._running.remove((topic.topic_id, index))

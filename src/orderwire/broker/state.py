@@ -37,6 +37,7 @@ from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import Loggers
 from orderwire.broker.quotas import Quotas
+from orderwire.broker.repair.repairs import Repairs
 from orderwire.broker.replica_manager.flush_gate import FlushGate
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Replicas
@@ -133,9 +134,9 @@ class BrokerState:
         self._flush_due: dict[Partition, Instant] = {}
         """Partitions with unsynced records and a `flush.ms`."""
         self._unopened: set[tuple[str, int]] = set()
-        """Partitions of a standalone broker that could not be opened on a full disk."""
+        """Partitions of a standalone broker that could not be opened."""
         self._damages: list[tuple[Partition, str]] = []
-        self._told_damage: set[Partition] = set()
+        self.repairs = Repairs(self)
         self.parked = ParkedRequests(self)
         self._next_retention = Instant(now + settings.retention_check_ns)
         self._following_start: set[Partition] = set()
@@ -264,6 +265,8 @@ class BrokerState:
         self._partitions[topic.name][index] = found
         if found is None:
             self._unopened.add((topic.name, index))
+        else:
+            self.repairs.opened(found)
 
     def log_opened(self, topic: Topic, index: int, found: Partition | None, now: Instant) -> None:
         """Serve a standalone broker's partition that a thread has opened."""
@@ -278,6 +281,7 @@ class BrokerState:
     def add(self, partition: Partition) -> None:
         """A replica is open now."""
         self._partitions[partition.topic][partition.index] = partition
+        self.repairs.opened(partition)
 
     def topic_changed(self, topic: Topic, now: Instant) -> None:
         """Take from the cluster that a topic is new, or has grown, or is configured otherwise."""
@@ -340,15 +344,16 @@ class BrokerState:
     def damaged(self, partition: Partition, damage: LogDamaged) -> ErrorCode:
         """A partition's files do not read as they were written: nothing of that is served.
 
-        A replica begins anew and is mended by the others; a broker that is alone can only say so.
-        Returns what a client is told.
+        The log is closed, repaired and reopened. Returns the error code for clients.
         """
-        if partition not in self._told_damage:
-            self._told_damage.add(partition)
+        if not partition.given_up:
+            partition.given_up = True
             if not isinstance(damage, LogOutdated):
                 self._damages.append((partition, str(damage)))
             if self.replicas is not None:
                 self.replicas.lost.give_up(partition, damage)
+            else:
+                self.repairs.reopen(partition)
         if self.replicas is None:
             return ErrorCode.KAFKA_STORAGE_ERROR
         return ErrorCode.NOT_LEADER_OR_FOLLOWER  # others have it

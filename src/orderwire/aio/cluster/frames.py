@@ -82,7 +82,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Of questions about transactions."""
 
 
-class Told(msgspec.Struct, frozen=True, array_like=True):
+class Told(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """What is answered."""
 
     number: int
@@ -90,6 +90,8 @@ class Told(msgspec.Struct, frozen=True, array_like=True):
     """When there is no error."""
     error: int
     message: str
+    data: bytes = b""
+    """In place of `result`: the response to a request for a damaged range."""
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -35,6 +35,7 @@ from orderwire.broker.log import (
 )
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.repair.opening import open_log
 from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.active.pending_journal import PendingJournal
 from orderwire.broker.replication.lanes.cuts import CutHistory
@@ -162,13 +163,23 @@ class BrokerFiles:
         for left in self._topics.glob("*" + _DELETED):
             self.discard(left)
 
+    def path_of(self, topic: Topic, index: int) -> Path:
+        """Return the path of one partition's directory."""
+        return self._topics / topic.topic_id.hex() / str(index)
+
     def storage_of(self, topic: Topic, index: int) -> DiskStorage:
         """Return one partition's directory; made when missing."""
-        return DiskStorage(self._topics / topic.topic_id.hex() / str(index), self.space)
+        return DiskStorage(self.path_of(topic, index), self.space)
 
     def open_log(self, topic: Topic, index: int, config: LogConfig, now: Instant) -> PartitionLog:
-        """Open or make one partition's log.  Raises StorageError."""
-        log = PartitionLog.open(self.storage_of(topic, index), config, now // NS_PER_MS)
+        """Open, repair or make one partition's log.  Raises StorageError."""
+        storage = self.storage_of(topic, index)
+        try:
+            log = open_log(storage, config, now // NS_PER_MS, accept_loss=topic.is_internal)
+        except LogDamaged as damage:
+            raise LogDamaged(
+                f"{damage}. Restore {self.path_of(topic, index)} from a backup, or delete the topic"
+            ) from damage
         found = log.recovery
         if found.cut_bytes:
             _LOG.warning(
@@ -186,7 +197,7 @@ class BrokerFiles:
 
     def remove_replica(self, topic: Topic, index: int, node_id: int) -> None:
         """Delete a partition's directory, if it exists. Blocks. Raises StorageError."""
-        path = self._topics / topic.topic_id.hex() / str(index)
+        path = self.path_of(topic, index)
         if _has_unreplicated_batches(path, node_id):
             kept = self._topics.parent / "removed" / f"{path.parent.name}-{index}-{time.time_ns()}"
             DiskStorage(kept)  # creates it durably

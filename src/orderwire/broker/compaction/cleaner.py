@@ -106,7 +106,9 @@ class _Queue:
             size_class = bisect_left((_SMALL_BYTES, _MEDIUM_BYTES), log.size_bytes)
             if partition in self._taken or size_class != self._size_class:
                 continue
-            if not (broker.has(partition) and log.is_usable and not log.damage and broker.upgraded):
+            if not (
+                broker.has(partition) and log.is_usable and log.is_readable and broker.upgraded
+            ):
                 continue
             try:
                 job = Compaction(

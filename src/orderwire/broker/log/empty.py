@@ -3,6 +3,7 @@
 A log has no offset gaps, so recovery and replication treat a compacted log like any other. An
 empty batch with a producer id keeps that producer's sequence numbers, and its original bounds.
 One without is a *filler*: it may span many former batches, and can be split at any offset.
+A *placeholder* is a filler for records that were lost to corruption, marked by its base sequence.
 """
 
 from orderwire.broker.wire.batch import (
@@ -17,6 +18,8 @@ from orderwire.broker.wire.record_scan import NO_TIMESTAMP
 
 SPAN_MAX = (1 << 31) - 1
 """The most offsets that one batch covers."""
+PLACEHOLDER = (NO_PRODUCER, -1, -2)
+"""The producer fields of a placeholder."""
 
 
 def empty_batch(
@@ -39,6 +42,11 @@ def is_filler(header: BatchHeader) -> bool:
     return is_empty(header) and header.producer_id < 0
 
 
+def is_placeholder(header: BatchHeader) -> bool:
+    """Whether the batch stands for records that were lost to corruption."""
+    return is_filler(header) and header.base_sequence == PLACEHOLDER[2]
+
+
 def is_compacted(header: BatchHeader) -> bool:
     """Whether compaction removed records from the batch."""
     return header.count <= header.last_offset_delta and not header.attributes & CONTROL
@@ -47,7 +55,8 @@ def is_compacted(header: BatchHeader) -> bool:
 def clip_filler(header: BatchHeader, start: int, end: int) -> bytes:
     """Return the part of a filler from `start` up to `end`."""
     last = min(header.last_offset, end - 1)
-    return empty_batch(max(header.base_offset, start), last, header.leader_epoch)
+    producer = PLACEHOLDER if is_placeholder(header) else (NO_PRODUCER, -1, -1)
+    return empty_batch(max(header.base_offset, start), last, header.leader_epoch, producer)
 
 
 def without_empty(data: bytes) -> bytes:

@@ -23,8 +23,15 @@ from orderwire.broker.log.cutting import (
     note_epoch,
     producers_of,
 )
-from orderwire.broker.log.empty import clip_filler, is_empty, is_filler, without_empty
+from orderwire.broker.log.empty import (
+    clip_filler,
+    is_empty,
+    is_filler,
+    is_placeholder,
+    without_empty,
+)
 from orderwire.broker.log.epochs import EpochHistory
+from orderwire.broker.log.holes import Hole, Holes, clipped
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import (
     DAMAGED,
@@ -50,7 +57,7 @@ from orderwire.broker.log.sealed import seal
 from orderwire.broker.log.segment import DELETED, INDEX, LOG, PRODUCERS, Segment, segment_name
 from orderwire.broker.log.start import StoredStart
 from orderwire.broker.log.storage import LogDamaged, LogFile, Storage, StorageError, StorageFull
-from orderwire.broker.log.syncing import SyncJob
+from orderwire.broker.log.syncing import SyncedEnd, SyncJob
 from orderwire.broker.log.times import find_time, newest_from
 from orderwire.broker.log.transactions import Aborted
 from orderwire.broker.wire.batch import HEADER_BYTES, PLACE, BatchHeader, read_header, walk
@@ -121,6 +128,15 @@ class PartitionLog:
         self._closed = False
         self.damage: str | None = None
         """What was found to read otherwise than it was written."""
+        self.repaired: str | None = None
+        """The corruption that was repaired when the log was opened."""
+        self.quarantined: tuple[int, int] | None = None
+        """The last epoch and the end offset of a quarantined log in the same directory."""
+        self.holes = Holes(storage)
+        self.holes.cut(self.end_offset)
+        self._synced_end = SyncedEnd(storage)
+        if self.end_offset and not self.recovery.clean:  # recovery has synced what it found
+            self._synced_end.write(self._cuts, self.end_offset)
 
     @classmethod
     def open(
@@ -143,6 +159,16 @@ class PartitionLog:
         """Where the batch begins that holds the start: a copy of this log begins there."""
         first = next(self.batches(self.start_offset), None)
         return self.end_offset if first is None else first.base_offset
+
+    @property
+    def damaged_ranges(self) -> list[Hole]:
+        """The holes from the start offset on."""
+        return clipped(self.holes.all, self.start_offset, self.end_offset)
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether no known corruption keeps a consumer from reading to the end."""
+        return self.damage is None and self.holes.blocking(self.start_offset) is None
 
     @property
     def written_ms(self) -> int:
@@ -200,9 +226,12 @@ class PartitionLog:
         self._check_usable()
         first = self.end_offset
         with memoryview(records) as view:
-            runs = admit_placed(view, first, self._epoch)
+            placeholders: list[tuple[int, int]] = []
+            runs = admit_placed(view, first, self._epoch, placeholders)
             if isinstance(runs, Refused):
                 return runs
+            if placeholders:
+                self.holes.add_copied(placeholders, first)
             for run in runs:
                 if run.epoch != self._epoch:
                     self._begin_epoch(run.epoch)
@@ -292,8 +321,12 @@ class PartitionLog:
         Empty when there is nothing below `upper` yet.  Never crosses a segment's end.  The last
         batch may be cut off, but the first is whole even when it is larger than `max_bytes`.
         Offsets that compaction emptied are left out, unless no record follows them.
-        Raises LogDamaged.
+        Stops before a hole, and is refused inside one.  Raises LogDamaged.
         """
+        if self.holes.all and (hole := self.holes.blocking(max(offset, self.start_offset))):
+            if max(hole.start, self.start_offset) <= offset:
+                return Refused(ErrorCode.KAFKA_STORAGE_ERROR, f"{hole.offsets} are corrupt")
+            upper = hole.start if upper is None else min(upper, hole.start)
         return self._read(offset, max_bytes, upper, for_replica=False)
 
     def _read(
@@ -313,10 +346,22 @@ class PartitionLog:
         except LogDamaged as error:
             self.found_damaged(str(error))
             raise
+        except StorageError as error:
+            if not isinstance(error.__cause__, FileNotFoundError):
+                raise
+            self.found_damaged(str(error))
+            raise LogDamaged(str(error)) from error
 
     def last_stable_offset(self, high_watermark: int) -> int:
         """Return the offset below which every transaction is committed or aborted."""
-        stable = self.producers.transactions.stable_end(high_watermark)
+        transactions = self.producers.transactions
+        if (
+            self.holes.all
+            and transactions.producers
+            and any(hole.unreplayed and not hole.skipped for hole in self.damaged_ranges)
+        ):
+            return self.start_offset  # the hole may have held a marker of any open transaction
+        stable = transactions.stable_end(high_watermark)
         return stable if stable == high_watermark else max(stable, self.start_offset)
 
     def aborted_transactions(self, start: int, end: int) -> list[Aborted]:
@@ -400,10 +445,20 @@ class PartitionLog:
             and not segment.has_records_from(position, header, offset)
         ):
             following = self.batches(header.last_offset + 1, skip_below)
+            self._check_listed(segment, header)
             for later in islice(following, _SKIPPED_BATCHES_MAX):
+                self._check_listed(self._segment_of(later.base_offset), later)
                 if not is_empty(later):
                     return self._locate(later.base_offset, 0)
         return segment, index, position, header
+
+    def _check_listed(self, segment: Segment, header: BatchHeader) -> None:
+        """Never let a consumer take a placeholder for compacted records. Raises LogDamaged."""
+        if is_placeholder(header) and header.last_offset >= self.start_offset:
+            hole = self.holes.first(header.last_offset)
+            if hole is None or hole.start > header.last_offset:
+                name = segment_name(segment.base_offset, LOG)
+                raise LogDamaged(f"{name} lacks the records at offset {header.base_offset}")
 
     def _extent(self, offset: int, max_bytes: int, limit: int, for_replica: bool) -> Part:
         segment, index, position, header = self._locate(offset, 0 if for_replica else limit)
@@ -419,9 +474,9 @@ class PartitionLog:
         else:
             end, _ = segment.find(limit, index.before_offset(limit), self.epochs)
         if end - position > max_bytes:
-            clipped = index.before_position(position + max_bytes)
+            indexed = index.before_position(position + max_bytes)
             end = max(
-                clipped if clipped > position else position + max_bytes,
+                indexed if indexed > position else position + max_bytes,
                 position + header.size_bytes,
             )
         found = checked(segment.file, position, end, header.base_offset, self.epochs)
@@ -432,7 +487,10 @@ class PartitionLog:
             return clip_filler(header, offset, limit)
         if found.has_empty and not for_replica:
             segment.has_empty = True
-            return without_empty(found.data or segment.file.read(position, end - position))
+            data = found.data or segment.file.read(position, end - position)
+            for _, each in walk(data):
+                self._check_listed(segment, each)
+            return without_empty(data)
         few = PIECE_BYTES if for_replica else IN_MEMORY_BYTES
         if found.data is not None and len(found.data) <= few:
             return found.data
@@ -471,6 +529,11 @@ class PartitionLog:
     def is_closed(self) -> bool:
         """Whether nothing more is asked of it."""
         return self._closed
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether a job of `begin_sync` has yet to end."""
+        return self._syncs_in_flight > 0
 
     def begin_sync(self, *, checkpoint: bool = True) -> SyncJob | None:
         """Collect what is not durable yet; None when all is.  Run it, then call `end_sync`."""
@@ -533,7 +596,9 @@ class PartitionLog:
         if self._unsynced_epochs is job.epochs:
             self._unsynced_epochs = None
         self._names_synced = max(self._names_synced, job.names)
-        self.synced_offset = max(self.synced_offset, job.end_offset)
+        if job.end_offset > self.synced_offset:
+            self.synced_offset = job.end_offset
+            self._synced_end.write(self._cuts, job.end_offset)
 
     def sync(self, *, checkpoint: bool = True) -> None:
         """Return when everything appended is durable.  Raises StorageError."""
@@ -629,6 +694,8 @@ class PartitionLog:
         self._unsynced_epochs = None
         self._names_synced = self._names_changed
         self._checkpoint_base = -1  # the next sync notes where a recovery may begin
+        self._synced_end.write(self._cuts, self.end_offset)
+        self.holes.cut(self.end_offset)
 
     def delete_records(self, before: int, now_ms: int, upper: int | None = None) -> int | Refused:
         """Forget records before this offset (−1: before `upper`); returns the new start offset.

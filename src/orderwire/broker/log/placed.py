@@ -9,6 +9,7 @@ from crc32c import crc32c
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.admission import Admitted, Batch, Sequenced
+from orderwire.broker.log.empty import PLACEHOLDER
 from orderwire.broker.log.model import Refused
 from orderwire.broker.log.producers import ProducerBatch
 from orderwire.broker.log.validation import stored_max_timestamp
@@ -36,8 +37,13 @@ class Run(msgspec.Struct, frozen=True, gc=False):
     """Positions count from the run's start."""
 
 
-def admit_placed(view: memoryview, offset: int, epoch: int) -> list[Run] | Refused:
-    """Check batches that must begin at this offset, in this epoch or a later one."""
+def admit_placed(
+    view: memoryview, offset: int, epoch: int, placeholders: list[tuple[int, int]] | None = None
+) -> list[Run] | Refused:
+    """Check batches that must begin at this offset, in this epoch or a later one.
+
+    Adds the offset ranges of placeholders to `placeholders`.
+    """
     size = len(view)
     at = run_at = 0
     runs: list[Run] = []
@@ -100,6 +106,8 @@ def admit_placed(view: memoryview, offset: int, epoch: int) -> list[Run] | Refus
             until = (sequence + delta) & 0x7FFF_FFFF
             noted = ProducerBatch(sequence, until, offset, offset + delta)
             sequenced.append((producer_id, producer_epoch, noted))
+        elif not count and sequence == PLACEHOLDER[2] and placeholders is not None:
+            placeholders.append((offset, offset + delta + 1))
         if newest < base_timestamp or newest < 0:
             newest = stored_max_timestamp(view[at:end])
         batches.append((offset, at - run_at, length, newest))

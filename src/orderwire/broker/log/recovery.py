@@ -24,7 +24,7 @@ from orderwire.broker.log.segment import (
     segment_name,
 )
 from orderwire.broker.log.storage import LogDamaged, LogFile, Storage
-from orderwire.broker.log.syncing import CHECKPOINT
+from orderwire.broker.log.syncing import CHECKPOINT, read_synced_end
 
 CLEAN = "clean"
 """Exists only while the log is closed properly."""
@@ -125,10 +125,10 @@ def open_segments(
         opened = _trust(storage, bases, clean)
         if opened is not None and clean.version < SUMMARY_VERSION:
             _rebuild_times(storage, opened.segments, opened.epochs, config)
-    if CLEAN in names:
-        storage.remove(CLEAN)
-        storage.sync_directory()
     if opened is None:
+        synced_end = read_synced_end(storage, cuts)
+        if clean is not None and clean.segments and not cuts_damage:
+            synced_end = max(synced_end, clean.segments[-1].next_offset)
         opened = _recover(
             storage,
             config,
@@ -139,7 +139,11 @@ def open_segments(
             cuts_damage,
             knows_start=knows_start,
             compacted=compaction.state,
+            synced_end=synced_end if synced_end > start else 0,
         )
+    if CLEAN in names:
+        storage.remove(CLEAN)
+        storage.sync_directory()
     opened.cuts = cuts
     opened.compaction = compaction
     if opened.segments[-1].next_offset < max(compaction.state.cleaned, compaction.state.mapped):
@@ -242,6 +246,7 @@ def _recover(
     *,
     knows_start: bool,
     compacted: CompactionState,
+    synced_end: int,
 ) -> Opened:
     """Scan what no checkpoint vouches for; cut at the first bad batch; make the rest durable."""
     checkpoint = unseal(storage.read_file(CHECKPOINT), Checkpoint)
@@ -262,7 +267,7 @@ def _recover(
     if knows_start and bases and bases[0] > start:
         # A power failure took the names of those before: what is behind continues nothing.
         reason = f"the log begins at {start}, but its first segment at {bases[0]}"
-        if max(durable.end, durable_below) > start:
+        if max(durable.end, durable_below, synced_end) > start:
             raise LogDamaged(reason)
         cut += _quarantine(storage, bases, now_ms)
         reason += _QUARANTINED
@@ -270,7 +275,7 @@ def _recover(
     for number, base in enumerate(bases):
         if segments and segments[-1].next_offset != base:
             reason = f"segment {base} does not follow offset {segments[-1].next_offset}"
-            if base < durable_below:
+            if base < durable_below or segments[-1].next_offset < max(durable.end, synced_end):
                 raise LogDamaged(reason)
             cut += _quarantine(storage, bases[number:], now_ms)
             reason += _QUARANTINED
@@ -305,8 +310,8 @@ def _recover(
         segment.take(found)
         if found.reason is not None:
             reason = f"{segment_name(base, LOG)} {found.reason}"
-            if base < durable_below:
-                raise LogDamaged(f"{reason}; this was durable: restore the file from a backup")
+            if base < durable_below or found.next_offset < synced_end:
+                raise LogDamaged(f"{reason}; this was durable")
             damaged = good_behind(file, found.good_bytes, found.next_offset, epochs.latest)
             if damaged and not cuts_damage:
                 raise LogDamaged(f"{reason}, followed by valid batches")
@@ -324,6 +329,9 @@ def _recover(
         file.sync()
         if found.reason is not None:
             break
+    end = segments[-1].next_offset if segments else start
+    if end < (durable_end := max(durable.end, synced_end)):
+        raise LogDamaged(f"the log ends at offset {end}; it was durable up to {durable_end}")
     if not segments:
         segments = [new_segment(storage, start, now_ms)]
         producers = _noted(storage, start) or producers
@@ -378,8 +386,7 @@ def _check_size(file: LogFile, row: SegmentRow, *, may_have_grown: bool) -> None
     """What was durable must still be there.  Raises LogDamaged."""
     if file.size < row.size or (file.size > row.size and not may_have_grown):
         raise LogDamaged(
-            f"{segment_name(row.base_offset, LOG)} has {file.size} bytes; {row.size} were "
-            "durable: restore the file from a backup"
+            f"{segment_name(row.base_offset, LOG)} has {file.size} bytes; {row.size} were durable"
         )
 
 

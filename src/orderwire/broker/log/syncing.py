@@ -1,11 +1,58 @@
 """Waiting for the disk, outside the thread that owns the log."""
 
 from contextlib import suppress
+from struct import Struct
 
-from orderwire.broker.log.storage import LogFile, Storage, StorageFull
+from crc32c import crc32c
+
+from orderwire.broker.log.file import DiskFile, DiskStorage
+from orderwire.broker.log.storage import LogFile, Storage, StorageError, StorageFull
 
 CHECKPOINT = "checkpoint"
 """Names what was durable at some time: a recovery begins behind it."""
+SYNCED = "synced"
+"""The end offset after the last sync, which distinguishes a shortened segment from a torn tail."""
+_SYNCED = Struct(">Bqq")
+"""Version, number of the last cut, end offset. A CRC-32C follows."""
+_VERSION = 1
+
+
+def read_synced_end(storage: Storage, cuts: int) -> int:
+    """Return an offset that the log had reached durably since its last cut, or 0."""
+    data = storage.read_file(SYNCED) or b""
+    body, checksum = data[: _SYNCED.size], data[_SYNCED.size :]
+    if crc32c(body).to_bytes(4, "big") != checksum:
+        return 0
+    version, number, end = _SYNCED.unpack(body)
+    return int(end) if (version, number) == (_VERSION, cuts) else 0
+
+
+class SyncedEnd:
+    """Overwrites SYNCED after each sync, and leaves flushing it to the operating system.
+
+    The file is never ahead of the log. After a power failure it may be behind.
+    """
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage if isinstance(storage, DiskStorage) else None
+        self._file: LogFile | None = None
+
+    def write(self, cuts: int, end: int) -> None:
+        """Record the end of a finished sync."""
+        if self._storage is None:
+            return
+        body = _SYNCED.pack(_VERSION, cuts, end)
+        data = body + crc32c(body).to_bytes(4, "big")
+        try:
+            if self._file is None:
+                self._storage.write_file(SYNCED, data)
+                self._file = self._storage.open(SYNCED)
+            else:
+                assert isinstance(self._file, DiskFile)
+                self._file.size = 0
+                self._file.append(data)
+        except StorageError:  # the older value is still true
+            self._file = None
 
 
 class SyncJob:

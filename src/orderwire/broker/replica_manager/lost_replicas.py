@@ -1,15 +1,16 @@
-"""Replicas whose files do not read as they were written: given up, and opened anew without.  [R8]
+"""Replicas whose files do not read as they were written: closed, repaired and reopened.  [R8]
 
-What is damaged is set aside as at a start of the broker: the replica is blank, leaves the in-sync
-set, and copies what is committed from its original.  Before, every link to other brokers is broken:
-what is on its way was meant for the replica that is no more, and what that had promised, the new
-one does not know.  [R3]
+The repair is the same as at a start of the broker.  Before it, every link to other brokers is
+broken: messages in flight were meant for the closed replica, whose promises the new one does not
+know.  [R3]
 """
 
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.log import BesideDamaged, LogDamaged, Refused
+from orderwire.broker.log import BesideDamaged, LogDamaged, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import (
     LocalReplicas,
@@ -31,6 +32,8 @@ class LostReplicas:
         self._replicas = replicas
         self._reasons: dict[Key, str | None] = {}
         """What is wrong with the log; None when only something beside it is, which is left out."""
+        self._unclosed: dict[Key, Partition] = {}
+        """Closing a log records its end and its producers, which the repair then keeps."""
         self._ready: set[Key] = set()
         """Of those: nothing is on its way to them any more."""
         self._syncing: Counter[Key] = Counter()
@@ -41,8 +44,13 @@ class LostReplicas:
     def give_up(self, partition: Partition, damage: LogDamaged) -> None:
         """Let go of a replica; it is opened anew as soon as nothing is under way for it."""
         self.count += 1
-        beside = isinstance(damage, BesideDamaged)
-        self._reasons[_key(partition)] = None if beside else str(damage)
+        self.repair(partition, None if isinstance(damage, BesideDamaged) else str(damage))
+
+    def repair(self, partition: Partition, reason: str | None) -> None:
+        """Close a replica, and pass the reason on when it is reopened."""
+        self._reasons[_key(partition)] = reason
+        if reason is not None:
+            self._unclosed[_key(partition)] = partition
         self._broker.let_go(partition)
         self._replicas.refuse_asked(partition, _GONE)
         self._replicas.cluster.break_links()
@@ -55,11 +63,14 @@ class LostReplicas:
     def waits(self, topic_id: bytes, index: int) -> bool:
         """Whether it cannot be opened yet."""
         key = (topic_id, index)
-        return key in self._reasons and (key not in self._ready or self._syncing[key] > 0)
+        return key in self._reasons and (
+            key not in self._ready or key in self._syncing or key in self._unclosed
+        )
 
     def take_reason(self, topic_id: bytes, index: int) -> str | None:
         """Why it was given up, once: it is being opened."""
         self._ready.discard((topic_id, index))
+        self._unclosed.pop((topic_id, index), None)
         return self._reasons.pop((topic_id, index), None)
 
     def links_broken(self, now: Instant) -> None:
@@ -89,8 +100,18 @@ class LostReplicas:
             topic = self._broker.topics.by_id(key[0])
             if topic is None or key[1] >= topic.partitions:  # deleted meanwhile
                 self.take_reason(*key)
+            elif key in self._unclosed and key not in self._syncing:
+                partition = self._unclosed.pop(key)
+                self.syncing(partition)
+                self._broker.aside(partial(_close, partition), self.synced, now)
             elif not self.waits(*key):
                 self._broker.open_partitions(topic, now)
+
+
+def _close(partition: Partition) -> Partition:
+    with suppress(StorageError):  # reopening recovers it, or reports a failed disk
+        partition.close()
+    return partition
 
 
 def _key(partition: Partition) -> Key:

@@ -22,6 +22,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 
 _QUESTIONS = (Question.EPOCH, Question.LOG_END)
 _NOT_OPEN = Refused(ErrorCode.REPLICA_NOT_AVAILABLE, "this broker's replica is not open")
+_RESTORING = Refused(ErrorCode.OFFSET_NOT_AVAILABLE, "restoring a quarantined log; try again")
 
 
 def put_in_place(
@@ -50,10 +51,24 @@ def standing(partition: Partition, question: Question) -> int | Refused:
     replica = partition.replica
     if replica is None or replica.view is None or partition.given_up:
         return _NOT_OPEN
+    if has_later_quarantined_log(partition):
+        return _RESTORING
     if question is Question.LOG_END:
         return replica.log.end_offset
     epoch = replica.log.epochs.latest
     return -3 - epoch if replica.is_blank else epoch
+
+
+def has_later_quarantined_log(partition: Partition) -> bool:
+    """Whether a replica has not finished copying the log that it quarantined."""
+    log, replica = partition.log, partition.replica
+    if (
+        log.quarantined is None
+        or replica is None
+        or (replica.serves_fetch and not replica.is_blank)
+    ):
+        return False
+    return log.quarantined > (log.epochs.latest, log.end_offset)
 
 
 class _Search:
@@ -101,6 +116,9 @@ class _Search:
         best: tuple[tuple[int, int], BrokerId] | None = None
         for one in self._candidates:
             epoch, end = (self._told[one, question] for question in _QUESTIONS)
+            if _RESTORING in (epoch, end):
+                self._done(_nobody(topic, index, f"broker {one} is {_RESTORING.message}"))
+                return
             if isinstance(epoch, Refused) or isinstance(end, Refused):
                 if one not in view.isr:
                     continue

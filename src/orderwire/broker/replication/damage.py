@@ -1,4 +1,4 @@
-"""A log that does not read as it was written: set aside, and copied again from a peer.  [S004:9.10]
+"""A log that cannot be repaired by range: set aside, and copied again from a peer.  [S004:9.10]
 
 The replica is blank then: it does not contend, its original removes it from the in-sync set, and it
 comes back with everything that is committed.  Its journal, its orphans and its lane stay: they have
@@ -13,8 +13,13 @@ from orderwire.broker.log.model import DAMAGED
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.replica import Replica
 
-_ASIDE = "aside-"
-_STAYS = (_ASIDE, "pending-", "orphans-", "lane-0")
+ASIDE = "aside-"
+_STAYS = (ASIDE, "pending-", "orphans-", "lane-0")
+
+
+def is_log_file(name: str) -> bool:
+    """Whether a file is quarantined with the log."""
+    return not name.startswith(_STAYS) and name not in (DAMAGED, Kept.NAME)
 
 
 def open_or_set_aside(
@@ -52,12 +57,11 @@ def _set_aside(storage: Storage) -> None:
     with contextlib.suppress(LogDamaged):
         if not Kept(storage).is_blank:  # Otherwise they may be from an interrupted attempt.
             for name in names:
-                if name.startswith(_ASIDE):
+                if name.startswith(ASIDE):
                     storage.remove(name)
     Kept.make_blank(storage)
-    for name in names:
-        if not name.startswith(_STAYS) and name not in (DAMAGED, Kept.NAME):
-            storage.rename(name, f"{_ASIDE}{name}.kept")
+    for name in filter(is_log_file, names):
+        storage.rename(name, f"{ASIDE}{name}.kept")
     storage.sync_directory()
     storage.remove(DAMAGED)
     storage.sync_directory()

@@ -96,6 +96,8 @@ def _store(broker: BrokerState, topic: Topic, now: Instant) -> Part:
     except StorageFull as error:
         return Refusal(ErrorCode.KAFKA_STORAGE_ERROR, str(error))
     broker.add_partitions(topic, now, queued=True)
+    for index in range(topic.partitions):  # ahead of the logs that are still being recovered
+        broker.opening.prefer(topic, index)
     broker.opening.start(now)
     return lambda done: broker.opening.when_open(topic, lambda: done(None))
 

@@ -3,7 +3,7 @@ aside, and asks to be let in.  [R8, G13]
 """
 
 from orderwire.broker.log import LogDamaged
-from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler
+from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler, is_placeholder
 from orderwire.broker.replication.active.files import ReplicaFiles
 from orderwire.broker.replication.active.member import Member
 from orderwire.broker.replication.active.messages import (
@@ -188,8 +188,10 @@ class Rejoining:
 
 def _differ_by_compaction(one: BatchHeader, other: BatchHeader) -> bool:
     """Whether overlapping batches had the same records: an epoch assigns each offset once."""
-    return (
-        one.leader_epoch == other.leader_epoch
-        and not (one.attributes | other.attributes) & CONTROL
-        and (is_compacted(one) or is_compacted(other))
+    if one.leader_epoch != other.leader_epoch:
+        return False
+    if is_placeholder(one) or is_placeholder(other):
+        return True
+    return not (one.attributes | other.attributes) & CONTROL and (
+        is_compacted(one) or is_compacted(other)
     )

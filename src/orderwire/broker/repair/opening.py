@@ -1,0 +1,101 @@
+"""Opens a log or a replica, and first repairs what is corrupt.  [S004:9.10]"""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from orderwire.broker.log import LogConfig, LogDamaged, PartitionLog, Storage
+from orderwire.broker.log.model import DAMAGED
+from orderwire.broker.log.storage import LogOutdated
+from orderwire.broker.repair.quarantine import RESTORE, match_cuts, quarantined_end, restore
+from orderwire.broker.repair.salvage import Survey, salvage
+from orderwire.broker.replication.damage import open_or_set_aside
+from orderwire.broker.replication.replica import Replica
+
+T = TypeVar("T")
+COPY_WHOLE = "copying the whole log, because "
+"""Begins the reason to quarantine a log that another replica can replace."""
+
+
+def _repairing(
+    storage: Storage, attempt: Callable[[], T], config: LogConfig, now_ms: int, found: str | None
+) -> tuple[T, str | None]:
+    """Return the result of `attempt` and the corruption found. Raises LogDamaged if it remains."""
+    if found is None:
+        try:
+            return attempt(), None
+        except LogOutdated:
+            raise
+        except LogDamaged as damage:
+            found = str(damage)
+    try:
+        salvage(storage, config, now_ms, found)
+        return attempt(), found
+    except LogDamaged:
+        salvage(storage, config, now_ms, None)
+        return attempt(), found
+
+
+def _marked(storage: Storage) -> str | None:
+    reason = storage.read_file(DAMAGED)
+    return None if reason is None else reason.decode(errors="replace")
+
+
+def open_log(
+    storage: Storage, config: LogConfig, now_ms: int, *, accept_loss: bool = False
+) -> PartitionLog:
+    """Open a standalone broker's log. Raises StorageError, and LogDamaged if repair fails."""
+    log, log.repaired = _repairing(
+        storage,
+        lambda: PartitionLog.open(storage, config, now_ms, cuts_damage=False),
+        config,
+        now_ms,
+        _marked(storage),
+    )
+    log.holes.lose(0, log.end_offset, accepted=accept_loss)
+    return log
+
+
+def restore_log(storage: Storage, config: LogConfig, now_ms: int) -> None:
+    """Put the quarantined log in place of the current one, and repair it. Raises StorageError."""
+    restore(storage)
+    survey = Survey(storage)
+    match_cuts(storage, survey.epochs.at(survey.end - 1), survey.end)
+    salvage(storage, config, now_ms, None)
+
+
+def open_or_repair(
+    storage: Storage,
+    open_replica: Callable[[], Replica],
+    config: LogConfig,
+    now_ms: int,
+    found: str | None = None,
+) -> tuple[Replica, str | None]:
+    """Open a replica with all its intact batches. `found` is why it was closed.
+
+    Returns a reason if the log was quarantined instead, for a whole copy. Raises StorageError.
+    """
+
+    def attempt() -> Replica:
+        replica = open_replica()
+        replica.log.check(config.recovery_bytes)
+        return replica
+
+    marked = _marked(storage)
+    if any(each and each.startswith(RESTORE) for each in (marked, found)):
+        restore_log(storage, config, now_ms)
+        marked = found = None
+    reasons = [each for each in (marked, found) if each is not None]
+    whole = next(
+        (each for each in reasons if each.startswith((LogOutdated.PREFIX, COPY_WHOLE))), None
+    )
+    if whole is None:
+        try:
+            found = "; ".join(dict.fromkeys(reasons)) or None
+            replica, replica.log.repaired = _repairing(storage, attempt, config, now_ms, found)
+        except LogDamaged as damage:  # such as the replica's own state files
+            whole = str(damage)
+    if whole is not None:
+        storage.replace_file(DAMAGED, whole.encode())
+        replica, _ = open_or_set_aside(storage, open_replica, config.recovery_bytes)
+    replica.log.quarantined = quarantined_end(storage)
+    return replica, whole

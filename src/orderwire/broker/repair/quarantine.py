@@ -1,0 +1,72 @@
+"""Brings back a log that was quarantined as `aside-*` for a whole copy.  [S004:9.10]"""
+
+from contextlib import suppress
+
+from orderwire.broker.log import LogDamaged, Storage
+from orderwire.broker.log.cutting import EPOCHS
+from orderwire.broker.log.epochs import EpochHistory
+from orderwire.broker.log.model import DAMAGED
+from orderwire.broker.log.recovery import CLEAN, Checkpoint, CleanStop
+from orderwire.broker.log.sealed import unseal
+from orderwire.broker.log.segment import LOG
+from orderwire.broker.log.syncing import CHECKPOINT
+from orderwire.broker.repair.extents import SegmentReader
+from orderwire.broker.repair.salvage import bases_of
+from orderwire.broker.replication.damage import ASIDE, is_log_file
+from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.lanes.cuts import CUTS, CutHistory
+from orderwire.broker.replication.lanes.messages import CutRecord
+
+RESTORE = "restoring the quarantined log"
+"""As content of the `damaged` file: the current log's files are being moved away."""
+_MOVING_BACK = RESTORE + ", step 2"
+_KEPT = ".kept"
+REPLACED = ".replaced"
+"""Ends the names of the files that a restored log has replaced."""
+
+
+def quarantined_end(storage: Storage) -> tuple[int, int] | None:
+    """Return the last epoch and the end offset of the quarantined log, if there is one."""
+    files = bases_of(storage, f"{ASIDE}#{LOG}{_KEPT}")
+    if not files:
+        return None
+
+    def read(name: str) -> bytes | None:
+        return storage.read_file(f"{ASIDE}{name}{_KEPT}")
+
+    epochs, known = EpochHistory.read(read(EPOCHS)) or (EpochHistory(), False)
+    base = max(files)
+    reader = SegmentReader(storage.open(files[base]), base, 1 << 62, epochs)
+    ends = [base, *(extent.end for extent in reader.extents(epochs_known=known))]
+    if summary := unseal(read(CLEAN), CleanStop) or unseal(read(CHECKPOINT), Checkpoint):
+        ends += [row.next_offset for row in summary.segments]
+    return epochs.at(max(ends) - 1), max(ends)
+
+
+def restore(storage: Storage) -> None:
+    """Exchange the log for the quarantined one, which must then be salvaged. Repeatable.
+
+    The replica is blank afterwards, so only an unclean election makes it leader.
+    """
+    if storage.read_file(DAMAGED) != _MOVING_BACK.encode():
+        storage.replace_file(DAMAGED, RESTORE.encode())
+        Kept.make_blank(storage)
+        for name in filter(is_log_file, storage.names()):
+            storage.rename(name, f"{ASIDE}{name}{REPLACED}")
+        storage.sync_directory()
+        storage.replace_file(DAMAGED, _MOVING_BACK.encode())
+    for name in storage.names():
+        if name.startswith(ASIDE) and name.endswith(_KEPT):
+            storage.rename(name, name.removeprefix(ASIDE).removesuffix(_KEPT))
+    storage.sync_directory()
+
+
+def match_cuts(storage: Storage, epoch: int, end: int) -> None:
+    """With replication lanes, keep a restored log from being truncated to its last readable cut."""
+    if not {CUTS, f"{ASIDE}{CUTS}{REPLACED}"}.intersection(storage.names()):
+        return
+    with suppress(LogDamaged):
+        if CutHistory(storage, end).last.end_offset == end:
+            return
+    storage.remove(CUTS)
+    CutHistory(storage, 0).reset(CutRecord(epoch, 0, end, (), 0, whole=False))

@@ -1,0 +1,359 @@
+"""Rewrites the corrupt segments of a closed log, so that it opens with every intact batch.
+
+A range without intact batches is filled from the batches that peers have sent or from a
+quarantined log, and otherwise with placeholders. A crash repeats the work, because the `damaged`
+file is removed last.  [S004:9.10]
+"""
+
+import re
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from orderwire.broker.log.checking import PIECE_BYTES
+from orderwire.broker.log.compaction_state import COMPACTION, CompactionFile, CompactionState
+from orderwire.broker.log.cutting import (
+    CUT,
+    EPOCHS,
+    START,
+    Cut,
+    StartFile,
+    finish_cut,
+    producers_of,
+)
+from orderwire.broker.log.empty import (
+    PLACEHOLDER,
+    SPAN_MAX,
+    clip_filler,
+    empty_batch,
+    is_filler,
+    is_placeholder,
+)
+from orderwire.broker.log.epochs import EpochHistory
+from orderwire.broker.log.holes import Hole, Holes, clipped
+from orderwire.broker.log.model import DAMAGED, LogConfig
+from orderwire.broker.log.producers import ProducerTable
+from orderwire.broker.log.recovery import CLEAN, SUMMARY_VERSION, Checkpoint, CleanStop, rows_of
+from orderwire.broker.log.sealed import seal, unseal
+from orderwire.broker.log.segment import INDEX, LOG, PRODUCERS, Segment, segment_name
+from orderwire.broker.log.storage import LogDamaged, Storage, StorageError
+from orderwire.broker.log.syncing import CHECKPOINT, SYNCED, read_synced_end
+from orderwire.broker.repair.extents import Extent, SegmentReader, batches
+from orderwire.broker.wire.batch import BatchHeader
+
+FETCHED = "fetched"
+"""Batches that peers have sent for the log's holes."""
+_REWRITTEN = "segment.new"
+_NO_LIMIT = 1 << 62
+
+
+def bases_of(storage: Storage, pattern: str) -> dict[int, str]:
+    """Return the files by base offset whose names match `pattern`, with `#` for the offset."""
+    expression = re.compile(pattern.replace(".", r"\.").replace("#", r"(\d{20})"))
+    found = (expression.fullmatch(name) for name in storage.names())
+    return {int(match[1]): match[0] for match in found if match}
+
+
+class _Plan(msgspec.Struct):
+    """A segment whose file was read."""
+
+    base: int
+    end: int
+    extents: list[Extent]
+    reader: SegmentReader | None
+    """None if the file is missing."""
+
+    def gaps(self) -> Iterator[tuple[int, int]]:
+        offset = self.base
+        for start, end in [*(each[:2] for each in self.extents), (self.end, self.end)]:
+            if start > offset:
+                yield offset, start
+            offset = end
+
+
+class Survey:
+    """What is left of a log. Creating one only reads; `apply` changes the files."""
+
+    def __init__(self, storage: Storage, suspects: str | None = None) -> None:
+        """Read the segments that `suspects` names or that look wrong; all if it is None."""
+        self._storage = storage
+        cut = unseal(storage.read_file(CUT), Cut)
+        compaction = unseal(storage.read_file(COMPACTION), CompactionState) or CompactionState()
+        self.is_interrupted = compaction.swap is not None or not (cut is None or cut.done)
+        """A crash interrupted a truncation or compaction, so the files may look corrupt."""
+        self._cuts, self._swaps = 0 if cut is None else cut.number, compaction.swaps
+        self._clean = unseal(storage.read_file(CLEAN), CleanStop)
+        checkpoint = unseal(storage.read_file(CHECKPOINT), Checkpoint)
+        self._checkpoint = checkpoint if checkpoint and checkpoint.cuts == self._cuts else None
+        summary = self._clean or self._checkpoint
+        rows = [] if summary is None else summary.segments
+        durable_end = max(read_synced_end(storage, self._cuts), rows[-1].next_offset if rows else 0)
+        if isinstance(summary, Checkpoint) and summary.swaps != self._swaps:
+            rows = []
+        self._rows = {row.base_offset: row for row in rows}
+        self.epochs, self._epochs_known = EpochHistory.read(storage.read_file(EPOCHS)) or (
+            EpochHistory(),
+            False,
+        )
+        if not self._epochs_known or summary is None or summary.version < SUMMARY_VERSION:
+            suspects = None
+        self._files = bases_of(storage, "#" + LOG)
+        self._former = sorted({*self._rows, *bases_of(storage, "#" + INDEX)} - {*self._files})
+        self.start = self._read_start()
+        self._old = Holes(storage)
+        self._plans: list[_Plan] = []
+        self._bases: list[int] = []
+        self._read(suspects, durable_end)
+        self.end = self._plans[-1].end
+        self._parts: dict[int, list[Extent | bytes]] = {}
+        self.holes: list[Hole] = []
+        """Those that remain after `apply`."""
+        self._fill()
+
+    def _read_start(self) -> int:
+        data = self._storage.read_file(START)
+        if (file := unseal(data, StartFile)) is not None:
+            return file.start_offset
+        if data is not None:
+            return min(self._files, default=0)
+        return min([*self._rows, *self._files]) if self._rows else 0
+
+    def _read(self, suspects: str | None, durable_end: int) -> None:
+        bases = sorted(self._files)
+        if bases and bases[0] <= self.start:
+            bases = bases[bisect_right(bases, self.start) - 1 :]
+        else:
+            former = [base for base in self._former if base <= self.start < durable_end]
+            bases.insert(0, max(former, default=self.start))
+        for base, limit in zip(bases, [*bases[1:], _NO_LIMIT], strict=True):
+            file = self._storage.open(self._files[base]) if base in self._files else None
+            row = self._rows.get(base)
+            self._bases.append(base)
+            if (
+                suspects is not None
+                and segment_name(base, LOG) not in suspects
+                and file is not None
+                and row is not None
+                and (row.size, row.next_offset) == (file.size, limit)
+                and not clipped(self._old.all, base, limit)
+            ):
+                continue
+            reader = None if file is None else SegmentReader(file, base, limit, self.epochs)
+            extents = list(reader.extents(epochs_known=self._epochs_known)) if reader else []
+            reached = extents[-1].end if extents else base
+            if limit == _NO_LIMIT:
+                listed = [hole.end for hole in self._old.all if reader and reader.placeholder_bytes]
+                limit = max(reached, durable_end, *listed)
+            missing = [each for each in self._former if base < each < limit and reached <= each]
+            ends = [*missing, limit]
+            self._plans.append(_Plan(base, ends[0], extents, reader))
+            self._plans += [_Plan(*pair, [], None) for pair in zip(missing, ends[1:], strict=True)]
+            self._bases += missing
+        entries = self.epochs.entries or [(0, bases[0])]
+        if self._plans[-1].end > bases[0]:
+            self.epochs = EpochHistory(
+                [(entries[0][0], min(entries[0][1], bases[0])), *entries[1:]]
+            )
+
+    def _fill(self) -> None:
+        """Plan the content of each segment that must be rewritten."""
+        for plan in self._plans:
+            reader, gaps = plan.reader, list(plan.gaps())
+            parts: list[tuple[int, Extent | bytes]] = [(each.start, each) for each in plan.extents]
+            changed = reader is None or bool(reader.unreadable)
+            state = "missing" if reader is None else "corrupt" if changed else "too short"
+            reason = f"{segment_name(plan.base, LOG)} was {state}"
+            donors = sorted(self._donors(gaps), key=lambda each: each[0].start) if gaps else []
+            for offset, end in gaps:
+                for extent, header in donors:
+                    start, stop = max(extent.start, offset), min(extent.end, end)
+                    if start < stop and (is_filler(header) or (start, stop) == extent[:2]):
+                        parts += self._placeholders(offset, start, reason)
+                        part = clip_filler(header, start, stop) if is_filler(header) else extent
+                        parts.append((start, part))
+                        offset, changed = stop, True
+                parts += self._placeholders(offset, end, reason)
+            ordered = [part for _, part in sorted(parts, key=lambda each: each[0])]
+            made = sum(len(part) for part in ordered if isinstance(part, bytes))
+            if changed or reader is None or made != reader.placeholder_bytes:
+                self._parts[plan.base] = ordered
+
+    def _donors(self, gaps: list[tuple[int, int]]) -> Iterator[tuple[Extent, BatchHeader]]:
+        """Yield other copies of batches near these ranges. An epoch assigns each offset once."""
+        storage, start, end = self._storage, gaps[0][0], gaps[-1][1]
+        runs: list[Extent] = []
+        if FETCHED in storage.names():
+            file = storage.open(FETCHED)
+            runs.append(Extent(start, end, file, 0, file.size))
+        for suffix in ("kept", "replaced"):
+            files = bases_of(storage, f"aside-#{LOG}.{suffix}")
+            for base, limit in zip(files, [*list(files)[1:], _NO_LIMIT], strict=False):
+                if base < end and start < limit:
+                    reader = SegmentReader(storage.open(files[base]), base, limit, self.epochs)
+                    runs += [run for run in reader.extents() if run.start < end and start < run.end]
+        for run in runs:
+            for extent, header in batches(run.file, run.position, run.position + run.size):
+                epochs = {self.epochs.at(extent.start), self.epochs.at(extent.end - 1)}
+                near = extent.start < end and start < extent.end
+                if near and epochs == {header.leader_epoch} and not is_placeholder(header):
+                    yield extent, header
+
+    def _placeholders(self, start: int, end: int, reason: str) -> list[tuple[int, bytes]]:
+        offset = start
+        for known in clipped(self._old.all, start, end):
+            if known.start > offset:
+                self.holes.append(Hole(offset, known.start, reason))
+            self.holes.append(known)
+            offset = known.end
+        if offset < end:
+            self.holes.append(Hole(offset, end, reason))
+        made = []
+        while start < end:
+            stop = min(end, self.epochs.next_change(start), start + SPAN_MAX)
+            made.append((start, empty_batch(start, stop - 1, self.epochs.at(start), PLACEHOLDER)))
+            start = stop
+        return made
+
+    @property
+    def rewrites(self) -> list[str]:
+        """The segment files that `apply` replaces or creates."""
+        return [segment_name(base, LOG) for base in self._parts]
+
+    def apply(self, config: LogConfig, now_ms: int) -> None:
+        """Rewrite the segments and everything that describes them. Raises StorageError."""
+        storage, interval = self._storage, config.index_interval_bytes
+        if self.start and unseal(storage.read_file(START), StartFile) is None:
+            storage.replace_file(START, seal(StartFile(self.start)))
+        self.epochs.cut(self.end)
+        storage.replace_file(EPOCHS, self.epochs.to_bytes())
+        plans = {plan.base: plan for plan in self._plans}
+        segments = []
+        for base in self._bases:
+            if base in self._parts:
+                self._rewrite(plans[base], now_ms)
+            file, row = storage.open(segment_name(base, LOG)), self._rows.get(base)
+            began_ms = now_ms if row is None else row.began_ms
+            segment = Segment(storage, base, file, next_offset=base, began_ms=began_ms)
+            segments.append(segment)
+            if base not in plans:
+                assert row is not None
+                segment.next_offset, segment.newest_ms = row.next_offset, row.newest_ms
+                continue
+            found = segment.scan(
+                self.epochs, ProducerTable(), epochs_known=True, interval_bytes=interval
+            )
+            if found.reason is not None or found.next_offset != plans[base].end:
+                raise LogDamaged(f"{segment_name(base, LOG)} is corrupt again: {found.reason}")
+            file.sync()
+            segment.take(found)
+            segment.save_index()
+            segment.forget_index()
+        storage.sync_directory()
+        snapshot = self._snapshot()
+        self._old.store(
+            replace(hole, unreplayed=True) if hole.end > snapshot[0] else hole
+            for hole in self.holes
+        )
+        table = producers_of(storage, segments, self.epochs, interval, now_ms, snapshot)
+        self._summarize(segments, table.to_bytes(self.end), interval)
+
+    def _rewrite(self, plan: _Plan, now_ms: int) -> None:
+        storage, name = self._storage, segment_name(plan.base, LOG)
+        if plan.reader is not None and plan.reader.unreadable:
+            old = storage.open(name)
+            corrupt = [Extent(0, 0, old, at, end - at) for at, end in plan.reader.unreadable]
+            _write(storage, f"{name}.{now_ms}.quarantined", [*corrupt])
+        _write(storage, _REWRITTEN, self._parts[plan.base])
+        storage.remove(segment_name(plan.base, INDEX))
+        storage.sync_directory()
+        storage.rename(_REWRITTEN, name)
+
+    def _snapshot(self) -> tuple[int, bytes]:
+        """Return the newest producer state, after removing those that lack a filled hole."""
+        storage, valid_until = self._storage, self.end
+        for hole in clipped(self._old.all, self._bases[0], self.end):
+            left = sum(each.end - each.start for each in clipped(self.holes, hole.start, hole.end))
+            if hole.unreplayed and left < hole.end - hole.start:
+                valid_until = min(valid_until, hole.start)
+        best = -1, b""
+        if self._checkpoint is not None and self._checkpoint.segments:
+            offset, data = self._checkpoint.segments[-1].next_offset, self._checkpoint.producers
+            if offset > valid_until:
+                storage.remove(CHECKPOINT)
+            elif offset >= self._bases[0] and ProducerTable.from_bytes(data, offset) is not None:
+                best = offset, data
+        for offset, name in reversed(bases_of(storage, "#" + PRODUCERS).items()):
+            if offset > valid_until:
+                storage.remove(name)
+            elif offset > best[0] and offset >= self._bases[0]:
+                data = storage.read_file(name) or b""
+                if ProducerTable.from_bytes(data, offset) is not None:
+                    best = offset, data
+        return best
+
+    def _summarize(self, segments: list[Segment], producers: bytes, interval_bytes: int) -> None:
+        storage, active, rows = self._storage, segments[-1], rows_of(segments)
+        index = active.index(self.epochs, interval_bytes).to_bytes(active.size)
+        epoch = self.epochs.at(self.end - 1)
+        checkpoint = Checkpoint(
+            active.base_offset,
+            rows,
+            index,
+            producers,
+            self._cuts,
+            epoch,
+            SUMMARY_VERSION,
+            self._swaps,
+        )
+        storage.replace_file(CHECKPOINT, seal(checkpoint))
+        if self._clean is not None:
+            storage.replace_file(segment_name(self.end, PRODUCERS), producers)
+            storage.replace_file(CLEAN, seal(CleanStop(rows, SUMMARY_VERSION)))
+
+
+def _write(storage: Storage, name: str, parts: list[Extent | bytes]) -> None:
+    file = storage.create(name)
+    try:
+        for part in parts:
+            if isinstance(part, bytes):
+                file.append(part)
+                continue
+            end = part.position + part.size
+            for position in range(part.position, end, PIECE_BYTES):
+                file.append(part.file.read(position, min(PIECE_BYTES, end - position)))
+        file.sync()
+    except StorageError:
+        with suppress(StorageError):
+            storage.remove(name)
+        raise
+
+
+def unreadable_state(storage: Storage) -> list[str]:
+    """Return the names of the corrupt files without which a log does not open."""
+    kinds: dict[str, type[msgspec.Struct]] = {CUT: Cut, COMPACTION: CompactionState}
+    found = {name: storage.read_file(name) for name in kinds}
+    return [
+        name for name, data in found.items() if data is not None and not unseal(data, kinds[name])
+    ]
+
+
+def salvage(storage: Storage, config: LogConfig, now_ms: int, suspects: str | None) -> None:
+    """Repair a closed log as far as its own directory allows. Raises StorageError."""
+    if storage.read_file(DAMAGED) is None:
+        storage.replace_file(DAMAGED, (suspects or "a repair was interrupted").encode())
+    unreadable = unreadable_state(storage)
+    if COMPACTION in unreadable:  # A follower copies an incomplete log again.
+        storage.remove(CHECKPOINT)
+        storage.replace_file(COMPACTION, seal(CompactionState(incomplete=True)))
+    if CUT in unreadable:
+        for name in (CHECKPOINT, SYNCED, CUT):
+            storage.remove(name)
+    CompactionFile(storage)
+    finish_cut(storage)
+    Survey(storage, suspects).apply(config, now_ms)
+    storage.remove(FETCHED)
+    storage.remove(DAMAGED)
+    storage.sync_directory()
