@@ -69,6 +69,9 @@ class LocalReplicas(ClusterMember, Protocol):
     def when(self, topic: Topic, index: int, fits: Fits, done: Done) -> None:
         """Call `done` when a new view of the partition satisfies `fits`."""
 
+    def announce_offline(self, partition: Partition, reason: str) -> None:
+        """Resign for a replica that has closed, and notify the other replicas."""
+
     def carry_out(self, partition: Partition, effects: Effects, now: Instant) -> None:
         """Apply a replica's effects in order."""
 

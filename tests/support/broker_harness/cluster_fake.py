@@ -27,13 +27,15 @@ from orderwire.broker.replication.effects import (
     Effect,
     Effects,
     Elect,
+    Lose,
     Note,
     Recovered,
+    Replace,
     Resign,
     SetSync,
 )
 from orderwire.broker.replication.replica import Replica
-from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.broker.replication.view import BrokerId, Loss, PartitionView, with_loss
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kernel import Instant
 
@@ -181,6 +183,16 @@ class FakeDriver:
             view = msgspec.structs.replace(view, original=None)
         elif isinstance(effect, ChangeIsr) and view.version == effect.version:
             view = msgspec.structs.replace(view, isr=effect.isr, version=view.version + 1)
+        elif isinstance(effect, Replace) and view.version == effect.version:
+            isr = (effect.member,)
+            view = msgspec.structs.replace(view, isr=isr, unclean=True, version=view.version + 1)
+        elif isinstance(effect, Lose) and view.epoch == effect.epoch:
+            losses = with_loss(
+                view.losses, Loss(effect.epoch, effect.start, effect.end, effect.unclean)
+            )
+            view = msgspec.structs.replace(
+                view, losses=losses, unclean=False, version=view.version + 1
+            )
         self.shared.view_changed(*where, view)
 
 

@@ -9,6 +9,7 @@ from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog, Storage
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.node import Broker, Commit
 from orderwire.broker.ports import DoAside
+from orderwire.broker.repair.opening import open_log
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
@@ -50,7 +51,7 @@ class Node:
 
     def _open(self, topic: Topic, index: int, config: LogConfig) -> PartitionLog:
         storage = self.logs.setdefault((topic.topic_id, index), MemoryStorage())
-        return PartitionLog.open(storage, config, self.now // NS_PER_MS)
+        return open_log(storage, config, self.now // NS_PER_MS, accept_loss=topic.is_internal)
 
     def _remove(self, topic: Topic) -> None:
         self.removed.append(topic.name)

@@ -15,6 +15,7 @@ from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.memory import MemoryFile
 from orderwire.broker.metadata.producer_ids import ProducerIds
 from orderwire.broker.metadata.topics import Topic, TopicSettings
+from orderwire.broker.repair import opening
 from orderwire.broker.replication.lanes.lane import Lane
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.lanes.store import LaneStore
@@ -141,5 +142,5 @@ def test_losing_the_start_and_checkpoint_files_deletes_no_segment(tmp_path):
     segments = {path.read_bytes() for path in tmp_path.glob("*.log")}
     for name in ("start", "checkpoint"):
         (tmp_path / name).unlink()
-    assert "quarantined" in open_log(DiskStorage(tmp_path)).recovery.reason
-    assert {path.read_bytes() for path in tmp_path.glob("*.quarantined")} == segments
+    log = opening.open_log(DiskStorage(tmp_path), log.config, NOW_MS)
+    assert {log.copy(offset, 1) for offset in (1, 2)} == segments

@@ -169,9 +169,10 @@ class Repairs:
         for start, end, accepted in fetch.lost:
             before = clipped(log.holes.all, start, end)
             log.holes.lose(start, end, accepted=accepted or partition.of.is_internal)
-            if (after := clipped(log.holes.all, start, end)) != before:
-                for hole in after:
-                    self._report(partition, _describe(hole))
+            if clipped(log.holes.all, start, end) != before:
+                for hole in log.damaged_ranges:
+                    if hole.start < end and start < hole.end:
+                        self._report(partition, _describe(hole))
                 self._broker.groups_advanced(partition, now)
         settled = all(hole.lost for hole in log.damaged_ranges)
         if log.holes.writes_wait_until and (settled or log.holes.writes_wait_until <= now):

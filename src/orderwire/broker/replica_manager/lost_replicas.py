@@ -52,6 +52,7 @@ class LostReplicas:
         if reason is not None:
             self._unclosed[_key(partition)] = partition
         self._broker.let_go(partition)
+        self._replicas.announce_offline(partition, "the replica is being repaired")
         self._replicas.refuse_asked(partition, _GONE)
         self._replicas.cluster.break_links()
 

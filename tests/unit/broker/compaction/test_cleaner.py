@@ -172,8 +172,9 @@ def test_corruption_is_reported_instead_of_rewritten():
     first = topic.log.closed_segments[0].file
     first.content[-2] ^= 1
     topic.node.advance(5 * NS_PER_S)
-    assert [reason for _, reason in topic.broker.take_damages()] == [topic.log.damage]
-    assert topic.log.closed_segments[0].file is first
+    assert [reason for _, reason in topic.broker.take_damages()] == [topic.log.repaired]
+    assert [(hole.start, hole.end) for hole in topic.log.damaged_ranges] == [(0, 2)]
+    assert not topic.log.compaction.state.swaps
     assert topic.broker.cleaner.status()["failures"] == 1
 
 
