@@ -169,12 +169,13 @@ def test_unsynced_records_are_synced_before_they_replace_others():
 def test_corruption_is_reported_instead_of_rewritten():
     topic = Topic({"scrub_bytes_per_s": 0})
     topic.write("a=1 b=1", "a=2", "end=1")
-    first = topic.log.closed_segments[0].file
-    first.content[-2] ^= 1
+    topic.log.closed_segments[0].file.content[-2] ^= 1
     topic.node.advance(5 * NS_PER_S)
-    assert [reason for _, reason in topic.broker.take_damages()] == [topic.log.repaired]
-    assert [(hole.start, hole.end) for hole in topic.log.damaged_ranges] == [(0, 2)]
-    assert not topic.log.compaction.state.swaps
+    ((partition, reason),) = topic.broker.take_damages()
+    log = topic.broker.partition(partition.topic, 0).log
+    assert log.repaired == reason
+    assert [(hole.start, hole.end) for hole in log.damaged_ranges] == [(0, 2)]
+    assert not log.compaction.state.swaps
     assert topic.broker.cleaner.status()["failures"] == 1
 
 
