@@ -397,9 +397,15 @@ def lines(told: list[dict[str, Any]]) -> list[str]:
 
 
 def _lost(places: Mapping[tuple[str, int], Mapping[int, Mapping[str, Any]]]) -> list[str]:
-    """What was committed and is nowhere, by partition and epoch."""
+    """What was committed and is nowhere, by partition and epoch; and what is corrupt."""
     found: list[str] = []
     for (topic, index), said in sorted(places.items()):
+        found += [
+            f"{topic}-{index}: offsets {hole['from']} to {hole['to'] - 1} are {hole['state']} on"
+            f" broker {broker}: {hole['reason']}"
+            for broker, row in sorted(said.items())
+            for hole in row.get("damaged", ())
+        ]
         newest = max(said.values(), key=lambda one: one.get("epoch", -1))
         for loss in newest.get("lost", ()):
             said_of = f"lost offsets {loss['from']} … {loss['to'] - 1}, reported in epoch"

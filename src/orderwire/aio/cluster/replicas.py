@@ -7,10 +7,10 @@ from typing import Any
 from orderwire.aio.cluster.frames import FrameKind
 from orderwire.broker.log import PartitionLog, Storage
 from orderwire.broker.log.storage import LogOutdated
+from orderwire.broker.repair.opening import COPY_WHOLE, open_or_repair
 from orderwire.broker.replica_manager.replicas import ReplicaOf
 from orderwire.broker.replication.active import messages as active_active_messages
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
-from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.lanes import messages as lane_messages
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.replica import Replica
@@ -31,14 +31,14 @@ MESSAGES: Mapping[FrameKind, Any] = {
 
 
 def open_replica(of: ReplicaOf, storage: Storage, me: BrokerId, now: Instant) -> Replica:
-    """Open a partition's replica in its directory; without its log when that is damaged.
+    """Open a partition's replica in its directory, and repair its log if that is corrupt.
 
     Raises StorageError.
     """
-    replica, damage = open_or_set_aside(
-        storage, lambda: _open(of, storage, me, now), of.log.recovery_bytes, of.damage
+    replica, damage = open_or_repair(
+        storage, lambda: _open(of, storage, me, now), of.log, now // NS_PER_MS, of.damage
     )
-    if damage is not None and damage.startswith(LogOutdated.PREFIX):
+    if damage is not None and damage.startswith((LogOutdated.PREFIX, COPY_WHOLE)):
         _LOG.warning("copying %s-%d again from its leader: %s", of.topic.name, of.index, damage)
     elif damage is not None:
         _LOG.error(

@@ -369,17 +369,19 @@ class ClusterHost:
             if waiting is not None:
                 error = ErrorCode(message.error)
                 failed = Refused(error, message.message)
-                result = failed if error is not ErrorCode.NONE else message.result
+                result: Any = message.data or message.result
+                result = failed if error is not ErrorCode.NONE else result
                 self._work(lambda replicas, now: waiting[1](result))
             return
         number = message.number
 
-        def answer(result: int | Refused) -> None:
-            told = (
-                Told(number, -1, result.error, result.message)
-                if isinstance(result, Refused)
-                else Told(number, result, ErrorCode.NONE, "")
-            )
+        def answer(result: int | bytes | Refused) -> None:
+            if isinstance(result, Refused):
+                told = Told(number, -1, result.error, result.message)
+            elif isinstance(result, bytes):
+                told = Told(number, 0, ErrorCode.NONE, "", result)
+            else:
+                told = Told(number, result, ErrorCode.NONE, "")
             self.links.ask(source, FrameKind.TOLD, told)
 
         def serve(replicas: Any, now: Instant) -> None:
@@ -393,6 +395,8 @@ class ClusterHost:
                 self._broker.transactions.answer(
                     question, partition, value, message.detail, answer, now
                 )
+            elif question is Question.START and value > 0:
+                answer(self._broker.repairs.answer(replicas.found(*place), value - 1))
             else:
                 replicas.questions.answer(question, *place, value, answer, now)
 
@@ -577,6 +581,7 @@ class ClusterHost:
                         }
                         for loss in (() if view is None else view.losses)
                     ],
+                    "damaged": [hole.status() for hole in partition.log.damaged_ranges],
                     "start_offset": partition.log.start_offset,
                     "end_offset": partition.log.end_offset,
                     "high_watermark": partition.high_watermark,

@@ -540,11 +540,12 @@ class BrokerServer:
         while broker.warnings.pending:
             _LOG.warning("%s", broker.warnings.pending.popitem()[1])
         for partition, reason in broker.take_damages():
+            path = self._files.path_of(partition.of, partition.index)
+            _LOG.error("%s-%d is corrupt: %s (%s)", partition.topic, partition.index, reason, path)
+        while broker.repairs.reports:
+            topic, index, message = broker.repairs.reports.pop(0)
             _LOG.error(
-                "%s-%d is corrupt and offline: %s",
-                partition.topic,
-                partition.index,
-                reason,
+                "%s-%d: %s (%s)", topic.name, index, message, self._files.path_of(topic, index)
             )
         self._timer.rearm()
 

@@ -35,7 +35,7 @@ class Question(IntEnum):
     END = 1
     """The original: one behind the last offset that was assigned."""
     START = 2
-    """Any replica: where the log begins."""
+    """Any replica: where the log begins. A positive value requests batches for a repair."""
     HAND_OVER = 3
     """The original: give the partition up to who is preferred; answered once it has begun."""
     EPOCH = 4

@@ -66,6 +66,9 @@ from orderwire.kernel.time import earliest
 
 ELECTIONS_MAX = 100
 """Requests that wait for one partition's original."""
+_REPAIRING = Refused(
+    ErrorCode.NOT_ENOUGH_REPLICAS, "the end of this replica's log is being repaired"
+)
 _TOO_EARLY = Refused(
     ErrorCode.NOT_ENOUGH_REPLICAS,
     "an earlier batch of this producer was rejected; retry that batch first",
@@ -84,7 +87,7 @@ class ReplicaOf(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode
     settings: ReplicationSettings
     damage: str | None = None
-    """What was found wrong with it while it was open: to be set aside."""
+    """What was found wrong with it while it was open: to be repaired."""
 
 
 OpenReplica: TypeAlias = Callable[[ReplicaOf], Replica]
@@ -195,6 +198,8 @@ class Replicas:
             asker.answered(position, _TOO_EARLY)
             return number
         refusal = self._space_refusal(partition, len(records), connection)
+        if batch is not None and now < partition.log.holes.writes_wait_until:
+            refusal = _REPAIRING
         if self._in_doubt and self.is_original(partition):
             refusal = _IN_DOUBT
         if refusal is not None:
