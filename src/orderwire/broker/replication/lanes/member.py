@@ -75,8 +75,13 @@ class LaneMember:
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
         """Out of sync, ask the original for the log.  [R8]"""
         view = self._replica.view
-        if view is not None and view.original == broker and not self._replica.in_sync:
+        if view is None or view.original != broker:
+            return []
+        if not self._replica.in_sync:
             return self.fetch(broker, now)
+        if self._replica.high_watermark < self._store.last.end_offset:
+            # The leader's last commit was dropped if it arrived before this replica had opened.
+            return [Tell(broker, LaneResend(self._store.copy(broker).end))]
         return []
 
     def disconnected(self, broker: BrokerId) -> None:

@@ -192,6 +192,11 @@ class LaneOriginal:
             self.done.pop(member, None)
         return effects + self.go_on(now)
 
+    def repeat_commit(self, member: BrokerId) -> Effects:
+        """Send the last commit again to a member that has missed messages."""
+        known = self.committed_round and member in self._replica.isr
+        return [Tell(member, self._commit())] if known else []
+
     def start_moved(self) -> Effects:
         """Our log begins later; before the first commit of this epoch the commit will tell."""
         return self._tell_all(self._commit()) if self.committed_round else []

@@ -396,7 +396,8 @@ class ActiveActiveLanes:
         """Another replica has our lane to there only."""
         if self.is_open:
             self.sender.resend(source, max(message.position, self._committed_end), now)
-        return self.push(now)
+        effects = [] if self.original is None else self.original.repeat_commit(source)
+        return effects + self.push(now)
 
     # Cuts.
 
