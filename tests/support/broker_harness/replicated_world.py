@@ -142,6 +142,7 @@ class Alone:
         self.asks: list[tuple[BrokerId, Question, int, int, Told]] = []
         self.learning: list[tuple[list[str], Callable[[Instant], None]]] = []
         self.sure = True
+        self.time = Instant(0)
         self.upgraded = self.current = True
         self.is_read = True
         self.views = 0
@@ -150,6 +151,9 @@ class Alone:
 
     def is_sure(self) -> bool:
         return self.sure
+
+    def now(self) -> Instant:
+        return self.time
 
     def is_upgraded(self) -> bool:
         return self.upgraded

@@ -68,7 +68,7 @@ class Scenario:
         await asyncio.sleep(1)
         await self._create_topics()
         self.phase = "I8: the clients"
-        jobs = [*self.workloads.jobs(), self._inject(), self._inject()]
+        jobs = [*self.workloads.jobs(), *self.faults()]
         running = asyncio.gather(*jobs, *[self._reassign()] if self.reassigns else [])
         await asyncio.wait([running], timeout=self.seconds)
         self.workloads.stopping = True
@@ -78,6 +78,9 @@ class Scenario:
         self.phase = "I8: the final read"
         await self.workloads.read_all()
         await self._settle()
+
+    def faults(self):
+        return [self._inject(), self._inject()]
 
     async def _create_topics(self):
         client = Client("admin", self.cluster)
@@ -267,18 +270,18 @@ class Scenario:
         ]
 
 
-def simulate(mode, seed, features=FEATURES, seconds=15):
+def simulate(mode, seed, features=FEATURES, seconds=15, kind=Scenario):
     """Run four brokers in this mode, or a standalone one for None, with `seconds` of faults."""
     with warnings.catch_warnings(action="ignore"):  # Dead processes leave coroutines and streams.
-        outcome = _simulate(mode, seed, features, seconds)
+        outcome = _simulate(mode, seed, features, seconds, kind)
         gc.collect()
     return outcome
 
 
-def _simulate(mode, seed, features, seconds):
+def _simulate(mode, seed, features, seconds, kind):
     with tempfile.TemporaryDirectory() as folder, contextlib.closing(Loop(Random(seed))) as loop:
         cluster = Cluster(loop, Path(folder), mode)
-        scenario = Scenario(cluster, features, seconds)
+        scenario = kind(cluster, features, seconds)
         with cluster.installed():
             try:
                 loop.run_until_complete(asyncio.wait_for(scenario.run(), seconds + _RECOVERY_S))

@@ -34,7 +34,8 @@ class Zookeeper:
             await asyncio.sleep(0.1)
             for session, client in list(self.clients.items()):
                 process = client.process
-                if process.alive and process.frozen is None and client.connected():
+                stopped = frozenset([HOST]) in self.loop.down  # a restart renews every session
+                if stopped or (process.alive and process.frozen is None and client.connected()):
                     client.heard = self.loop.time()
                 elif self.loop.time() - client.heard > client.timeout:
                     self.end(session)
@@ -97,8 +98,14 @@ class Kazoo:
 
     async def _travel(self):
         await asyncio.sleep(self.server.loop.latency())
+        began, suspended = self.server.loop.time(), False
         while not self.connected():
             await asyncio.sleep(0.05)
+            if self.client_id and not suspended and self.server.loop.time() > began + self.timeout:
+                suspended = True
+                self._listener(KazooState.SUSPENDED)
+        if suspended and self.server.tree.lives(self.client_id[0]):
+            self._listener(KazooState.CONNECTED)
 
     async def _run(self):
         server = self.server

@@ -84,6 +84,7 @@ class ZookeeperDriver:
         self._addresses: tuple[BrokerAddress, ...] = ()
         """Of the brokers in `_addressed`."""
         self._ids = range(0)
+        self._reserving = False
         self._id_waiting: deque[Callable[[int | Refusal], None]] = deque()
 
     @property
@@ -130,6 +131,7 @@ class ZookeeperDriver:
         if self._access is not None and self._access.digest is not None:
             scope = self._zookeeper.config.scope
             await scope.retry(lambda: protect_cluster(scope.client), STARTUP_TIMEOUT_NS)
+        self._reserve_soon()
 
     def knows_every_topic(self) -> bool:
         """Whether all topics there are have been told."""
@@ -284,6 +286,8 @@ class ZookeeperDriver:
         if self._ids:
             first, self._ids = self._ids[0], self._ids[1:]
             done(first)
+            if len(self._ids) < PRODUCER_ID_BLOCK // 2:
+                self._reserve_soon()
         elif len(self._id_waiting) >= WAITING_MAX:
             done(
                 Refusal(
@@ -292,8 +296,13 @@ class ZookeeperDriver:
             )
         else:
             self._id_waiting.append(done)
-            if len(self._id_waiting) == 1:
-                self._spawn(self._reserve())
+            self._reserve_soon()
+
+    def _reserve_soon(self) -> None:
+        """Reserve ids before they are needed, so that producers can start without ZooKeeper."""
+        if not self._reserving:
+            self._reserving = True
+            self._spawn(self._reserve())
 
     async def _reserve(self) -> None:
         assert self._zookeeper is not None
@@ -303,6 +312,7 @@ class ZookeeperDriver:
             self._ids = range(first, first + PRODUCER_ID_BLOCK)
         except (OSError, OrderwireError) as error:
             refusal = Refusal(ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error))
+        self._reserving = False
         waiting, self._id_waiting = self._id_waiting, deque()
         for done in waiting:
             if refusal is not None:

@@ -31,6 +31,7 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.node import Broker
 from orderwire.broker.replica_manager.disk_health import DiskState
+from orderwire.broker.replica_manager.leases import read_claims
 from orderwire.broker.replica_manager.replicas import mode_of
 from orderwire.broker.replication.effects import (
     Committed,
@@ -289,6 +290,11 @@ class ClusterHost:
         """Whether our session lives for certain."""
         return self.driver.is_sure()
 
+    def now(self) -> Instant:
+        """The broker's monotonic time."""
+        assert self._server is not None
+        return self._server.clock.now()
+
     def is_upgraded(self) -> bool:
         """Whether no broker runs release 0.1.0."""
         return self.driver.is_upgraded()
@@ -359,11 +365,6 @@ class ClusterHost:
 
     def _requested(self, source: BrokerId, message: Ask | Told) -> None:
         """Another broker asks, or answers; `settled` of its link follows."""
-        if isinstance(message, Ask) and message.question is Question.OFFLINE:
-            place = message.topic_id, message.index
-            self._work(lambda replicas, now: replicas.peer_closed(*place, source, now))
-            self.links.ask(source, FrameKind.TOLD, Told(message.number, 0, ErrorCode.NONE, ""))
-            return
         if isinstance(message, Told):
             waiting = self._asked.pop(message.number, None)
             if waiting is not None:
@@ -390,7 +391,12 @@ class ClusterHost:
                 (message.topic_id, message.index),
                 message.value,
             )
-            if message.detail:
+            if question is Question.OFFLINE:
+                replicas.peer_closed(*place, source, now)
+                answer(0)
+            elif question is Question.LEASE:
+                answer(replicas.leases.grant(source, read_claims(message.detail), now))
+            elif message.detail:
                 partition = replicas.found(*place)
                 self._broker.transactions.answer(
                     question, partition, value, message.detail, answer, now

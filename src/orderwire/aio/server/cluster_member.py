@@ -76,7 +76,7 @@ class ClusterJoining:
             options.zookeeper,
             self._me,
             incarnation,
-            client=ClientSettings(session_ns=options.session_ns),
+            client=ClientSettings(session_ns=options.session_ns, outlasts_outage=True),
             access=options.access,
             kept=KeptSession(data, options.zookeeper),
             metadata=metadata,

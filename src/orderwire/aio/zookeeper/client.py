@@ -115,6 +115,8 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     give_up_ns: int = 30 * NS_PER_S
     """A session without a connection for so long is given up for a new one.  ZooKeeper never lets
     a client back that has seen more than the server: not after it has lost its data."""
+    outlasts_outage: bool = False
+    """Give the session up only once ZooKeeper accepts a new one instead."""
     close_ns: int = 2 * NS_PER_S
     """How long closing waits for the server, where there is a connection."""
     request_bytes_max: int = (1 << 20) - 1
@@ -193,7 +195,7 @@ class ZookeeperClient:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connected = asyncio.Event()
         self._kazoo: Any = None
-        self._giving_up: asyncio.TimerHandle | None = None
+        self._giving_up: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Begin to connect; operations wait for the connection."""
@@ -478,6 +480,20 @@ class ZookeeperClient:
         if kazoo is self._kazoo:
             self._told(session)
 
+    def _timed_out(self) -> None:
+        if self.settings.outlasts_outage:
+            self._giving_up = asyncio.create_task(self._give_up_if_refused())
+        else:
+            self._give_up()
+
+    async def _give_up_if_refused(self) -> None:
+        """A server without a quorum and one that has lost our session both just hang up."""
+        async with ZookeeperClient(self.ensemble, self.settings, access=self._access) as other:
+            await other._connected.wait()
+        await asyncio.sleep((self.settings.reply_ns + self.settings.retry_max_ns) / NS_PER_S)
+        self._giving_up = None
+        self._give_up("the server accepts only new sessions")
+
     def _give_up(self, why: str = "reconnection timed out") -> None:
         """Begin anew after a session that has no future."""
         kazoo, loop = self._kazoo, self._loop
@@ -494,7 +510,7 @@ class ZookeeperClient:
             self._giving_up = None
         if session is Session.SUSPENDED and self._loop is not None:
             wait_s = self.settings.give_up_ns / NS_PER_S
-            self._giving_up = self._loop.call_later(wait_s, self._give_up)
+            self._giving_up = self._loop.call_later(wait_s, self._timed_out)
         if session is Session.CONNECTED:
             self._connected.set()
         else:

@@ -50,6 +50,9 @@ class Question(IntEnum):
     OFFLINE = 8
     """Any replica: the asking broker's is closed until the next connection. Release 0.3.0 does not
     know this question."""
+    LEASE = 9
+    """A follower: promise not to contend for the partitions in the detail, and return for how many
+    of them. Release 0.3.0 does not know this question."""
     WRITE_MARKER = 16
     """The leader in this epoch: write the transaction marker in the detail, and commit it."""
     VERIFY = 17
@@ -89,6 +92,10 @@ class Cluster(Protocol):
     def is_sure(self) -> bool:
         """Whether nobody can have taken over from us, by our own clock: this process may have been
         stopped without noticing yet.  [S004:4.6]"""
+        ...
+
+    def now(self) -> Instant:
+        """The clock that ends leases, read anew for the same reason."""
         ...
 
     def is_upgraded(self) -> bool:

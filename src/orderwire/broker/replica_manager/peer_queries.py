@@ -50,6 +50,9 @@ class QuestionsOwner(LocalReplicas, Protocol):
     settling: Settling
     ranks: LaneRanks
 
+    def is_confirmed(self, partition: Partition) -> bool:
+        """Whether no unknown leader can exist."""
+
 
 class Questions:
     """Asks other brokers, and answers them."""
@@ -106,7 +109,7 @@ class Questions:
             replica is None
             or not replica.takes_produce
             or not replicas.is_original(partition)
-            or not replicas.cluster.is_sure()
+            or not replicas.is_confirmed(partition)
         ):
             return _NOT_ORIGINAL
         return replica.assigned_end
@@ -123,6 +126,9 @@ class Questions:
             )
         if preferred not in replica.view.isr or not replicas.reaches(preferred):
             message = f"broker {preferred} is out of sync or unreachable"
+            return Refused(ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE, message)
+        if not replicas.cluster.is_sure():
+            message = "no leader can be elected without ZooKeeper; retry when it is available"
             return Refused(ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE, message)
         replicas.carry_out(partition, replica.hand_over(preferred, now), now)
         return None

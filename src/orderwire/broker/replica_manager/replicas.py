@@ -26,6 +26,7 @@ from orderwire.broker.ports import (
 )
 from orderwire.broker.replica_manager.disk_health import DiskHealth, DiskState
 from orderwire.broker.replica_manager.lane_ranks import LaneRanks
+from orderwire.broker.replica_manager.leases import Leases
 from orderwire.broker.replica_manager.lost_replicas import LostReplicas
 from orderwire.broker.replica_manager.maintenance import Upkeep
 from orderwire.broker.replica_manager.metadata_wait import Settling
@@ -39,8 +40,11 @@ from orderwire.broker.replication.active.messages import CommittedLog
 from orderwire.broker.replication.effects import (
     Advance,
     Answer,
+    ChangeIsr,
     Deposed,
+    Effect,
     Effects,
+    Elect,
     Evict,
     Note,
     Recovered,
@@ -157,6 +161,7 @@ class Replicas:
         """Replicas whose files are damaged, until they are open again."""
         self.disks = DiskHealth(broker, self)
         self._suspended = SuspendedReplicas(cluster, self.lost.reopen, self.disks)
+        self.leases = Leases(broker, self)
         self._closed_at: dict[BrokerId, set[tuple[bytes, int]]] = {}
         """The replicas that each connected broker has reported offline."""
         self._removed = RemovedReplicas(broker, self)
@@ -200,7 +205,7 @@ class Replicas:
         refusal = self._space_refusal(partition, len(records), connection)
         if batch is not None and now < partition.log.holes.writes_wait_until:
             refusal = _REPAIRING
-        if self._in_doubt and self.is_original(partition):
+        if self._in_doubt and self.is_original(partition) and not self.leases.holds(partition):
             refusal = _IN_DOUBT
         if refusal is not None:
             self._note_refused(partition, batch)
@@ -398,7 +403,7 @@ class Replicas:
                 broker.dirty(partition)
             elif self._throttle.active and isinstance(effect, Tell):
                 self._send_throttled(partition, effect, now)
-            else:
+            elif kind is Tell or self._may_ask(partition, effect, now):
                 self.cluster.carry_out(partition.of, partition.index, effect)
                 if kind is Note and partition.topic in INTERNAL_TOPICS:
                     event = type(effect.event)  # type: ignore[union-attr]
@@ -416,6 +421,11 @@ class Replicas:
             later, self._later = self._later, []
             for work in later:
                 work(now)
+
+    def _may_ask(self, partition: Partition, effect: Effect, now: Instant) -> bool:
+        if isinstance(effect, ChangeIsr):
+            self.leases.changing(partition, effect)
+        return not (isinstance(effect, Elect) and self.leases.postpones(partition, effect, now))
 
     def _send_throttled(self, partition: Partition, tell: Tell, now: Instant) -> None:
         def send(_: Instant) -> None:
@@ -452,6 +462,7 @@ class Replicas:
             self.upkeep.next_deadline(),
             self.settling.next_deadline(),
             self.ranks.next_deadline(),
+            self.leases.next_deadline(),
             self._throttle.due,
             self._due[0][0] if self._due else None,
         )
@@ -463,6 +474,7 @@ class Replicas:
         self.upkeep.wake(now)
         self.settling.wake(now)
         self.ranks.wake(now)
+        self.leases.wake(now)
         self._throttle.wake(now)
         self._arm()
         due = []
@@ -645,6 +657,7 @@ class Replicas:
         if partition is not None and partition.replica is not None:
             self.have(partition, lambda it: it.viewed(view, now), now)
             self._go_back(partition)
+            self.leases.viewed(partition)
         self._begin_opening(topic_id, index, now)
         self._look_ready(topic_id)
         if view.switched:
@@ -677,10 +690,19 @@ class Replicas:
             waiting.append((fits, done))
 
     def session_in_doubt(self, in_doubt: bool) -> None:
-        """Take nothing as original while another may be: it is refused in its epoch, not lost, but
-        who waits for it would wait in vain.  What was taken may still be committed: every member
-        promises to this epoch then.  [R3, S004:4.6]"""
+        """While another broker may be leader, accept writes only under the followers' lease.
+
+        Writes that were accepted before may still be committed.  [R3, S004:4.6]
+        """
         self._in_doubt = in_doubt
+        self.leases.in_doubt(in_doubt)
+
+    def is_confirmed(self, partition: Partition) -> bool:
+        """Whether ZooKeeper, or else a lease, rules out a leader that this broker does not know."""
+        if self.cluster.is_sure():
+            return True
+        leases = self.leases
+        return leases.holds(partition) if self.is_original(partition) else leases.follows(partition)
 
     def session_lost(self, now: Instant) -> None:
         """Stop being original of anything, at once.  [S004:4.6]"""
@@ -705,6 +727,7 @@ class Replicas:
         """It broke, or the broker has gone."""
         self._connected.discard(other)
         self._closed_at.pop(other, None)
+        self.leases.disconnected(other)
         self._throttle.disconnected(other)
         self._broker.gate.disconnected(other)
         for opening in self._opening.values():
@@ -781,7 +804,8 @@ class Replicas:
         if records and space and partition.topic not in INTERNAL_TOPICS and not partition.given_up:
             fits = space.takes_replicated(len(records))
             if space.full is not None and self.is_original(partition):
-                if partition.mode is Mode.ACTIVE_ACTIVE_LANES:  # the sender still accepts writes
+                # With lanes the sender still accepts writes.
+                if partition.mode is Mode.ACTIVE_ACTIVE_LANES and not self._in_doubt:
                     self.have(partition, lambda it: it.hand_over(source, now), now)
             elif not fits:
                 self._suspend(partition, "the disk is full", now)
@@ -806,6 +830,7 @@ class Replicas:
         self._unready.pop(topic_id, None)
         self._throttle.forget(topic_id)
         self.ranks.forget(topic_id)
+        self.leases.topic_gone(topic_id)
         self._suspended.topic_gone(topic_id)
         for key in [each for each in self._elections if each[0] == topic_id]:
             del self._elections[key]

@@ -332,7 +332,8 @@ def _position_error(
             return ErrorCode.NONE
         if replica.takes_produce and ask.fetch_offset > replica.assigned_end:
             assert broker.replicas is not None
-            if broker.replicas.is_original(partition):  # nobody else knows where the log ends
+            # Only the current leader knows where the log ends.
+            if broker.replicas.is_original(partition) and broker.replicas.is_confirmed(partition):
                 return ErrorCode.OFFSET_OUT_OF_RANGE
         if end is not None and ask.fetch_offset > end:
             return ErrorCode.OFFSET_OUT_OF_RANGE

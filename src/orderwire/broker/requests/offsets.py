@@ -72,7 +72,10 @@ def _offset_at(
         return _found(partition, -1, log.start_offset)
     if ask.timestamp == LATEST_TIERED:
         return _timed(partition, None, 0)
-    if _high_watermark_may_be_stale(partition):
+    replicas = broker.replicas
+    if _high_watermark_may_be_stale(partition) or (
+        replicas is not None and not replicas.is_confirmed(partition)
+    ):
         return ListOffsetsPartitionResponse(index, ErrorCode.LEADER_NOT_AVAILABLE)
     end = partition.high_watermark
     if isolation_level == READ_COMMITTED:

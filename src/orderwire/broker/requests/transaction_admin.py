@@ -86,6 +86,8 @@ def describe_producers(broker: BrokerState, request: Request, now: Instant) -> R
         partition = broker.partition(name, index)
         if partition is None:
             return producers.PartitionResponse(index, broker.missing(name, index))
+        if broker.replicas is not None and not broker.replicas.is_confirmed(partition):
+            return producers.PartitionResponse(index, ErrorCode.NOT_LEADER_OR_FOLLOWER)
         return producers.PartitionResponse(index, active_producers=[*_producers(broker, partition)])
 
     topics = [

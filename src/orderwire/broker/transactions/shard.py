@@ -100,7 +100,7 @@ class TransactionShard(StateShard):
         if self.failed:
             return
         done = self._calls.expect(answered, now)
-        if self._broker.replicas is None or self._broker.replicas.cluster.is_sure():
+        if self._broker.replicas is None or self._broker.replicas.is_confirmed(self.partition):
             self._markers.send(marker, *target, done, now)
         else:
             done(Refused(ErrorCode.NOT_COORDINATOR, "the ZooKeeper session is in doubt"))
