@@ -138,7 +138,7 @@ class HostSupervisor(Supervisor):
         self._joined.set()
         ids = self._broker_ids()
         self._reserve(*range(1, len(ids)), *range(_INTERNAL, _INTERNAL + len(ids)))
-        self._register(",".join(self._hosts), joinable=False)
+        self._register(self._own, joinable=False)
         ports = Ports(
             brokers=[port + position for position in range(len(ids))],
             bootstrap=port + _BOOTSTRAP,
