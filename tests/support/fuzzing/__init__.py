@@ -21,6 +21,7 @@ TARGETS = (
     "envelopes",
     "ordering",
     "hosts",
+    "peer_requests",
 )
 
 
