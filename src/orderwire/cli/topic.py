@@ -28,6 +28,7 @@ DELIVERY_SECONDS = 60.0
 """How long a written message may wait for its acknowledgement."""
 READ_SECONDS = 30.0
 """How long `read` waits for the next message before it gives up."""
+_REPAIR = "the broker's log names the lost offsets, and `orderwire log repair` skips them"
 _BROKERS_DEFAULT = -1
 """As many copies as brokers give topics that do not say."""
 
@@ -411,6 +412,7 @@ def _messages(
     }
     consumer = servers.client(Consumer, **settings)
     ended: set[int | None] = set()
+    lost = ""
     try:
         consumer.assign([TopicPartition(topic, index, OFFSET_BEGINNING) for index in partitions])
         last = time.monotonic()
@@ -422,10 +424,24 @@ def _messages(
                     yield message
                 elif error.code() == KafkaError._PARTITION_EOF:
                     ended.add(message.partition())
+                elif error.code() == KafkaError.INVALID_MSG:
+                    if not follow and message.partition() in ended:
+                        continue
+                    ended.add(message.partition())  # the other partitions are still read
+                    lost += (
+                        f"{topic}-{message.partition()} is corrupt at offset {message.offset()}; "
+                    )
+                    if follow:
+                        raise click.ClickException(lost + _REPAIR)
                 elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # we are in none
                     raise click.ClickException(f"{topic}: {error.str()}")
             if not follow and time.monotonic() - last > READ_SECONDS:
-                progress(f"{topic}: timed out after {READ_SECONDS} s without a message")
+                progress(
+                    f"{topic}: timed out after {READ_SECONDS} s without a message; partitions"
+                    f" {sorted(set(partitions) - ended)} are offline or wait for a repair"
+                )
                 sys.exit(EXIT_FAILED)
+        if lost:
+            raise click.ClickException(lost + _REPAIR)
     finally:
         consumer.close()

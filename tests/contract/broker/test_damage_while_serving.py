@@ -3,29 +3,26 @@
 Real brokers, files, links and replicas; ZooKeeper is a dictionary.  [S004:R8, 9.10, 10.4]
 """
 
-import asyncio
-from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any
 
 import pytest
 from broker_harness.cluster_fake import RealJoining, crude_cluster
-from broker_harness.kafka_raw import RawClient
+from broker_harness.corruption import (
+    create,
+    fetched,
+    flip,
+    folder,
+    original_of,
+    partition,
+    produce,
+    run,
+    until,
+)
 from broker_harness.logs import batch
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
-from orderwire.broker.wire.generated.produce import (
-    PartitionProduceData,
-    ProduceRequest,
-    TopicProduceData,
-)
-from orderwire.broker.wire.records import read_records
 from orderwire.cli.cluster import lines
 from orderwire.kernel import NS_PER_MS
 
@@ -34,81 +31,6 @@ MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 COUNT = 6
 VALUES = [b"%d" % number * 20 for number in range(COUNT)]
-
-
-def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(60):
-            await work()
-
-    asyncio.run(limited())
-
-
-async def ask(server: BrokerServer, key: int, version: int, body: Any) -> Any:
-    def work() -> Any:
-        with RawClient("{}:{}".format(*server.address)) as client:
-            return client.ask(key, version, body)
-
-    return await asyncio.get_running_loop().run_in_executor(None, work)
-
-
-async def create(server: BrokerServer, replication: int) -> None:
-    body = CreateTopicsRequest([CreatableTopic("t", 1, replication)], 10_000)
-    assert (await ask(server, ApiKey.CREATE_TOPICS, 7, body)).topics[0].error_code == 0
-
-
-async def produce(server: BrokerServer, data: bytes) -> tuple[int, int]:
-    place = [PartitionProduceData(0, batch(data))]
-    body = ProduceRequest(None, -1, 15_000, [TopicProduceData("t", partition_data=place)])
-    answer = (await ask(server, ApiKey.PRODUCE, 9, body)).responses[0].partition_responses[0]
-    return answer.error_code, answer.base_offset
-
-
-async def fetched(server: BrokerServer, offset: int = 0) -> tuple[int, list[bytes]]:
-    place = [FetchPartition(0, -1, offset, -1, -1, 1 << 20)]
-    topics = [FetchTopic("t", partitions=place)]
-    body = FetchRequest(max_wait_ms=200, min_bytes=1, topics=topics)
-    found = (await ask(server, ApiKey.FETCH, 10, body)).responses[0].partitions[0]
-    records = read_records(bytes(found.records or b""))
-    return found.error_code, [bytes(each.value or b"") for each in records if each.offset >= offset]
-
-
-def partition(server: BrokerServer) -> Partition | None:
-    return server.broker.partition("t", 0)
-
-
-def folder(server: BrokerServer, data: Path) -> Path:
-    topic = server.broker.topics.get("t")
-    assert topic is not None
-    return data / str(server.broker.settings.node_id) / "topics" / topic.topic_id.hex() / "0"
-
-
-def flip(path: Path, at: int) -> None:
-    with path.open("r+b") as file:
-        file.seek(at)
-        byte = file.read(1)[0]
-        file.seek(at)
-        file.write(bytes([byte ^ 0x10]))
-
-
-async def until(what: object, seconds: float = 20.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not what():  # type: ignore[operator]
-            await asyncio.sleep(0.01)
-
-
-def original_of(servers: list[BrokerServer]) -> BrokerServer | None:
-    for server in servers:
-        found = partition(server)
-        if (
-            found is not None
-            and found.replica is not None
-            and server.broker.replicas is not None
-            and server.broker.replicas.is_original(found)
-            and found.replica.takes_produce
-        ):
-            return server
-    return None
 
 
 async def filled(servers: list[BrokerServer]) -> BrokerServer:
@@ -139,7 +61,7 @@ def whole(servers: list[BrokerServer]) -> bool:
         view = found.replica.view
         if view.isr != (0, 1, 2) or view.original is None or found.high_watermark < COUNT:
             return False
-        if found.replica.status()["is_blank"]:
+        if found.replica.status()["is_blank"] or not found.log.is_readable:
             return False
     return True
 
@@ -147,7 +69,7 @@ def whole(servers: list[BrokerServer]) -> bool:
 @pytest.mark.paper("S004:R8")
 @pytest.mark.parametrize("at_original", [True, False], ids=["original", "member"])
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_a_flipped_bit_is_not_served_and_its_replica_begins_anew(
+def test_a_flipped_bit_is_not_served_and_is_fetched_from_another_replica(
     tmp_path: Path, mode: Mode, at_original: bool
 ) -> None:
     async def work() -> None:
@@ -167,7 +89,7 @@ def test_a_flipped_bit_is_not_served_and_its_replica_begins_anew(
             for server in servers:
                 assert (folder(server, tmp_path) / f"{0:020}.log").read_bytes() == good
                 assert await fetched(server) == (ErrorCode.NONE, VALUES)
-            assert list(folder(victim, tmp_path).glob("aside-*.kept"))
+            assert list(folder(victim, tmp_path).glob("*.quarantined"))
             assert victim.host is not None
             assert victim.broker.replicas is not None
             assert victim.broker.replicas.lost.count == 1
@@ -224,16 +146,20 @@ def test_a_broker_that_is_alone_says_so(tmp_path: Path, caplog: pytest.LogCaptur
             path = tmp_path / "topics" / topic.topic_id.hex() / "0" / f"{0:020}.log"
             size = len(batch(VALUES[0]))
             flip(path, 3 * size + size - 4)
-            for _ in range(2):
-                assert await fetched(server) == (ErrorCode.KAFKA_STORAGE_ERROR, [])
+            assert await fetched(server) == (ErrorCode.KAFKA_STORAGE_ERROR, [])
+            await until(lambda: (found := partition(server)) and found.log.damaged_ranges)
+            assert await fetched(server) == (ErrorCode.NONE, VALUES[:3])
+            assert await fetched(server, 3) == (ErrorCode.CORRUPT_MESSAGE, [])
             assert await fetched(server, 4) == (ErrorCode.NONE, VALUES[4:]), "the rest is served"
         finally:
             await server.close()
 
     run(work)
     said = [each.getMessage() for each in caplog.records if "corrupt" in each.getMessage()]
-    assert len(said) == 1
+    assert len(said) == 2
     assert "t-0 is corrupt" in said[0]
+    assert "t-0: offsets 3 to 3 are lost" in said[1]
+    assert all(str(tmp_path / "topics") in each for each in said)
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)

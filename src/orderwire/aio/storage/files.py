@@ -34,6 +34,7 @@ from orderwire.broker.log import (
     descriptors,
 )
 from orderwire.broker.log.space import DiskSpace
+from orderwire.broker.metadata.producer_ids import REMEDY
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.replication.active.orphans import Orphans
@@ -96,6 +97,8 @@ def _check_standalone(directory: Path) -> None:
             f" ZooKeeper's data is lost, rebuild it: {recover_command(directory)}"
             + (also if record.version == 1 and is_standalone(directory) else "")
         )
+    if (directory / "topics.json").exists() and not (directory / "broker.json").exists():
+        raise MetadataMismatch(f"{directory} holds topics but no broker.json. {REMEDY}")
     sizes = (path.stat().st_size for path in directory.glob("topics/*/*/*.log"))
     if not (directory / "topics.json").exists() and any(sizes):
         raise MetadataMismatch(

@@ -68,7 +68,7 @@ class PatternMatcher:
         """Return the names that match a valid pattern in full, or None during a scan."""
         if self._version != self._topics.version:
             self._version = self._topics.version
-            self._names = [each.name for each in self._topics if not each.is_internal]
+            self._names = [each.name for each in self._topics]
         scan = self._scans[pattern] = self._scans.pop(pattern, _Scan())  # most recently used last
         if len(self._scans) > _PATTERNS_MAX:
             del self._scans[next(iter(self._scans))]

@@ -325,7 +325,9 @@ class PartitionLog:
         """
         if self.holes.all and (hole := self.holes.blocking(max(offset, self.start_offset))):
             if max(hole.start, self.start_offset) <= offset:
-                return Refused(ErrorCode.KAFKA_STORAGE_ERROR, f"{hole.offsets} are corrupt")
+                # Clients retry a storage error silently, but report a corrupt message.
+                error = ErrorCode.CORRUPT_MESSAGE if hole.lost else ErrorCode.KAFKA_STORAGE_ERROR
+                return Refused(error, f"{hole.offsets} are corrupt")
             upper = hole.start if upper is None else min(upper, hole.start)
         return self._read(offset, max_bytes, upper, for_replica=False)
 

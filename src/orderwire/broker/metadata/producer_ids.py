@@ -6,6 +6,7 @@ from random import Random
 import msgspec
 
 from orderwire.broker.log.storage import Storage
+from orderwire.broker.metadata import checked_json
 from orderwire.kernel.errors import OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -13,6 +14,11 @@ _FILE = "broker.json"
 _VERSION = 1
 PRODUCER_ID_BLOCK = 1_000
 """Ids are reserved on disk by the block: after a crash the rest of a block is never used."""
+REMEDY = (
+    "A member of a cluster can do without it: remove it. A standalone broker needs its cluster id,"
+    ' or its groups lose their offsets: write {"version": 1, "cluster_id": "ID",'
+    ' "next_producer_id": N} to it, with N above every producer id in use'
+)
 
 
 class StateDamaged(OrderwireError):
@@ -41,12 +47,14 @@ class ProducerIds:
         if data is None:
             drawn = urlsafe_b64encode(chance.getrandbits(128).to_bytes(16, "big"))
             kept = _Kept(_VERSION, drawn.decode().rstrip("="), 0)
-            files.replace_file(_FILE, msgspec.json.encode(kept))
+            files.replace_file(_FILE, checked_json.encode(kept))
         else:
             try:
-                kept = msgspec.json.decode(data, type=_Kept)
+                kept = msgspec.json.decode(checked_json.verified(data), type=_Kept)
             except UNREADABLE as error:
-                raise StateDamaged(f"{_FILE} is corrupt: {error}") from error
+                raise StateDamaged(
+                    f"{_FILE} in the data directory is corrupt: {error}. {REMEDY}"
+                ) from error
             if kept.version != _VERSION:
                 raise StateDamaged(f"{_FILE} has version {kept.version}; expected {_VERSION}")
         return kept.cluster_id, cls(files, kept)
@@ -55,7 +63,7 @@ class ProducerIds:
         """Return an id that was never returned before."""
         if self._next == self._end:
             self._kept.next_producer_id = self._end + PRODUCER_ID_BLOCK
-            self._files.replace_file(_FILE, msgspec.json.encode(self._kept))
+            self._files.replace_file(_FILE, checked_json.encode(self._kept))
             self._end += PRODUCER_ID_BLOCK  # only once the block is on disk
         self._next += 1
         return self._next - 1

@@ -13,6 +13,7 @@ import msgspec
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.log.storage import Storage
+from orderwire.broker.metadata import checked_json
 from orderwire.broker.metadata.topic_config import (
     RECORD_FORMAT,
     TOPIC_KEYS,
@@ -324,16 +325,20 @@ class TopicStore:
 
     def _save(self, topics: list[Topic]) -> None:
         self.version += 1
-        self._files.replace_file(_FILE, msgspec.json.encode(_Kept(_VERSION, topics)))
+        self._files.replace_file(_FILE, checked_json.encode(_Kept(_VERSION, topics)))
 
     def _load(self) -> None:
         data = self._files.read_file(_FILE)
         if data is None:
             return
         try:
-            kept = msgspec.json.decode(data, type=_Kept)
+            kept = msgspec.json.decode(checked_json.verified(data), type=_Kept)
         except UNREADABLE as error:
-            raise TopicsDamaged(f"{_FILE} ({len(data)} bytes) is corrupt: {error}") from error
+            raise TopicsDamaged(
+                f"{_FILE} ({len(data)} bytes) in the data directory is corrupt: {error}. It lists"
+                " the topics; their logs are untouched. Correct it, restore it from a backup, or"
+                " move it away and rebuild the topics with `orderwire cluster recover`"
+            ) from error
         if kept.version != _VERSION:
             raise TopicsDamaged(f"{_FILE} has version {kept.version}; expected {_VERSION}")
         for topic in kept.topics:

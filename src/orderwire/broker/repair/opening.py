@@ -35,6 +35,11 @@ def _repairing(
         return attempt(), found
 
 
+def needs_whole_copy(reason: str) -> bool:
+    """Whether a replica that was closed for this reason must quarantine its log."""
+    return reason.startswith((LogOutdated.PREFIX, COPY_WHOLE))
+
+
 def _marked(storage: Storage) -> str | None:
     reason = storage.read_file(DAMAGED)
     return None if reason is None else reason.decode(errors="replace")
@@ -85,9 +90,7 @@ def open_or_repair(
         restore_log(storage, config, now_ms)
         marked = found = None
     reasons = [each for each in (marked, found) if each is not None]
-    whole = next(
-        (each for each in reasons if each.startswith((LogOutdated.PREFIX, COPY_WHOLE))), None
-    )
+    whole = next(filter(needs_whole_copy, reasons), None)
     if whole is None:
         try:
             found = "; ".join(dict.fromkeys(reasons)) or None

@@ -8,19 +8,21 @@ from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.model import DAMAGED
 from orderwire.broker.log.recovery import CLEAN, Checkpoint, CleanStop
 from orderwire.broker.log.sealed import unseal
-from orderwire.broker.log.segment import LOG
+from orderwire.broker.log.segment import LOG, segment_name
 from orderwire.broker.log.syncing import CHECKPOINT
-from orderwire.broker.repair.extents import SegmentReader
+from orderwire.broker.repair.extents import SegmentReader, batches
 from orderwire.broker.repair.salvage import bases_of
 from orderwire.broker.replication.damage import ASIDE, is_log_file
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.lanes.cuts import CUTS, CutHistory
 from orderwire.broker.replication.lanes.messages import CutRecord
+from orderwire.broker.wire.batch import place
 
 RESTORE = "restoring the quarantined log"
 """As content of the `damaged` file: the current log's files are being moved away."""
 _MOVING_BACK = RESTORE + ", step 2"
 _KEPT = ".kept"
+_JOINED = "joined.new"
 REPLACED = ".replaced"
 """Ends the names of the files that a restored log has replaced."""
 
@@ -41,6 +43,30 @@ def quarantined_end(storage: Storage) -> tuple[int, int] | None:
     if summary := unseal(read(CLEAN), CleanStop) or unseal(read(CHECKPOINT), Checkpoint):
         ends += [row.next_offset for row in summary.segments]
     return epochs.at(max(ends) - 1), max(ends)
+
+
+def append_to_quarantined(storage: Storage, start: int, end: int) -> None:
+    """Copy the log's batches from `start` on to the quarantined log, which ends at `end`."""
+    own = EpochHistory.read(storage.read_file(EPOCHS))
+    kept = EpochHistory.read(storage.read_file(f"{ASIDE}{EPOCHS}{_KEPT}"))
+    if own is None or kept is None:
+        raise LogDamaged(f"cannot join the logs: a file {EPOCHS} is unreadable")
+    epochs, offset, file = kept[0], end, storage.create(_JOINED)
+    epochs.cut(end)
+    for base, name in bases_of(storage, "#" + LOG).items():
+        for run in SegmentReader(storage.open(name), base, 1 << 62, own[0]).extents():
+            for batch, header in batches(run.file, run.position, run.position + run.size):
+                if batch.start >= start:
+                    data = bytearray(batch.file.read(batch.position, batch.size))
+                    place(data, 0, header.batch_length, offset, header.leader_epoch)
+                    file.append(data)
+                    if header.leader_epoch > epochs.latest:
+                        epochs.begin(header.leader_epoch, offset)
+                    offset += batch.end - batch.start
+    file.sync()
+    storage.replace_file(f"{ASIDE}{EPOCHS}{_KEPT}", epochs.to_bytes())
+    storage.rename(_JOINED, f"{ASIDE}{segment_name(end, LOG)}{_KEPT}")
+    storage.sync_directory()
 
 
 def restore(storage: Storage) -> None:

@@ -51,7 +51,7 @@ def served(log: PartitionLog) -> list[int]:
     while offset < log.end_offset:
         part = log.read(offset, 1 << 20)
         if isinstance(part, Refused):
-            assert part.error is ErrorCode.KAFKA_STORAGE_ERROR
+            assert part.error in (ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.CORRUPT_MESSAGE)
             offset += 1
             continue
         data = part.read() if isinstance(part, FileSlice) else bytes(part)

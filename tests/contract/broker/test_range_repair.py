@@ -1,0 +1,241 @@
+"""Corruption costs only the batches that no replica has.  [S004:9.10]
+
+Real brokers, files, links and replicas; ZooKeeper is a dictionary.
+"""
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from broker_harness.cluster_fake import FakeZookeeper, RealJoining
+from broker_harness.corruption import (
+    ask,
+    create,
+    fetched,
+    flip,
+    original_of,
+    partition,
+    produce,
+    run,
+    until,
+)
+
+from orderwire.aio.server.server import BrokerServer
+from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.log import DiskStorage
+from orderwire.broker.metadata.topics import TopicSettings
+from orderwire.broker.replication.damage import open_or_set_aside
+from orderwire.broker.replication.settings import Mode
+from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.batch import walk
+from orderwire.broker.wire.generated.elect_leaders import ElectLeadersRequest, TopicPartitions
+from orderwire.kernel import NS_PER_MS
+
+pytestmark = pytest.mark.network
+EACH_MODE = pytest.mark.parametrize("mode", list(Mode), ids=[mode.value for mode in Mode])
+VALUES = [b"%03d" % number * 80 for number in range(12)]
+END = len(VALUES)
+
+
+class Brokers:
+    """A cluster with the topic `t`, in segments of three batches."""
+
+    def __init__(self, data: Path, mode: Mode) -> None:
+        self.data = data
+        self.mode = mode
+        self.zookeeper = FakeZookeeper()
+        self.servers: dict[int, BrokerServer] = {}
+
+    async def start(self, *nodes: int) -> None:
+        configs = {"orderwire.mode": self.mode.value, "segment.bytes": "1024"}
+        for node in nodes:
+            settings = BrokerSettings(
+                node_id=node, topics=TopicSettings(configs=configs), scrub_pause_ns=20 * NS_PER_MS
+            )
+            joining = RealJoining(self.zookeeper, node)
+            self.servers[node] = await BrokerServer.start(
+                self.data / str(node), settings=settings, cluster=joining
+            )
+
+    async def stop(self, *nodes: int, killed: bool = False) -> None:
+        """A killed broker's files are those from before it closed them."""
+        for node in nodes if killed else ():
+            shutil.copytree(self.folder(node), self.data / f"killed-{node}")
+        for node in nodes:
+            await self.servers.pop(node).close()
+            if killed:
+                folder = self.folder(node)
+                shutil.rmtree(folder)
+                (self.data / f"killed-{node}").rename(folder)
+
+    def folder(self, node: int) -> Path:
+        (folder,) = (self.data / str(node)).glob("topics/*/0")
+        return folder
+
+    def place(self, node: int, offset: int) -> tuple[Path, int]:
+        """Return the file and the position of the batch at an offset."""
+        for path in self.folder(node).glob("*.log"):
+            for at, header in walk(path.read_bytes()):
+                if header.base_offset == offset:
+                    return path, at
+        raise AssertionError(f"no batch at offset {offset}")
+
+    def flip(self, node: int, offset: int) -> None:
+        path, at = self.place(node, offset)
+        flip(path, at + 100)
+
+    def shorten(self, node: int, offset: int) -> None:
+        path, at = self.place(node, offset)
+        path.write_bytes(path.read_bytes()[:at])
+
+    def states(self, node: int) -> list[tuple[int, int, str]] | None:
+        host = self.servers[node].host
+        assert host is not None
+        for row in host.status()["partitions"]:
+            return [(hole["from"], hole["to"], hole["state"]) for hole in row["damaged"]]
+        return None
+
+    async def write(self, value: bytes) -> int:
+        while True:
+            leader = original_of(list(self.servers.values()))
+            error, offset = (-1, -1) if leader is None else await produce(leader, value)
+            if not error:
+                return offset
+            await asyncio.sleep(0.01)
+
+    async def serves(self, node: int, lost: range = range(0)) -> None:
+        """Wait until a broker serves every other record, and reports these as lost."""
+        wanted = [(lost.start, lost.stop, "lost")] if lost else []
+        offset = 0
+        while offset < END or self.states(node) != wanted:
+            error, values = await fetched(self.servers[node], min(offset, END - 1))
+            if offset in lost:
+                assert not values
+                offset += error == ErrorCode.CORRUPT_MESSAGE
+            elif offset < END:
+                values = values[: END - offset]
+                assert values == VALUES[offset : offset + len(values)]
+                offset += len(values)
+            if error or offset == END:
+                await asyncio.sleep(0.01)
+
+    def everywhere(self, holds: Callable[[BrokerServer], object]) -> Callable[[], bool]:
+        return lambda: all(partition(each) and holds(each) for each in self.servers.values())
+
+
+@asynccontextmanager
+async def filled(data: Path, mode: Mode, count: int = 3) -> AsyncIterator[Brokers]:
+    brokers = Brokers(data, mode)
+    try:
+        await brokers.start(*range(count))
+        for server in brokers.servers.values():
+            await until(lambda host=server.host: len(host.links.reached) == count - 1)
+        await create(brokers.servers[0], count)
+        assert [await brokers.write(value) for value in VALUES] == list(range(END))
+        await until(brokers.everywhere(lambda each: partition(each).high_watermark == END))
+        await until(brokers.everywhere(lambda each: partition(each).log.synced_offset == END))
+        yield brokers
+    finally:
+        await brokers.stop(*brokers.servers)
+
+
+@EACH_MODE
+def test_replicas_that_are_corrupt_in_different_places_repair_each_other(
+    tmp_path: Path, mode: Mode
+) -> None:
+    async def work() -> None:
+        async with filled(tmp_path, mode) as brokers:
+            for node, offsets in enumerate([(1, 4), (4, 10), (10, 1)]):
+                for offset in offsets:
+                    brokers.flip(node, offset)
+            for node in range(3):
+                await brokers.serves(node)
+            assert await brokers.write(b"next") == END
+
+    run(work)
+    assert not list(tmp_path.glob("*/topics/*/0/aside-*"))
+
+
+@EACH_MODE
+@pytest.mark.parametrize("killed", [True, pytest.param(False, marks=pytest.mark.release)])
+def test_shortened_and_missing_segments_come_from_the_one_replica_that_has_them(
+    tmp_path: Path, mode: Mode, killed: bool
+) -> None:
+    async def work() -> None:
+        async with filled(tmp_path, mode) as brokers:
+            await brokers.stop(0, 1, 2, killed=killed)
+            brokers.shorten(0, 10)
+            brokers.place(1, 10)[0].unlink()
+            brokers.place(2, 0)[0].unlink()
+            brokers.shorten(2, 4)
+            await brokers.start(0, 1, 2)
+            for node in range(3):
+                await brokers.serves(node)
+            assert await brokers.write(b"next") == END
+
+    run(work)
+
+
+@EACH_MODE
+@pytest.mark.parametrize("count", [1, 3])
+def test_what_no_replica_has_is_reported_and_its_offsets_are_not_reused(
+    tmp_path: Path, mode: Mode, count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work() -> None:
+        async with filled(tmp_path, mode, count) as brokers:
+            await brokers.stop(*range(count), killed=True)
+            for node in range(count):
+                brokers.shorten(node, 10 - node % 2)
+            await brokers.start(*range(count))
+            for node in range(count):
+                await brokers.serves(node, lost=range(10, 12))
+            assert await brokers.write(b"next") == END
+            lost = [each for each in caplog.messages if "t-0: offsets 10 to 11 are lost" in each]
+            assert any(str(brokers.folder(0)) in each for each in lost)
+
+    run(work)
+
+
+@EACH_MODE
+def test_a_new_replica_copies_past_a_hole_that_a_returning_one_then_fills(
+    tmp_path: Path, mode: Mode
+) -> None:
+    async def work() -> None:
+        async with filled(tmp_path, mode) as brokers:
+            await brokers.stop(1, 2)
+            shutil.rmtree(brokers.folder(1))
+            brokers.flip(0, 4)
+            await until(lambda: brokers.states(0) == [(4, 5, "missing")])
+            await brokers.start(1)
+            await until(lambda: brokers.states(1) == [(4, 5, "missing")])
+            assert await brokers.write(b"next") == END
+            await brokers.start(2)
+            for node in range(3):
+                await brokers.serves(node)
+
+    run(work)
+
+
+@EACH_MODE
+def test_an_unclean_election_counts_a_quarantined_log(tmp_path: Path, mode: Mode) -> None:
+    async def work() -> None:
+        async with filled(tmp_path, mode, 1) as brokers:
+            await brokers.stop(0, killed=True)
+            brokers.flip(0, 4)
+            folder = brokers.folder(0)
+            (folder / "synced").unlink()  # as release 0.3.0 leaves it
+            (folder / "damaged").write_text("found by a read")
+            open_or_set_aside(DiskStorage(folder), lambda: None, 0)  # type: ignore[arg-type, return-value]
+            await brokers.start(0)
+            election = ElectLeadersRequest(1, [TopicPartitions("t", [0])], 1_000)
+            while original_of([brokers.servers[0]]) is None:
+                await ask(brokers.servers[0], ApiKey.ELECT_LEADERS, 2, election)
+                await asyncio.sleep(0.05)
+            await brokers.serves(0, lost=range(4, 5))
+            assert await brokers.write(b"next") == END
+
+    run(work)
