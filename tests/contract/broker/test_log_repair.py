@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from broker_harness.cluster_client import make_topic
 from broker_harness.corruption import flip
 from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -65,9 +64,7 @@ def segments(data: Path, name: str) -> list[Path]:
 
 
 def test_corrupt_files_cost_only_their_records(tmp_path: Path) -> None:
-    with BrokerProcess.start(tmp_path) as broker:
-        make_topic(broker.address, "camera", **{"segment.bytes": "1024"})
-        make_topic(broker.address, "alarms")
+    with BrokerProcess.start(tmp_path, "--topic-config=segment.bytes=1024") as broker:
         write(broker, "camera", *VALUES)
         write(broker, "alarms", b"fire", b"flood")
         for number in range(3):

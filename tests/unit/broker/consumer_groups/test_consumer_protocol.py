@@ -241,7 +241,7 @@ def test_a_static_member_returns_without_a_rebalance(world):
     "subscription",
     [
         {"subscribed_topic_names": ["t", "u"]},
-        {"subscribed_topic_names": [], "subscribed_topic_regex": "t|u|_.*"},
+        {"subscribed_topic_names": [], "subscribed_topic_regex": "t|u|_[a-z]*"},
     ],
 )
 def test_topics_are_created_grown_and_deleted(world, subscription):
