@@ -482,7 +482,21 @@ class StateShards(Generic[S]):
     def is_loading(self) -> bool:
         """Whether iteration misses a shard that this broker leads."""
         loading = ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+        replicas = self._broker.replicas
+        if replicas is not None and not replicas.cluster.is_sure() and self._may_lack_shard():
+            return True
         return self._is_opening or any(self.at(each) is loading for each in self._shards)
+
+    def _may_lack_shard(self) -> bool:
+        replicas, topic = self._broker.replicas, self._broker.topics.get(self.topic)
+        if replicas is None or topic is None:
+            return False
+        views = (replicas.cluster.view(topic, index) for index in range(topic.partitions))
+        return any(
+            (view is None or view.original in (None, replicas.me))
+            and isinstance(self.at(index), ErrorCode)
+            for index, view in enumerate(views)
+        )
 
     @property
     def _is_opening(self) -> bool:
@@ -521,7 +535,9 @@ class StateShards(Generic[S]):
         replicas = self._broker.replicas
         if shard is None and self._is_opening:
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
-        if shard is None or not _leads(shard) or (replicas and not replicas.cluster.is_sure()):
+        if shard is None or not _leads(shard):
+            return ErrorCode.NOT_COORDINATOR
+        if replicas is not None and not replicas.is_confirmed(shard.partition):
             return ErrorCode.NOT_COORDINATOR
         if shard.failed or not shard.loaded:
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
