@@ -15,10 +15,8 @@ def encode(content: msgspec.Struct) -> bytes:
 
 
 def verified(data: bytes) -> bytes:
-    """Return the data, unless it has a checksum that does not match. Raises DecodeError."""
+    """Return the data, unless it has a checksum that does not match. Raises ValueError."""
     trailer = _TRAILER.search(data, max(len(data) - 64, 0))
     if trailer is not None and crc32c(data[: trailer.start()]) != int(trailer[1]):
-        raise msgspec.DecodeError(
-            'the checksum does not match; after an edit, remove the key "crc32c"'
-        )
+        raise ValueError('the checksum does not match; after an edit, remove the key "crc32c"')
     return data

@@ -51,7 +51,7 @@ class ProducerIds:
         else:
             try:
                 kept = msgspec.json.decode(checked_json.verified(data), type=_Kept)
-            except UNREADABLE as error:
+            except (ValueError, *UNREADABLE) as error:
                 raise StateDamaged(
                     f"{_FILE} in the data directory is corrupt: {error}. {REMEDY}"
                 ) from error

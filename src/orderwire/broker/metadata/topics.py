@@ -333,7 +333,7 @@ class TopicStore:
             return
         try:
             kept = msgspec.json.decode(checked_json.verified(data), type=_Kept)
-        except UNREADABLE as error:
+        except (ValueError, *UNREADABLE) as error:
             raise TopicsDamaged(
                 f"{_FILE} ({len(data)} bytes) in the data directory is corrupt: {error}. It lists"
                 " the topics; their logs are untouched. Correct it, restore it from a backup, or"
