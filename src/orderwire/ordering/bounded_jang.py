@@ -121,15 +121,19 @@ class BoundedJang(CausalNode[BoundedJangPdu]):
         """Extract DC, then eliminate, then piggyback CI and F, then record m."""
         known = self._known
         dead = self._dead_before()
-        taken = known.extract(remote, dead)
-        own_floors = known.take_floors(remote, dead) if known.floors else {}
-        listed = known.listed()
         head = encode_head(stamp, number, destinations)
-        if (
-            not (listed or own_floors or known.floors)
-            and self._budget is None
-            and _shared_by_all(taken, remote)
-        ):
+        if (sole := known.sole) is not None and sole[1] == remote and sole[0] >= dead:
+            taken, is_plain = [(self._me, sole[0], remote)], True  # a stream to the same readers
+        else:
+            taken = known.extract(remote, dead)
+            own_floors = known.take_floors(remote, dead) if known.floors else {}
+            listed = known.listed()
+            is_plain = (
+                not (listed or own_floors or known.floors)
+                and self._budget is None
+                and _shared_by_all(taken, remote)
+            )
+        if is_plain:
             # Everyone sends to everyone: what `_copies` would return, without its bookkeeping.
             control, others = head + b"\x00" + encode_varint(len(taken) << 1), []
             for sender, wait, _ in taken:
@@ -140,7 +144,10 @@ class BoundedJang(CausalNode[BoundedJangPdu]):
             )
             for process in members_of(remote):
                 effects.append(Send(process, pdu))
-            known.record_sent(stamp, remote)
+            if remote and self._settings.floor_cap is None:
+                known.record_sole(stamp, remote)
+            else:
+                known.record_sent(stamp, remote)
             return len(control) * remote.bit_count()
         message = _Message(
             number,

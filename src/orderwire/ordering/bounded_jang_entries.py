@@ -22,6 +22,8 @@ class BoundedUndelivered(KnownUndelivered):
         """How many messages may name one destination; None: any number."""
         self.floors: dict[int, int] = {}
         """F, by destination."""
+        self.sole: Entry | None = None
+        """This process's last message, if that is known to be the only entry with destinations."""
 
     def listed(self) -> tuple[Listed, ...]:
         """Return the entries that have destinations, newest first."""
@@ -36,9 +38,16 @@ class BoundedUndelivered(KnownUndelivered):
 
     def record_sent(self, stamp: int, remote: int) -> None:
         """Record a message that this process has just sent."""
+        self.sole = None
         self.record_own(stamp, remote)
         if self._cap is not None:
             self._cut(self._cap)
+
+    def record_sole(self, stamp: int, remote: int) -> None:
+        """Record a sent message that covers every entry."""
+        self.sole = stamp, remote
+        self._entries[self._me] = (self.sole,)
+        self._own_is_empty = False
 
     def take_floors(self, remote: int, dead: int) -> dict[int, int]:
         """Return the floors of these destinations and forget them, and all that have expired."""
@@ -53,6 +62,7 @@ class BoundedUndelivered(KnownUndelivered):
         A message that this copy waited for and that is not listed was covered by m everywhere: its
         entry at the sender was empty.  The copy teaches that, too.
         """
+        self.sole = None
         theirs = grouped(pdu.listed) if pdu.listed else {}
         for sender, stamp in pdu.others:
             group = theirs.get(sender)

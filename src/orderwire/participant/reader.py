@@ -366,6 +366,7 @@ class Reader(ReaderBase):
                 return sample
             if closed:
                 raise self._lost_error(self._lost) if self._lost else self._exhausted()
+            self._owner.require_guest()
             if not self._sleep(deadline):
                 timed_out = partial(self._timed_out, timeout_s)
                 raise self._shared.visit(timed_out) if self._shared else self._owner.call(timed_out)
@@ -676,8 +677,7 @@ class Reader(ReaderBase):
 
     def _sleep(self, deadline: float | None) -> bool:
         """Block this thread until the queue may have changed; return False at the deadline."""
-        self._owner.require_guest()
-        if self._shared is not None:
+        if self._shared is not None and self._shared.held:
             self._shared.send_held()
         if self._idle is not None:
             self._owner.post(self._tell_idle)

@@ -338,7 +338,15 @@ class Channel:
         lane = self._lanes.get(to) or self._lane(to)
         if self._group:
             self._seal_group()
-        out = lane.outbound
+        out, link = lane.outbound, lane.link
+        if link.local is not None and at_once and deadline is None:
+            now = self._now()
+            if cost := link.local.send_next(out, lane.way, data, samples, now):
+                link.flight_cost += cost
+                if link.wake_at == NEVER:
+                    link.wake_at = now + out.steady_pause_ns
+                    self._endpoint.watch(link, now)
+                return
         size = len(data) + LENGTH_BYTES
         if via is not _DATAGRAM or size > out.fit:
             self._send_alone(lane, data, deadline, via, samples)

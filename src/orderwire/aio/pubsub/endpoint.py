@@ -148,9 +148,10 @@ class Endpoint:
         self._local = LocalLinks(
             self.connections,
             self._links,
+            self._channels,
             self._turn,
             clock.now,
-            dispatch=self._received_locally,
+            dispatch=self._dispatch_streamed,
             drained=self._drained,
             watch=self.watch,
         )
@@ -815,13 +816,6 @@ class Endpoint:
             self._udp.after_backlog(peer, lambda: self._dispatch_streamed(link, probe))
         else:
             self._dispatch_streamed(link, content)
-
-    def _received_locally(self, link: Link, content: memoryview) -> None:
-        link.heard_at = arrived = self.clock.now()
-        try:
-            self._dispatch(link, content, arrived)
-        except (RemoteProtocolError, struct.error):
-            link.malformed += 1
 
     def _dispatch_streamed(self, link: Link, content: memoryview) -> None:
         try:

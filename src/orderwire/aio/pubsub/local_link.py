@@ -18,6 +18,7 @@ from collections.abc import Callable
 
 from orderwire.aio.net.turn import Turn
 from orderwire.aio.pubsub import frames
+from orderwire.aio.pubsub.frames import Way
 from orderwire.aio.pubsub.local_socket import LocalSocket
 from orderwire.aio.pubsub.outbound import Outbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Gathered, Packet
@@ -35,6 +36,11 @@ UNSENT_PARTS_MAX = 4_096
 RELEASE_CHECK_S = 0.05
 """How often a reader that receives nothing looks for views that were dropped."""
 
+SINGLE = frames.LONG | frames.COUNTED
+"""The flags of a datagram with one PDU that needs no response."""
+
+_POLL_COST = WINDOW_BYTES >> 2
+_SINGLE_HEAD = struct.Struct(f"{frames.HEAD.format}QI")
 _NUMBER = struct.Struct("<Q")
 _SHARED = struct.Struct("<QII")
 _RELEASE = struct.Struct("<Q?")
@@ -86,10 +92,55 @@ class LocalLink:
         out.in_flight(packet, now)
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
         out.unpolled_cost += cost
-        poll = packet.large or out.unpolled_cost > WINDOW_BYTES >> 2  # a packet keeps its slot
+        poll = packet.large or out.unpolled_cost > _POLL_COST  # a packet keeps its slot
         if poll:
             out.unpolled_cost = 0
         self.transmit(frames.polling(packet.data) if poll else packet.data, packet.body)
+        return cost
+
+    def send_next(self, out: Outbound, way: Way, pdu: bytes, samples: int, now: Instant) -> int:
+        """Number and send a PDU at once, and return its cost; 0 if it must use the queue.
+
+        It does the work of `Channel._pack`, `Outbound.pop` and `send`. Paced messages go this way.
+        """
+        size = len(pdu)
+        cost = size + OVERHEAD_BYTES
+        if (
+            out.open
+            or out.queue
+            or size > LARGE_BYTES
+            or self.socket.unsent
+            or out.flight_cost >= WINDOW_BYTES
+            or out.unpolled_cost > _POLL_COST
+        ):
+            return 0
+        number, deadline = out.unsent, now + out.lifetime_ns if out.lifetime_ns else 0
+        source, session, target, channel = way
+        head = _SINGLE_HEAD.pack(
+            frames.DATA,
+            SINGLE,
+            source,
+            channel,
+            1,
+            session,
+            target,
+            number,
+            deadline,
+            out.surplus,
+            samples - 1,
+        )
+        self.socket.send(DATA, head, pdu)
+        packet = Packet(number, number, deadline, head, False, pdu)
+        packet.cost, packet.samples, packet.sends = cost, samples, 1
+        out.flight.append(packet)
+        out.next_number = out.unsent = number + 1
+        out.surplus = out.surplus_sent = out.surplus + samples - 1
+        out.last_deadline, out.last_sent_at = deadline, now
+        out.heartbeats = out.expired_heartbeats = 0
+        out.steady_pause_ns = HEARTBEAT_PAUSE_NS
+        out.flight_bytes += packet.size
+        out.flight_cost += cost
+        out.unpolled_cost += cost
         return cost
 
     def transmit(self, head: bytes, body: bytes | memoryview) -> None:

@@ -2,19 +2,24 @@
 
 import logging
 import socket
+import struct
 from collections.abc import Callable, Mapping
 from functools import partial
 
 from orderwire.aio.net.turn import Turn
-from orderwire.aio.pubsub import version
+from orderwire.aio.pubsub import frames, version
+from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.connections import Connections
 from orderwire.aio.pubsub.link import Link
-from orderwire.aio.pubsub.local_link import LocalLink
+from orderwire.aio.pubsub.local_link import SINGLE, LocalLink
 from orderwire.aio.pubsub.local_pairing import Pairing
 from orderwire.aio.pubsub.shared_memory import Pool
 from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
 
 _LOG = logging.getLogger(__name__)
+
+_SINGLE_HEAD = struct.Struct("<BBxxHH16xQQQI")
+"""Without the member and the incarnations, which the socket implies."""
 
 
 class LocalLinks:
@@ -23,6 +28,7 @@ class LocalLinks:
     Args:
         connections: The endpoint's streams.
         links: Its links.
+        channels: Its channels.
         turn: Its receive budget.
         now: Its clock.
         dispatch: Processes a datagram.
@@ -34,6 +40,7 @@ class LocalLinks:
         self,
         connections: Connections,
         links: Mapping[ProcessId, Link],
+        channels: Mapping[int, Channel],
         turn: Turn,
         now: Callable[[], Instant],
         *,
@@ -44,6 +51,7 @@ class LocalLinks:
         self.pool = Pool()
         self._connections, self._links, self._turn, self._now = connections, links, turn, now
         self._dispatch, self._drained, self._watch = dispatch, drained, watch
+        self._channels = channels
         self._pairing = Pairing(self._attach)
         self._closing = False
 
@@ -63,13 +71,41 @@ class LocalLinks:
             connected,
             self.pool,
             self._turn,
-            received=partial(self._dispatch, link),
+            received=partial(self._receive, link),
             drained=self._drained,
             unblocked=partial(self._pump, link),
             closed=partial(self._detach, link),
         )
         _LOG.debug("local link to member %s", self._connections.name_of(peer))
         self._pump(link)
+
+    def _receive(self, link: Link, data: memoryview) -> None:
+        """Take a datagram. For the next PDU of a lane without gaps, do `Link.data`'s work here."""
+        link.heard_at = now = self._now()
+        if len(data) >= _SINGLE_HEAD.size:
+            kind, flags, channel, count, number, deadline, before, surplus = (
+                _SINGLE_HEAD.unpack_from(data)
+            )
+            lane = link.lanes.get(channel)
+            if (
+                flags == SINGLE
+                and kind == frames.DATA
+                and count == 1
+                and lane is not None
+                and number == (inbound := lane.inbound).expected
+                and not (lane.paused or inbound.gaps or inbound.assemblies)
+                and (receiver := self._channels[channel]).attached
+            ):
+                link.trip.unanswered = 0
+                inbound.expected, inbound.surplus = number + 1, before + surplus
+                inbound.unreported_datagrams += 1
+                lane.counters.received += 1
+                if not deadline or now <= deadline - link.clock_offset_ns:
+                    inbound.received += 1 + surplus
+                receiver.take(link.peer, [data[_SINGLE_HEAD.size :]], now)
+                receiver.settle()
+                return
+        self._dispatch(link, data)
 
     def _detach(self, link: Link, error: RemoteProtocolError | None) -> None:
         link.local = None

@@ -59,6 +59,8 @@ class LocalSocket:
         """Received descriptors, which the owner takes with their frames."""
         self._socket, self._owner, self._turn = connected, owner, turn
         self._buffer = FrameBuffer(HEADER, DATAGRAM_BYTES_MAX, lent_bytes_min=LARGE_BYTES)
+        self._empty: memoryview | None = None
+        """The buffer, while it holds no part of a frame."""
         self._loop = asyncio.get_running_loop()
         self._open = True
         self._reading = False
@@ -137,7 +139,9 @@ class LocalSocket:
 
     def _read(self) -> bool:
         """Make one receive call; return whether more may wait."""
-        space = self._buffer.free_space()
+        if (space := self._empty) is None:
+            space = self._buffer.free_space()
+            self._empty = None if self._buffer.held_bytes else space
         try:
             size, rights, flags, _ = self._socket.recvmsg_into(
                 (space,), _ANCILLARY_BYTES, _CLOSE_ON_EXEC
@@ -150,9 +154,16 @@ class LocalSocket:
         try:
             if rights or flags & _TRUNCATED:
                 self._keep_descriptors(rights, flags)
-            take = self._owner.take_frame
+            elif (
+                space is self._empty
+                and HEADER.size <= size <= LARGE_BYTES
+                and HEADER.unpack_from(space)[0] == size - 4
+            ):  # one small frame
+                self._owner.take_frame(space[4], space[5:size])
+                return False
+            self._empty = None
             for kind, content in self._buffer.frames(size):
-                take(kind, content)
+                self._owner.take_frame(kind, content)
         except RemoteProtocolError as error:
             self.close(error)
         if not size:

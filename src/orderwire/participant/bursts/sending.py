@@ -253,6 +253,9 @@ class Coalescer:
         self._answering = False
         self._members, self.audiences, self.copies = destinations, None, 0
         self._address(destinations)
+        if self._lone and samples == 1:  # the core numbers it, and no size limit is needed
+            builder.start(0, 0, 0)
+            return
         number, stamp = (0, 0) if self._upcoming is None else self._upcoming(Instant(now))
         builder.start(number, stamp, self._carrier.burst_bytes(destinations, lifetime_ns))
 

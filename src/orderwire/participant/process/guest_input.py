@@ -8,7 +8,7 @@ waiting thread needs no thread switch, and while no guest waits the loop reads a
 import os
 import select
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from threading import Lock
 from typing import Any, Protocol
 
@@ -25,7 +25,7 @@ class Loop(Protocol):
 
     guest_input: "GuestInput | None"
 
-    def read_as_guest(self, descriptors: list[int]) -> bool:
+    def read_as_guest(self, descriptors: Iterable[int]) -> bool:
         """Read these sockets in this thread, or return False and let the loop do it."""
 
 
@@ -113,12 +113,11 @@ class Sleeper:
             if self._woken or watched.closed:
                 return
             # If Ctrl-C strikes here, the input waits for the sender's next message or heartbeat.
-            events = watched.poll(_left_s(deadline), 16)
+            ready = dict(watched.poll(-1 if deadline is None else _left_s(deadline), 16))
             watched.sleeper = None
-            ready = [descriptor for descriptor, _ in events if descriptor != watched.bell]
-            if len(ready) < len(events):
+            if ready.pop(watched.bell, None):
                 os.read(watched.bell, 8)
-            if ready and not self._loop.read_as_guest(ready):
+            if (ready and not self._loop.read_as_guest(ready)) or self._woken:
                 return
             if deadline is not None and time.monotonic() >= deadline:
                 return

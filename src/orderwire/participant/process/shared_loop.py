@@ -13,7 +13,7 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from orderwire._compiled import why_interpreted
@@ -115,7 +115,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
             self.guest_input.remove(fd if isinstance(fd, int) else fd.fileno())
         return super().remove_reader(fd)
 
-    def read_as_guest(self, descriptors: list[int]) -> bool:
+    def read_as_guest(self, descriptors: Iterable[int]) -> bool:
         """Read these sockets in this thread, or return False and let the loop do it."""
         if not (self.lock.locked() or self._waiting.pausing or self._waiting.pauses):
             try:
@@ -127,7 +127,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
             self.call_soon_threadsafe(self._read, descriptors)
         return False
 
-    def _read(self, descriptors: list[int]) -> None:
+    def _read(self, descriptors: Iterable[int]) -> None:
         """The kernel does not report this input to the loop, so all of it is read from here."""
         assert self.guest_input is not None
         for descriptor in descriptors:

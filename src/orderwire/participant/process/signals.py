@@ -2,6 +2,7 @@
 
 import ctypes
 import importlib
+import os
 import signal
 import threading
 from collections.abc import Callable
@@ -16,6 +17,15 @@ _Action = ctypes.c_char * 256
 _SIGNALS = tuple(map(int, signal.valid_signals()))
 _handled: tuple[list[Any], list[int]] = [], []
 """The handlers of all signals when last seen, and the signals that had a Python handler."""
+_main_thread = threading.main_thread().ident
+
+
+def _after_fork() -> None:
+    global _main_thread
+    _main_thread = threading.get_ident()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 class _StandIn:
@@ -64,7 +74,7 @@ class _StandIn:
 
 def without_signals(function: Callable[..., T], *arguments: object) -> T:
     """Call a function, and only then the handlers of the signals that arrive meanwhile."""
-    if threading.get_ident() != threading.main_thread().ident:
+    if threading.get_ident() != _main_thread:
         return function(*arguments)
     stand_in = _StandIn()
     try:

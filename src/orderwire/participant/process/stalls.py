@@ -11,6 +11,7 @@ import functools
 import gc
 import threading
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 from orderwire.kernel import LocalProtocolError
@@ -31,6 +32,7 @@ POLLS = 5
 BUSY_SHARE = 0.02
 """A thread that uses this share of a core is slow, but not blocked."""
 
+_clock_of: Callable[[int], int] | None = getattr(time, "pthread_getcpuclockid", None)
 _collector: dict[str, object] = {}
 """Its last key is the collector's latest phase."""
 
@@ -44,8 +46,7 @@ class LoopBlockedError(LocalProtocolError, TimeoutError):
 
 def cpu_clock() -> int | None:
     """Return the calling thread's CPU-time clock, if the system has one."""
-    of_thread = getattr(time, "pthread_getcpuclockid", None)
-    return None if of_thread is None else int(of_thread(threading.get_ident()))
+    return None if _clock_of is None else _clock_of(threading.get_ident())
 
 
 @functools.cache
