@@ -36,9 +36,8 @@ BURST_BYTES = 64 << 10
 REPAIRS_MIN = 2
 """A lost segment loses its whole PDU, so bursts exceed a datagram only with time for these."""
 
-NEAR_NS = 1 * NS_PER_MS
 NEAR_BURST_MS = 16
-"""On a path with a shorter round trip and no loss, a backlog travels in bursts of this duration,
+"""On a near path without loss, a backlog travels in bursts of this duration,
 or of 1/64 of the lifetime. Elsewhere a burst lasts a millisecond."""
 
 _DATAGRAM = Via.DATAGRAM
@@ -272,7 +271,7 @@ class Channel:
         if link.local is not None:
             return BURST_BYTES_MAX
         size, rtt_ns = out.bulk_flow.burst_bytes(), link.trip.rtt_ns
-        if link.trip.least_ns < NEAR_NS and out.last_sent_at >= lane.repairing_until:
+        if link.is_near and out.last_sent_at >= lane.repairing_until:
             size *= min(NEAR_BURST_MS, max(1, lifetime_ns // (64 * NS_PER_MS)))
         if size > 2 * LARGE_BYTES and not self._endpoint.is_impaired:
             return min(size, BURST_BYTES_MAX)

@@ -285,6 +285,7 @@ class Endpoint:
                 self._udp.rebind((stream.local_host, self.address[1]))
                 self._udp_host = stream.local_host
         self._place(peer, as_received(self._udp_host, listed) if direct else None)
+        self._links[peer].is_near = direct and stream.is_near
         self._dialled.discard(peer)
         if direct and stream.dialled is not None and not is_loopback(stream.host):
             self._dialled.add(peer)

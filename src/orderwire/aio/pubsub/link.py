@@ -240,6 +240,8 @@ class Link:
         self.window = WINDOW_BYTES_START
         self.has_udp = True
         """False while datagrams do not reach the peer and travel over the stream instead."""
+        self.is_near = False
+        """Whether the network's round trip is under a millisecond."""
         self.local: LocalLink | None = None
         """Replaces datagrams and the stream for a peer on this host."""
         self.flight_cost = 0

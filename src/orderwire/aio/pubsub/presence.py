@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.link import Link
-from orderwire.aio.pubsub.roundtrip import RTT_MAX_NS
 from orderwire.aio.pubsub.stream import Hello
 from orderwire.aio.pubsub.streaming import Reassembly
 from orderwire.kernel import Instant, ProcessId
@@ -67,7 +66,6 @@ class Presence:
         now = self._clock.now()
         link.stream_since = now
         link.trip.unanswered = 0  # a hello is a word: what was asked before it does not count
-        link.trip.least_ns = RTT_MAX_NS
         link.ping(now)
         timer = self._timers.pop(peer, None)
         if timer is not None:

@@ -40,7 +40,6 @@ class RoundTrip:
         "_since",
         "due_at",
         "fastest_ns",
-        "least_ns",
         "rtt_ns",
         "unanswered",
     )
@@ -50,8 +49,6 @@ class RoundTrip:
         """Smoothed."""
         self.fastest_ns = RTT_MIN_NS
         """Shortest of the last: what can still be in time is judged by it."""
-        self.least_ns = RTT_MAX_NS
-        """Shortest over the current connection, which a busy process does not inflate."""
         self.unanswered = 0
         """Pings sent since the peer was last heard; who hears it sets 0."""
         self.due_at = FIRST_PING_PAUSE_NS
@@ -82,7 +79,6 @@ class RoundTrip:
         self._samples.append(sample_ns)
         self._schedule()
         self.fastest_ns = min(self._samples)
-        self.least_ns = min(self.least_ns, sample_ns)
         if len(self._samples) <= FIRST_SAMPLES:
             self.rtt_ns = self.fastest_ns
         else:

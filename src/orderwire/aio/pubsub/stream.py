@@ -4,10 +4,11 @@ A frame is a four-byte little-endian length, one byte that says what it is, and 
 """
 
 import asyncio
+import socket
 import struct
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -29,6 +30,10 @@ BUFFERED_BYTES_MAX = 32 << 20
 
 _JOINED_BYTES_MAX = 128 << 10
 """Beyond this, a second write costs less than a copy."""
+
+_NEAR_US = 1_000
+_MIN_RTT = struct.Struct("148xI")
+"""`tcpi_min_rtt` in Linux's `struct tcp_info`."""
 
 _LENGTH = struct.Struct("<IB")
 _HELLO = struct.Struct("<3scHQQHQ")
@@ -171,6 +176,16 @@ class Stream(asyncio.BufferedProtocol):
     def identity(self) -> Identity | None:
         """What the other side's certificate grants; None without TLS."""
         return None if self._transport is None else self._transport.get_extra_info("identity")
+
+    @property
+    def is_near(self) -> bool:
+        """Whether the kernel has measured a short round trip. Pings include scheduling delays."""
+        tcp: Any = self._transport and self._transport.get_extra_info("socket")
+        try:
+            info = tcp.getsockopt(socket.IPPROTO_TCP, vars(socket)["TCP_INFO"], _MIN_RTT.size)
+            return bool(_MIN_RTT.unpack(info)[0] < _NEAR_US)
+        except (AttributeError, KeyError, OSError, struct.error):
+            return False
 
     @property
     def open(self) -> bool:
