@@ -1,4 +1,4 @@
-"""A cluster of broker processes continues without one full or hung disk, and names it."""
+"""A cluster of broker processes continues without one full or hung disk, or without ZooKeeper."""
 
 import os
 import shutil
@@ -6,12 +6,12 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from broker_harness.monitoring import Scrape, get, until
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -201,3 +201,37 @@ def test_slow_disks_cause_no_election(running, slow, delay):
         until(lambda: traffic.records[-1][0] > end)
         assert total(cluster, "replication_events_total", event="Elected") == before
     traffic.acknowledged(0.5)
+
+
+@pytest.mark.release
+def test_clients_continue_through_a_long_zookeeper_outage(running, record_property):
+    cluster, traffic = running
+    config = {"bootstrap.servers": cluster.bootstrap, "log_level": 0}
+
+    def consume(group):
+        consumer = Consumer(config | {"group.id": group, "auto.offset.reset": "earliest"})
+        consumer.subscribe([mode.value for mode in Mode])
+        places = set()
+        while len(places) < len(PLACES):
+            if (message := consumer.poll(1)) is not None:
+                assert message.error() is None
+                places.add((message.topic(), message.partition()))
+        consumer.commit(asynchronous=False)
+        consumer.close()
+
+    consume("before")
+    elections = total(cluster, "replication_events_total", event="Elected")
+    cluster.server.kill()
+    record_property("longest_acknowledgement_s", traffic.acknowledged(35))
+    assert total(cluster, "zookeeper_connected") == 0
+    with closing(Traffic(cluster.bootstrap)) as new_producers:
+        new_producers.acknowledged(0.5)
+    consume("during")
+    admin = AdminClient(config)
+    listed = admin.list_consumer_groups().result()
+    del admin
+    assert ({each.group_id for each in listed.valid}, listed.errors) == ({"before", "during"}, [])
+    cluster.server.start()
+    wait_until_healthy(cluster)
+    traffic.acknowledged(0.5)
+    assert total(cluster, "replication_events_total", event="Elected") == elections

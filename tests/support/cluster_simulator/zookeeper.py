@@ -55,6 +55,7 @@ class _Request:
     def __init__(self, command, watch=None):
         self.command, self.watch = command, watch
         self.value = self.exception = None
+        self.callback = lambda _: None
 
     def rawlink(self, callback):
         self.callback = callback

@@ -32,16 +32,24 @@ def _error(action: str, path: Path, error: OSError) -> StorageError:
 
 
 @contextmanager
-def _mapped(action: str, path: Path, space: DiskSpace | None) -> Iterator[None]:
-    """Register an operation while it runs, and turn its OSError into ours, with the file's name."""
+def _pending(action: str, space: DiskSpace | None) -> Iterator[None]:
+    """Register an operation while it runs."""
     operations = {} if space is None else space.operations
     operations[token := object()] = action
     try:
         yield
-    except OSError as error:
-        raise _error(action, path, error) from error
     finally:
         del operations[token]
+
+
+@contextmanager
+def _mapped(action: str, path: Path, space: DiskSpace | None) -> Iterator[None]:
+    """Register an operation while it runs, and turn its OSError into ours, with the file's name."""
+    try:
+        with _pending(action, space):
+            yield
+    except OSError as error:
+        raise _error(action, path, error) from error
 
 
 def _retrying(operation: Callable[[], T], space: DiskSpace | None = None, size: int = 0) -> T:
@@ -243,7 +251,8 @@ class DiskStorage:
             ):
                 file.write(data)
                 file.flush()
-                sync_data(file.fileno())
+                with _pending("sync", self._space):
+                    sync_data(file.fileno())
 
         with _mapped("write", path, self._space):
             _retrying(write, self._space, len(data))

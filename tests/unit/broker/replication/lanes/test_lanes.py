@@ -655,3 +655,17 @@ def test_flush_by_message_syncs_the_lane_before_anything_is_said() -> None:
         side.produce(1, batch(text), acks=1)
     assert [len(storage.syncs) for storage in side.storage] == [0, 2, 0]
     assert all(name.startswith("lane-") for name in side.storage[1].syncs)
+
+
+def test_a_member_that_reopens_learns_of_a_commit_that_was_sent_before_it_opened(
+    side: Side,
+) -> None:
+    side.produce(0, batch("a"))
+    side.settle()
+    side.crash(2, session=False)
+    replica = side.start(2)
+    assert replica.high_watermark == 0
+    side.links[0, 2].clear()
+    side._do(2, replica.connected(side.ids[0], side.now))  # a broker tells it the view first
+    side.settle()
+    assert replica.high_watermark == 1

@@ -1,0 +1,37 @@
+"""A session outlasts an outage, but not a server that has lost its data."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.kernel import NS_PER_MS
+
+
+@pytest.mark.release
+@pytest.mark.network
+def test_a_session_is_given_up_only_when_the_server_refuses_it(tmp_path):
+    settings = ClientSettings(give_up_ns=1, retry_max_ns=200 * NS_PER_MS, outlasts_outage=True)
+
+    async def work():
+        states = asyncio.Queue()
+        async with (
+            managed_zookeeper(tmp_path) as server,
+            ZookeeperClient(server.address, settings, on_session=states.put_nowait) as client,
+        ):
+            for number in range(50):
+                await client.create(f"/{number}")
+            await asyncio.to_thread(server.kill)
+            await asyncio.to_thread(server.start)
+            expected = [Session.CONNECTED, Session.SUSPENDED, Session.CONNECTED]
+            assert [await states.get() for _ in expected] == expected
+            await asyncio.to_thread(server.kill)
+            for folder in list(tmp_path.rglob("version-2")):
+                shutil.rmtree(folder)
+            await asyncio.to_thread(server.start)
+            expected = [Session.SUSPENDED, Session.LOST, Session.CONNECTED]
+            assert [await states.get() for _ in expected] == expected
+
+    asyncio.run(work())

@@ -1,0 +1,57 @@
+"""Leaders serve without ZooKeeper under their followers' lease, and never after a successor."""
+
+import pytest
+from cluster_simulator.outage import LongOutage, Outages
+from cluster_simulator.scenario import simulate
+
+from orderwire.broker.replication.settings import Mode
+
+every_mode = pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
+LEASES = "orderwire.broker.replica_manager.leases.Leases"
+
+
+def problems(mode, seed, seconds=15):
+    return simulate(mode, seed, ["transactions"], seconds, kind=Outages).problems
+
+
+@pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param(mode, marks=pytest.mark.extended if index == 0 else pytest.mark.release)
+        for index, mode in enumerate(Mode)
+    ],
+    ids=lambda mode: mode.value,
+)
+def test_every_kind_of_request_is_served_throughout_an_outage(mode):
+    seconds = LongOutage.START_S + LongOutage.LENGTH_S + 2
+    outcome = simulate(mode, 0, [], seconds, kind=LongOutage)
+    assert outcome.problems == []
+    assert not [line for line in outcome.timeline if "Deposed" in line]
+
+
+@every_mode
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(0, marks=pytest.mark.release),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100)),
+    ],
+)
+def test_no_stale_leader_serves_when_zookeeper_returns_for_some_brokers(mode, seed):
+    assert problems(mode, seed, seconds=8) == []
+
+
+def lead_without_confirmation(patch):
+    patch.setattr(f"{LEASES}.holds", lambda *_: True)
+
+
+def contend_despite_a_promise(patch):
+    patch.setattr(f"{LEASES}.postpones", lambda *_: False)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("mutate", [lead_without_confirmation, contend_despite_a_promise])
+def test_a_mutant_is_caught(monkeypatch, mutate):
+    mutate(monkeypatch)
+    found = (each for seed in range(8) for each in problems(Mode.ACTIVE_STANDBY, seed, 8))
+    assert any(each.startswith("stale leader") and "acks=1" in each for each in found)
