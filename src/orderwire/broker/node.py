@@ -218,7 +218,9 @@ class Broker(BrokerState):
                 if topic and (topic.topic_id, index) in self.opening.corrupt:
                     self._unopened.add((name, index))
                 elif topic and self.exists(name, index) and self.partition(name, index) is None:
-                    self.log_opened(topic, index, self.opening.open_now(topic, index, now), now)
+                    self.opening.add(topic, index)
+            if unopened:
+                self.opening.start(now)
 
     def follow_wall_clock(self, wall_ns: int, now: Instant) -> None:
         """Keep the timestamp limits relative to the system clock.

@@ -27,6 +27,7 @@ COMMANDS: Mapping[str, str] = {
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",
     "lab": "Reproduce the papers' experiments with Spark.",
     "lake": "Inspect, compact or vacuum the tables of a lake.",
+    "log": "Check and repair the logs of a stopped broker.",
     "metrics": "Compute latency, overhead and loss from a trace with Spark.",
     "participant": "Publish and subscribe in one process, with every option of a member.",
     "pub": "Publish messages to a topic.",
@@ -53,12 +54,12 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
         "doctor",
         "demo",
     ),
-    "Servers": ("broker", "cluster", "bootstrap", "channel", "zookeeper", "web"),
+    "Servers": ("broker", "cluster", "log", "bootstrap", "channel", "zookeeper", "web"),
     "Analytics": ("ingest", "lake", "audit", "metrics", "count"),
     "Testing": ("participant", "chaos", "sim", "vectors", "lab"),
 }
 EXTRA_OF: Mapping[str, str] = {
-    **dict.fromkeys(("broker", "topic", "up"), "broker"),
+    **dict.fromkeys(("broker", "log", "topic", "up"), "broker"),
     **dict.fromkeys((*GROUPS["Analytics"], "chaos", "demo", "lab", "zookeeper"), "spark"),
     "web": "web",
 }

@@ -143,6 +143,12 @@ def lock_directory(directory: Path) -> int:
     return lock
 
 
+class _PartitionStorage(DiskStorage):
+    def spare_bytes(self) -> int:
+        assert self._space is not None
+        return self._space.spare_bytes()
+
+
 class BrokerFiles:
     """The data directory, locked."""
 
@@ -172,7 +178,7 @@ class BrokerFiles:
 
     def storage_of(self, topic: Topic, index: int) -> DiskStorage:
         """Return one partition's directory; made when missing."""
-        return DiskStorage(self.path_of(topic, index), self.space)
+        return _PartitionStorage(self.path_of(topic, index), self.space)
 
     def open_log(self, topic: Topic, index: int, config: LogConfig, now: Instant) -> PartitionLog:
         """Open, repair or make one partition's log.  Raises StorageError."""

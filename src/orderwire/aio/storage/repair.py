@@ -140,8 +140,7 @@ class _Log:
         if reused:
             append_to_quarantined(storage, later, end)
             report.notes.append(
-                f"moved the newer records at the reused offsets {later} to {survey.end - 1}; they"
-                f" now begin at {end}"
+                f"the newer records among offsets {later} to {survey.end - 1} now begin at {end}"
             )
         restore_log(storage, LogConfig(), self._now_ms)
         report.notes.append(f"restored the quarantined offsets below {end}")

@@ -98,7 +98,8 @@ def open_or_repair(
         except LogDamaged as damage:  # such as the replica's own state files
             whole = str(damage)
     if whole is not None:
-        storage.replace_file(DAMAGED, whole.encode())
+        marker = whole if needs_whole_copy(whole) else COPY_WHOLE + whole
+        storage.replace_file(DAMAGED, marker.encode())
         replica, _ = open_or_set_aside(storage, open_replica, config.recovery_bytes)
     replica.log.quarantined = quarantined_end(storage)
     return replica, whole

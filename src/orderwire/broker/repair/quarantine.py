@@ -16,7 +16,8 @@ from orderwire.broker.replication.damage import ASIDE, is_log_file
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.lanes.cuts import CUTS, CutHistory
 from orderwire.broker.replication.lanes.messages import CutRecord
-from orderwire.broker.wire.batch import place
+from orderwire.broker.wire.batch import CONTROL, place
+from orderwire.broker.wire.marker import MARKER
 
 RESTORE = "restoring the quarantined log"
 """As content of the `damaged` file: the current log's files are being moved away."""
@@ -46,7 +47,7 @@ def quarantined_end(storage: Storage) -> tuple[int, int] | None:
 
 
 def append_to_quarantined(storage: Storage, start: int, end: int) -> None:
-    """Copy the log's batches from `start` on to the quarantined log, which ends at `end`."""
+    """Copy the log's records from `start` on to the quarantined log, which ends at `end`."""
     own = EpochHistory.read(storage.read_file(EPOCHS))
     kept = EpochHistory.read(storage.read_file(f"{ASIDE}{EPOCHS}{_KEPT}"))
     if own is None or kept is None:
@@ -56,7 +57,8 @@ def append_to_quarantined(storage: Storage, start: int, end: int) -> None:
     for base, name in bases_of(storage, "#" + LOG).items():
         for run in SegmentReader(storage.open(name), base, 1 << 62, own[0]).extents():
             for batch, header in batches(run.file, run.position, run.position + run.size):
-                if batch.start >= start:
+                is_seal = header.attributes & MARKER == CONTROL
+                if batch.start >= start and header.count and not is_seal:
                     data = bytearray(batch.file.read(batch.position, batch.size))
                     place(data, 0, header.batch_length, offset, header.leader_epoch)
                     file.append(data)

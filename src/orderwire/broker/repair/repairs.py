@@ -20,6 +20,8 @@ _FIRST_RETRY_NS = 50 * NS_PER_MS
 _RETRY_NS = NS_PER_S
 _LOST_RETRY_NS = 10 * NS_PER_S
 """Lost ranges are still requested: an operator may restore them or accept their loss elsewhere."""
+_USELESS_RETRY_NS = 600 * NS_PER_S
+"""After a reopening in which no fetched batch fitted."""
 _WRITES_WAIT_NS = 5 * NS_PER_S
 """The longest wait of producers for batches without which a retry cannot be recognised."""
 
@@ -57,6 +59,8 @@ class Repairs:
         self._watched: dict[Partition, _Watch] = {}
         self._corrupt: dict[Partition, None] = {}
         """Standalone logs that must be reopened."""
+        self._filling: dict[tuple[bytes, int], tuple[list[Hole], Instant]] = {}
+        """The holes of the replicas that are reopening with fetched batches, and since when."""
         self.reports: list[tuple[Topic, int, str]] = []
         """Messages about partitions, which the runtime removes and logs with the directory."""
 
@@ -75,6 +79,9 @@ class Repairs:
             log.holes.on_copied = partial(self._watch, partition)
             if log.damaged_ranges or has_later_quarantined_log(partition):
                 self._watch(partition)
+            before, since = self._filling.pop((partition.topic_id, partition.index), (None, 0))
+            if before == log.damaged_ranges:
+                self._watched[partition].due = Instant(since + _USELESS_RETRY_NS)
 
     def _watch(self, partition: Partition) -> None:
         watch = self._watched.setdefault(partition, _Watch())
@@ -160,6 +167,8 @@ class Repairs:
         if fetch.cuts != log.cuts:
             return
         if fetch.fetched:
+            if holes := log.damaged_ranges:
+                self._filling[partition.topic_id, partition.index] = holes, now
             sources = (f"offsets {a} to {b - 1} from broker {peer}" for a, b, peer in fetch.fetched)
             replicas.lost.repair(partition, f"fetched {', '.join(sources)}")
             return

@@ -9,6 +9,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import Protocol, runtime_checkable
 
 import msgspec
 from msgspec.structs import replace
@@ -39,7 +40,7 @@ from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.log.recovery import CLEAN, SUMMARY_VERSION, Checkpoint, CleanStop, rows_of
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.log.segment import INDEX, LOG, PRODUCERS, Segment, segment_name
-from orderwire.broker.log.storage import LogDamaged, Storage, StorageError
+from orderwire.broker.log.storage import LogDamaged, Storage, StorageError, StorageFull
 from orderwire.broker.log.syncing import CHECKPOINT, SYNCED, read_synced_end
 from orderwire.broker.repair.extents import Extent, SegmentReader, batches
 from orderwire.broker.wire.batch import BatchHeader
@@ -48,6 +49,14 @@ FETCHED = "fetched"
 """Batches that peers have sent for the log's holes."""
 _REWRITTEN = "segment.new"
 _NO_LIMIT = 1 << 62
+
+
+@runtime_checkable
+class Measured(Protocol):
+    """A directory that a repair must not fill up."""
+
+    def spare_bytes(self) -> int:
+        """Return the space for a temporary file."""
 
 
 def bases_of(storage: Storage, pattern: str) -> dict[int, str]:
@@ -225,6 +234,10 @@ class Survey:
     def apply(self, config: LogConfig, now_ms: int) -> None:
         """Rewrite the segments and everything that describes them. Raises StorageError."""
         storage, interval = self._storage, config.index_interval_bytes
+        for parts in self._parts.values():
+            size = sum(len(each) if isinstance(each, bytes) else each.size for each in parts)
+            if isinstance(storage, Measured) and size > storage.spare_bytes():
+                raise StorageFull(f"repairing a corrupt segment needs {size} bytes of free space")
         if self.start and unseal(storage.read_file(START), StartFile) is None:
             storage.replace_file(START, seal(StartFile(self.start)))
         self.epochs.cut(self.end)

@@ -18,6 +18,7 @@ from orderwire.broker.log import (
     PartitionLog,
     Refused,
     Storage,
+    StorageFull,
 )
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair.opening import open_log
@@ -274,3 +275,16 @@ def test_a_lost_abort_marker_does_not_let_the_next_commit_publish_its_records(
     path, positions, _ = list(places(tmp_path))[1]
     flip(path, positions[-1])
     assert open_log(DiskStorage(tmp_path), LogConfig(), NOW_MS).last_stable_offset(4) == 0
+
+
+def test_a_repair_that_would_fill_the_disk_waits_and_changes_no_segment(folder: Path) -> None:
+    class Small(DiskStorage):
+        def spare_bytes(self) -> int:
+            return 100
+
+    path = min(folder.glob("*.log"))
+    path.write_bytes(shortened := path.read_bytes()[:-1])
+    with pytest.raises(StorageFull, match="free space"):
+        repaired(Small(folder))
+    assert path.read_bytes() == shortened
+    check(repaired(DiskStorage(folder)), {6, 7})
