@@ -6,9 +6,9 @@ from contextlib import contextmanager
 import pytest
 from broker_harness.persistent_topics import WAIT_S, asynchronous, numbers, persistent
 
-from orderwire import Participant, Sample
+from orderwire import Participant, Sample, Topic, TransientLocal
 from orderwire._compiled import why_interpreted
-from orderwire.participant.persistent.meta import FIXED, TAG, decode_run, encode_causes
+from orderwire.participant.persistent.meta import FIXED, TAG, decode_meta, decode_run, encode_causes
 from orderwire.persistence.records import Cause
 
 COUNT = 4_000
@@ -36,7 +36,7 @@ async def test_writing_and_replaying_need_few_calls_per_sample(orderwire_broker,
     async with Participant("ana", brokers=orderwire_broker) as ana:
         writer = ana.writer(persistent(name))
         await writer.flush(WAIT_S)
-        with at_most(5, 22):
+        with at_most(2.5, 22):
             for payload in numbers(COUNT):
                 writer.write(payload, key=payload[-1:])
         await writer.flush(WAIT_S)
@@ -45,6 +45,21 @@ async def test_writing_and_replaying_need_few_calls_per_sample(orderwire_broker,
         with at_most(7, 10):
             for payload in numbers(1, COUNT):
                 assert (await anext(reader)).data == payload
+
+
+@pytest.mark.interop
+@asynchronous
+async def test_a_sample_without_readers_has_its_metadata_in_the_history(orderwire_broker, name):
+    async with Participant("ana", brokers=orderwire_broker) as ana:
+        writer = ana.writer(persistent(name))
+        writer.write(b"1", key=b"a")
+        writer.write(b"2", key=b"b", headers={"unit": b"bar"})
+        reader = ana.reader(Topic(name, writer.topic.order, durability=TransientLocal()))
+        first, second = await anext(reader), await anext(reader)
+        assert (second.data, second.key, second.headers) == (b"2", b"b", {"unit": b"bar"})
+        stream = decode_meta(first.meta)[0]
+        assert decode_meta(first.meta) == (stream, 1, 0, ())
+        assert decode_meta(second.meta) == (stream, 2, first.stamp, ())
 
 
 def live(stream, sequence, cause=0):

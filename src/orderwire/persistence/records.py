@@ -108,6 +108,13 @@ _cached_causes = lru_cache(256)(msgspec.json.Decoder(tuple[Cause, ...]).decode)
 _TWO = ord("2")
 
 
+def constant_parts(header: RecordHeader) -> tuple[str, str, str]:
+    """Return the JSON before a header's sequence number, its timestamp and its live number."""
+    names = encode_header((header.topic, header.kafka_topic, header.source)).decode()
+    trace = encode_header((header.run, header.process)).decode()
+    return f"[{header.version},{header.stream},", f",{names[1:-1]},", f",{trace[1:-1]},"
+
+
 def decode_header(value: bytes | None) -> RecordHeader | None:
     """Return the header, or `None` if it is malformed or has an unknown version."""
     if not value:

@@ -1,21 +1,43 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from orderwire.participant.persistent.stream cimport Stream
+from orderwire.participant.bursts.sending cimport Coalescer, OutletState
+from orderwire.participant.persistent.stream cimport Record, Stream
 from orderwire.participant.transient.history cimport History
+from orderwire.persistence.past cimport Past
+
+cdef Py_ssize_t _REPEATED
 
 @cython.final
 cdef class Sender:
-    cdef object _outlet, _backlog, _ranks, _send_live, _now, _past, _version
+    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns
+    cdef readonly Coalescer coalescer
+    cdef OutletState _outlet
     cdef Stream _stream
     cdef History _history
+    cdef Past _past
     cdef tuple _causes
     cdef bytes _encoded_causes
     cdef bint _agreed, _keeps
-    cdef int64_t _overhead
+    cdef int64_t _overhead, _version
+
+    @cython.locals(stream=Stream, coalescer=Coalescer, outlet=OutletState, record=Record, size=int64_t)
+    cpdef send_one(self, bytes data, bytes key, bytes headers, lifetime_ns)
 
     @cython.locals(stream=Stream, sizes=list, at=Py_ssize_t, count=Py_ssize_t, place=Py_ssize_t)
     cpdef send(self, envelopes, lifetime_ns)
 
-    @cython.locals(stream=Stream, causes=bytes, sizes=list, limit=int64_t, size=int64_t)
+    @cython.locals(stream=Stream, past=Past)
+    cdef _begin(self)
+
+    @cython.locals(stream=Stream, past=Past)
+    cdef _finish(self)
+
+    @cython.locals(stream=Stream, causes=bytes, sizes=list)
     cdef list _label(self, envelopes)
+
+    @cython.locals(origin_ns=int64_t, elapsed_ns=int64_t)
+    cdef int64_t _now(self) except? -1
+
+    @cython.locals(stream=Stream, limit=int64_t, size=int64_t)
+    cdef int64_t _size(self, data, key, headers, bytes causes) except -1

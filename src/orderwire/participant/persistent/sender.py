@@ -6,10 +6,10 @@ from typing import Any
 from msgspec.structs import force_setattr
 
 from orderwire.kernel import BufferFullError, LocalProtocolError, MessageTooLargeError
-from orderwire.participant.envelopes import Envelope
+from orderwire.participant.envelopes import Envelope, decode_headers, encode_headers
 from orderwire.participant.persistent.by_name import ByName
 from orderwire.participant.persistent.meta import FIXED, TAG, encode_causes
-from orderwire.participant.persistent.stream import Stream
+from orderwire.participant.persistent.stream import Record, Stream
 from orderwire.participant.qos import Unordered
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
@@ -21,6 +21,7 @@ from orderwire.persistence.records import HEADER, SCHEMA_HEADER, Cause, encode_h
 
 _FRAMING_BYTES = 256
 """Upper bound of Kafka's batch and record framing, and of the numbers in the header."""
+_REPEATED = REPEATED
 _pack = FIXED.pack
 
 
@@ -46,9 +47,10 @@ class Sender:
         )
         if by_name is not None:
             self._send_live, self._keeps = by_name.send, False
-        self._now = domain.clock.now
+        self._clock, self._monotonic_ns = domain.clock, domain.clock.monotonic_ns
         self._agreed = domain.tells_changes
         """With total order, a sample gets its causes and is queued when it is delivered."""
+        self.coalescer = None if self._agreed or by_name is not None else coalescer
         ordered = stream.durability.record_causes and not isinstance(domain.order, Unordered)
         self._past = domain.past if ordered and not self._agreed else None
         self._causes: tuple[Cause, ...] = ()
@@ -59,14 +61,43 @@ class Sender:
             _FRAMING_BYTES + len(encode_header(stream.header)) + len(stream.schema_header)
         )
 
+    def send_one(
+        self, data: bytes, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
+    ) -> Written | None:
+        """See `WriterBase._send_one`. Requires a coalescer."""
+        stream, coalescer, outlet = self._stream, self.coalescer, self._outlet
+        assert coalescer is not None
+        self._begin()
+        record = Record.__new__(Record)
+        record.data, record.key, record.envelope = data, key, None
+        record.headers = None if headers is None else decode_headers(headers)
+        size = self._size(data, key, record.headers, self._encoded_causes)
+        record.stream, record.sequence, record.previous = (
+            stream.id,
+            stream.written + 1,
+            stream.stamp,
+        )
+        record.causes, record.encoded_causes = self._causes, self._encoded_causes
+        meta = record.meta() if outlet.destinations else None
+        written = coalescer.write(outlet, data, key, headers, meta, lifetime_ns)
+        if written is None:
+            record.number, record.stamp = -1, self._now()
+        else:
+            record.number, record.stamp = written.number, written.stamp
+        record.place, record.rank = 0, next(self._ranks)
+        stream.stamp = record.stamp
+        stream.reserve(size)
+        self._history.append(record, record.sequence, key, size)
+        stream.append(record)
+        self._finish()
+        return written
+
     def send(
         self, envelopes: Sequence[Envelope], lifetime_ns: int | None
     ) -> list[tuple[Written, int]]:
         """See `Writer._send`."""
-        stream, past = self._stream, self._past
-        if past is not None and past.version != self._version:
-            self._causes = past.causes(stream.id)
-            self._encoded_causes = encode_causes(self._causes) if self._causes else b""
+        stream = self._stream
+        self._begin()
         sizes = self._label(envelopes)
         sent = self._send_live(self._outlet, envelopes, lifetime_ns)
         causes, at = self._causes, 0
@@ -82,14 +113,15 @@ class Sender:
                 if not self._agreed:
                     stream.add(kept, causes)
                 causes, at = (), at + 1
-        if past is not None:
-            past.add(stream.id, stream.written, stream.topic, stream.stamp)
-            self._version = past.version if len(self._causes) <= REPEATED else -1
+        self._finish()
         return sent
 
-    def _label(self, envelopes: Sequence[Envelope]) -> list[int]:
-        """Check that the log accepts these samples, number them, and return their sizes."""
-        stream, causes = self._stream, self._encoded_causes
+    def _begin(self) -> None:
+        """Check that the stream accepts samples, and find the causes of the next one."""
+        stream, past = self._stream, self._past
+        if past is not None and past.version != self._version:
+            self._causes = past.causes(stream.id)
+            self._encoded_causes = encode_causes(self._causes) if self._causes else b""
         if stream.failure:
             stream.check()
         if stream.buffer.full:
@@ -97,32 +129,55 @@ class Sender:
                 f"log buffer full for topic {stream.topic!r}: {self._backlog()}; await "
                 "writer.drain() and retry"
             )
-        limit = stream.record_bytes_max
-        if self._agreed or stream.router is not None:
-            limit = limit * 7 // 8  # causes come later
+
+    def _finish(self) -> None:
+        stream, past = self._stream, self._past
+        if past is not None:
+            past.add(stream.id, stream.written, stream.topic, stream.stamp)
+            self._version = past.version if len(self._causes) <= _REPEATED else -1
+
+    def _label(self, envelopes: Sequence[Envelope]) -> list[int]:
+        """Check that the log accepts these samples, number them, and return their sizes."""
+        stream, causes = self._stream, self._encoded_causes
         sizes: list[int] = []
         previous = stream.stamp
         for envelope in envelopes:
-            # JSON needs up to three times the bytes of MessagePack.
-            size = self._overhead + 3 * len(causes)
-            if (headers := envelope.headers) is None:
-                size += len(envelope.data) + len(envelope.key or b"")
-            elif HEADER in headers or SCHEMA_HEADER in headers or "\0" in "".join(headers):
+            sizes.append(self._size(envelope.data, envelope.key, envelope.headers, causes))
+            if len(sizes) == 2:
+                previous, causes = self._now(), b""
+            meta = _pack(TAG, stream.id, stream.written + len(sizes), previous) + causes
+            force_setattr(envelope, "meta", meta)
+        return sizes
+
+    def _now(self) -> Any:
+        origin_ns, elapsed_ns = self._clock.origin_ns, self._monotonic_ns()
+        return origin_ns + elapsed_ns
+
+    def _size(
+        self,
+        data: bytes,
+        key: bytes | None,
+        headers: dict[str, bytes] | None,
+        causes: bytes,
+    ) -> int:
+        """Return the most that a sample's record can take. Raises if the log would refuse it."""
+        stream = self._stream
+        size = self._overhead + 3 * len(causes)  # JSON needs up to three times MessagePack's bytes
+        size += len(data) + (0 if key is None else len(key))
+        if headers:
+            if HEADER in headers or SCHEMA_HEADER in headers or "\0" in "".join(headers):
                 raise LocalProtocolError(
                     f"invalid header names {list(headers)}: {HEADER!r} and {SCHEMA_HEADER!r} "
                     "are reserved on a persistent topic, and names cannot contain NUL"
                 )
-            else:
-                size += envelope.size + 2 * len(headers)
-            if size > limit:
-                raise MessageTooLargeError(
-                    f"record of {size} bytes with its headers is too large for Kafka topic "
-                    f"{stream.kafka_topic!r}, at most {limit} "
-                    "(max.message.bytes); split it, or raise that and Persistent(record_bytes_max=)"
-                )
-            if len(sizes) == 1:
-                previous, causes = self._now(), b""
-            sizes.append(size)
-            meta = _pack(TAG, stream.id, stream.written + len(sizes), previous) + causes
-            force_setattr(envelope, "meta", meta)
-        return sizes
+            size += len(encode_headers(headers)) + 2 * len(headers)
+        limit = stream.record_bytes_max
+        if self._agreed or stream.router is not None:
+            limit = limit * 7 // 8  # causes come later
+        if size > limit:
+            raise MessageTooLargeError(
+                f"record of {size} bytes with its headers is too large for Kafka topic "
+                f"{stream.kafka_topic!r}, at most {limit} "
+                "(max.message.bytes); split it, or raise that and Persistent(record_bytes_max=)"
+            )
+        return size

@@ -1,6 +1,21 @@
 cimport cython
 from libc.stdint cimport int64_t
 
+cdef int64_t _NS_PER_MS
+
+@cython.final
+@cython.no_gc
+cdef class Record:
+    cdef object data, key, headers, causes, rank, envelope, stream
+    cdef bytes encoded_causes
+    cdef int64_t sequence, number, stamp, place, previous
+
+    cdef meta(self)
+    cpdef kept(self)
+
+@cython.locals(record=Record)
+cdef Record _record_of(kept, causes)
+
 @cython.final
 cdef class Buffer:
     cdef public int64_t samples
@@ -13,23 +28,30 @@ cdef class Buffer:
 
 @cython.final
 cdef class Stream:
-    cdef public object id, topic, durability, kafka_topic, header, prepared, producer, stamp
+    cdef public object id, topic, durability, kafka_topic, header, prepared, producer
     cdef public object ending, failure, sizes, schema, schema_header, time_limit_ns, router
     cdef public object may_overtake
-    cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful, produced
+    cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful, produced, stamp
     cdef public bint compacted, failure_raised, has_inline_schema
     cdef public list errors
     cdef public dict offsets
     cdef readonly Buffer buffer
-    cdef list _samples, _causes, _routes
+    cdef list _records, _routes
     cdef dict _partitions_idle_at
     cdef set _with_schema
     cdef int64_t _released, _encoded, _routed_in_flight
     cdef double _idle_at, _schema_due
     cdef object _checksum, _traced, _schema_reference
 
-    cpdef reserve(self, size)
+    cpdef reserve(self, int64_t size)
     cpdef add(self, kept, causes)
+    cdef append(self, Record record)
 
-    @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, stamp=int64_t, limit_ns=int64_t, headers=list)
+    @cython.locals(record=Record, samples=list, causes=list)
+    cpdef unreleased(self, after, count)
+
+    cdef _route(self, Py_ssize_t at, Record record)
+
+    @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, limit_ns=int64_t, headers=list,
+                   record=Record, is_traced=bint, start=str, names=str, trace=str, causes_json=str)
     cpdef bint produce(self) except -1

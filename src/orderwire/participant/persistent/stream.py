@@ -13,7 +13,9 @@ from msgspec.structs import asdict
 
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
 from orderwire.participant.durability import Persistent
+from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.brokers import kafka
+from orderwire.participant.persistent.meta import FIXED, TAG
 from orderwire.participant.transient.history import Kept
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import (
@@ -25,6 +27,7 @@ from orderwire.persistence.records import (
     Cause,
     RecordHeader,
     SpreadHeader,
+    constant_parts,
     encode_header,
 )
 from orderwire.persistence.routing import Route, Router
@@ -49,6 +52,46 @@ _OVERTAKES = (
     "decide with Fifo() or Persistent(record_causes=False)"
 )
 _NO_LIMIT = 2**63 - 1
+_NS_PER_MS = NS_PER_MS
+_pack = FIXED.pack
+
+
+class Record:
+    """A written sample. Its `Kept` form and its metadata are built only on demand."""
+
+    data: bytes
+    key: bytes | None
+    headers: dict[str, bytes] | None
+    causes: tuple[Cause, ...]
+    sequence: int
+    number: int
+    stamp: int
+    place: int
+    rank: int
+    envelope: Envelope | None
+    """If there is none, the remaining attributes are the fields of the metadata."""
+    stream: int
+    previous: int
+    encoded_causes: bytes
+
+    def meta(self) -> bytes:
+        """Return the metadata of a record that has no envelope."""
+        return _pack(TAG, self.stream, self.sequence, self.previous) + self.encoded_causes
+
+    def kept(self) -> Kept:
+        """Return the sample as histories and the spool store it."""
+        envelope = self.envelope or Envelope(self.data, self.key, self.headers, self.meta())
+        stamp: Any = self.stamp
+        return Kept(self.sequence, envelope, self.number, stamp, self.place, self.rank)
+
+
+def _record_of(kept: Kept, causes: tuple[Cause, ...]) -> Record:
+    record = Record.__new__(Record)
+    record.envelope = envelope = kept.envelope
+    record.data, record.key, record.headers = envelope.data, envelope.key, envelope.headers
+    record.sequence, record.number, record.stamp = kept.sequence, kept.number, kept.stamp
+    record.place, record.rank, record.causes = kept.place, kept.rank, causes
+    return record
 
 
 class Buffer:
@@ -92,7 +135,7 @@ class Stream:
         self.durability = durability
         self.kafka_topic = durability.kafka_topic or kafka_name(topic)
         self.header = RecordHeader(1, self.id, 0, topic, self.kafka_topic, source, 0)
-        """Reused for every record."""
+        """The fields that all records share."""
         self.record_bytes_max = durability.record_bytes_max
         self.compacted = False
         self.may_overtake: Callable[[Cause], bool] = lambda cause: False
@@ -120,9 +163,8 @@ class Stream:
         self.schema_header = reference(schema, inline_schema or b"{}") if schema else b""
         self.time_limit_ns: Callable[[], int | None] = lambda: None
         """Caps record timestamps, which govern retention and seeks by time."""
-        self._samples: list[Kept] = []
+        self._records: list[Record] = []
         """Kept until they are acknowledged, so that another producer can take over."""
-        self._causes: list[tuple[Cause, ...]] = []
         self.router = Router(kafka().murmur2, self.id) if durability.partitions else None
         self._routes: list[Route] = []
         self._routed_in_flight = 0
@@ -162,18 +204,25 @@ class Stream:
 
     def add(self, kept: Kept, causes: tuple[Cause, ...]) -> None:
         """Queue the next reserved sample for the log."""
+        self.append(_record_of(kept, causes))
+
+    def append(self, record: Record) -> None:
+        """Like `add`."""
         self.ordered += 1
-        self._samples.append(kept)
-        self._causes.append(causes)
+        self._records.append(record)
 
     def unreleased(
         self, after: int, count: int
     ) -> tuple[list[Kept], list[tuple[Cause, ...]], list[int]]:
         """Return the queued samples that follow a sequence number, with causes and sizes."""
         start = after - self._released
-        end = min(start + count, len(self._samples))
+        end = min(start + count, len(self._records))
         sizes = list(islice(self.sizes, start, end))
-        return self._samples[start:end], self._causes[start:end], sizes
+        samples, causes = [], []
+        for record in self._records[start:end]:
+            samples.append(record.kept())
+            causes.append(record.causes)
+        return samples, causes, sizes
 
     def extend(
         self,
@@ -187,8 +236,8 @@ class Stream:
             self.buffer.active[self] = None
             self.buffer._on_active()
             self.written = self.ordered = self.written + len(samples)
-            self._samples += samples
-            self._causes += causes
+            for kept, its_causes in zip(samples, causes, strict=True):
+                self._records.append(_record_of(kept, its_causes))
             self._routes += routes
             self.sizes.extend(sizes)
             self.buffer.change(len(sizes), sum(sizes))
@@ -227,48 +276,59 @@ class Stream:
             return False
         produce, log = self.producer.client.produce, self.kafka_topic
         report: Any = self._report
-        header, limit_ns = self.header, self.time_limit_ns() or _NO_LIMIT
+        limit_ns, is_traced = self.time_limit_ns() or _NO_LIMIT, bool(self.header.run)
         partition, route, wide = PARTITION, None, None
+        start, names, trace = constant_parts(self.header)
+        previous_causes: tuple[Cause, ...] = ()
+        causes_json = "[]"
         for sequence in range(before + 1, last + 1):
-            kept = self._samples[sequence - self._released - 1]
-            envelope, stamp = kept.envelope, kept.stamp
-            if self.compacted and envelope.key is None:
+            record = self._records[sequence - self._released - 1]
+            causes = record.causes
+            if self.compacted and record.key is None:
                 self.end_after(sequence - 1, "a compacted topic requires key=")
                 break
-            causes = self._causes[sequence - self._released - 1]
             if self.compacted and any(map(self.may_overtake, causes)):
                 self.end_after(sequence - 1, _OVERTAKES)
                 break
             if self.router is not None:
-                route = self._route(sequence - self._released - 1, kept, causes)
+                route = self._route(sequence - self._released - 1, record)
                 if route.logged:  # by the previous producer
                     self.produced = sequence
                     continue
                 partition, causes = route.partition, route.causes
                 if self._partitions_idle_at.get(partition, 0.0) < 0:
                     break
-                report, header = partial(self._report_route, route), self.header
-                if route.spread is not None:
-                    header = wide = wide or self._spread_header(route)
-                    wide.spread = route.spread
-            header.sequence, header.stamp, header.number = kept.sequence, kept.stamp, kept.number
-            header.causes, header.place = causes, kept.place
-            headers = [(HEADER, encode_header(header))]
+                report = partial(self._report_route, route)
+            if route is not None and route.spread is not None:
+                wide = wide or self._spread_header(route)
+                wide.sequence, wide.stamp, wide.number = (
+                    record.sequence,
+                    record.stamp,
+                    record.number,
+                )
+                wide.causes, wide.place, wide.spread = causes, record.place, route.spread
+                header = encode_header(wide)
+            else:
+                if causes is not previous_causes:
+                    previous_causes, causes_json = causes, encode_header(causes).decode()
+                header = (
+                    f"{start}{record.sequence}{names}{record.stamp},{causes_json}{trace}"
+                    f"{record.number},{record.place}]"
+                ).encode()
+            headers = [(HEADER, header)]
             if schema := self._schema_reference:
                 if self.has_inline_schema and self._has_schema(sequence, now):
                     schema = self.schema_header
                 headers.append((SCHEMA_HEADER, schema))
-            if envelope.headers:
-                headers += envelope.headers.items()
+            if record.headers:
+                headers += record.headers.items()
             if sequence > self._encoded:
                 self._encoded = sequence
-                if header.run:
-                    self._checksum += record_checksum(envelope.key, envelope.data, headers)
-            timestamp = min(stamp, limit_ns) // NS_PER_MS
+                if is_traced:
+                    self._checksum += record_checksum(record.key, record.data, headers)
+            timestamp = min(record.stamp, limit_ns) // _NS_PER_MS
             try:  # keyword arguments would double the cost
-                produce(
-                    log, envelope.data, envelope.key, partition, report, None, timestamp, headers
-                )
+                produce(log, record.data, record.key, partition, report, None, timestamp, headers)
             except BufferError:
                 break
             self.produced = sequence
@@ -281,11 +341,12 @@ class Stream:
     def _spread_header(self, route: Route) -> SpreadHeader:
         return SpreadHeader(**asdict(self.header) | {"version": 2, "spread": route.spread})
 
-    def _route(self, at: int, kept: Kept, causes: tuple[Cause, ...]) -> Route:
+    def _route(self, at: int, record: Record) -> Route:
         if at == len(self._routes):
             assert self.router is not None
-            key, size = kept.envelope.key, len(kept.envelope.data) + _RECORD_BYTES
-            self._routes.append(self.router.route(key, size, kept.stamp, causes, self.acknowledged))
+            size, stamp = len(record.data) + _RECORD_BYTES, Instant(record.stamp)
+            route = self.router.route(record.key, size, stamp, record.causes, self.acknowledged)
+            self._routes.append(route)
         return self._routes[at]
 
     def _report_route(self, route: Route, error: Any, message: Any) -> None:
@@ -325,7 +386,7 @@ class Stream:
             return
         self._released += count
         self._idle_at = time.monotonic() + IDLE_S
-        del self._samples[:count], self._causes[:count], self._routes[:count]
+        del self._records[:count], self._routes[:count]
         self._with_schema = {each for each in self._with_schema if each > self._released}
         self.buffer.change(-count, -sum(starmap(self.sizes.popleft, repeat((), count))))
         if not self.sizes:

@@ -77,6 +77,8 @@ class PersistentWriter(Writer):
             domain, self._outlet, stream, self._keeper, lambda: appender.backlog, by_name
         )
         self._send = sender.send  # type: ignore[method-assign]
+        if sender.coalescer is not None:
+            self._send_one = sender.send_one
 
     @property
     def matched(self) -> int:

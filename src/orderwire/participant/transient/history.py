@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from operator import itemgetter
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -21,10 +22,10 @@ HISTORY_BYTES_MAX = 128 << 20
 """Limit of one writer's history. Beyond it, the oldest samples are evicted."""
 PERSISTENT_BYTES_MAX = 16 << 20
 """The limit for a `Persistent` writer, whose keys may all differ."""
-SAMPLE_OVERHEAD_BYTES = 512
+SAMPLE_OVERHEAD_BYTES = _OVERHEAD_BYTES = 512
 """Charged per sample, so that the limit also bounds the memory of many small ones."""
 
-RUN_BYTES_MAX = 512 << 10
+RUN_BYTES_MAX = _RUN_BYTES_MAX = 512 << 10
 """Written samples that a history may hold in addition, before it indexes them."""
 _LIST_DEPTH_MAX = 64
 """Up to this depth a key uses a list, which is much smaller than a deque."""
@@ -55,6 +56,13 @@ class Kept(msgspec.Struct, gc=False, array_like=True):
     """Position among the writes to all of the participant's histories."""
     agreed: tuple[int, int] | None = None
     """With total order, once it is delivered: the view, and its position in that view."""
+
+
+class Deferred(Protocol):
+    """A sample in another form."""
+
+    def kept(self) -> Kept:
+        """Convert it."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -93,8 +101,9 @@ class History:
         self.depth, self.first = depth, first
         self._samples: OrderedDict[int, Kept] = OrderedDict()
         self._by_key: dict[bytes | None, list[int] | deque[int]] = {}
-        self._run: list[Kept] = []
+        self._run: list[Kept | Deferred] = []
         """The latest samples. Most are replaced before the history is needed."""
+        self._run_keys: list[bytes | None] = []
         self._bytes = self._run_bytes = 0
         self.end = 0
         """The sequence number after the newest sample; 0 before the first."""
@@ -107,10 +116,15 @@ class History:
 
     def add(self, kept: Kept, size: int) -> None:
         """Append a sample of about `size` bytes."""
-        self._run.append(kept)
-        self.end = kept.sequence + 1
-        self._run_bytes += size + SAMPLE_OVERHEAD_BYTES
-        if self._run_bytes > RUN_BYTES_MAX:
+        self.append(kept, kept.sequence, kept.envelope.key, size)
+
+    def append(self, sample: Kept | Deferred, sequence: int, key: bytes | None, size: int) -> None:
+        """Like `add`, for a sample that is converted only if the history retains it."""
+        self._run.append(sample)
+        self._run_keys.append(key)
+        self.end = sequence + 1
+        self._run_bytes += size + _OVERHEAD_BYTES
+        if self._run_bytes > _RUN_BYTES_MAX:
             self._store_run()
         if (notify := self.on_next_add) is not None:
             self.on_next_add = None
@@ -120,13 +134,13 @@ class History:
         """Index the samples of the run that its later ones have not replaced."""
         counts: dict[bytes | None, int] = {}
         survivors = []
-        for kept in reversed(self._run):
-            if (count := counts.get(key := kept.envelope.key, 0)) < self.depth:
+        for at in range(len(self._run) - 1, -1, -1):
+            if (count := counts.get(key := self._run_keys[at], 0)) < self.depth:
                 counts[key] = count + 1
-                survivors.append(kept)
-        self._run, self._run_bytes = [], 0
-        for kept in reversed(survivors):
-            self._add(kept)
+                survivors.append(self._run[at])
+        self._run, self._run_keys, self._run_bytes = [], [], 0
+        for sample in reversed(survivors):
+            self._add(sample if isinstance(sample, Kept) else sample.kept())
 
     def _add(self, kept: Kept) -> None:
         """Append a sample. The newest one is always kept."""
@@ -196,4 +210,5 @@ class History:
         self._samples.clear()
         self._by_key.clear()
         self._run.clear()
+        self._run_keys.clear()
         self._bytes = 0

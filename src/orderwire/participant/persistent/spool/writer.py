@@ -37,6 +37,7 @@ class SpoolWriter(PersistentWriter):
         """The write after `drain` is accepted, even if the space has been taken meanwhile."""
         self._send_admitted = self._send
         self._send = self._admit  # type: ignore[method-assign]
+        self._send_one = None
 
     def _admit(
         self, envelopes: Sequence[Envelope], lifetime_ns: int | None
