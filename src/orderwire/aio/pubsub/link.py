@@ -667,7 +667,8 @@ class Link:
                 lane.outbound.to_stream(packet)
             elif self.local is not None:
                 self.local.transmit(packet.data, packet.body)
-            elif len(packet.body) > LARGE_BYTES:  # it was sent over a local link that has ended
+            elif packet.segments == 1 and packet.data[1] & frames.LONG:
+                # From a local link that has ended. Without a length, it would not survive padding.
                 self.flight_cost -= lane.outbound.divert(packet)
             else:
                 lane.repairing_until = now + LOSSY_NS

@@ -1,0 +1,107 @@
+"""A thread that waits for a sample reads the sockets itself, and leaves nothing unread."""
+
+import os
+import sys
+import threading
+import time
+
+import pytest
+from loopback import free_members
+
+from orderwire import EndpointSettings, Fifo, Topic, sync
+from orderwire.participant.domain import Domain
+
+pytestmark = [
+    pytest.mark.network,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs epoll"),
+]
+
+WAIT_S = 30
+WANTED, OTHER = Topic("wanted", Fifo()), Topic("other", Fifo())
+
+
+@pytest.fixture(params=[False, True], ids=["network", "local"])
+def pair(request, monkeypatch):
+    monkeypatch.delenv("ORDERWIRE_LOCAL_LINK", raising=False)
+    # A heartbeat would make the loop read what a guest has left.
+    monkeypatch.setattr("orderwire.aio.pubsub.local_link.HEARTBEAT_PAUSE_NS", 10**12)
+    options = {"members": free_members("ana", "ben"), "restarted": False}
+    options["settings"] = EndpointSettings(local=request.param)
+    with sync.Participant("ana", **options) as ana, sync.Participant("ben", **options) as ben:
+        until(lambda: bool(ana._inner._endpoint.link(1).local) == request.param)
+        yield ana, ben
+
+
+def until(condition):
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+
+
+def is_polling(participant):
+    return participant._owner.loop.guest_input.sleeper is not None
+
+
+def writer_of(participant, topic):
+    writer = participant.writer(topic)
+    writer.wait_matched(1, WAIT_S)
+    return writer
+
+
+def test_a_callback_thread_receives_its_own_samples(pair, monkeypatch):
+    ana, ben = pair
+    receivers, taken, delivered = [], [], Domain._delivered
+
+    def record(self, burst):
+        receivers.append(threading.current_thread().name)
+        delivered(self, burst)
+
+    monkeypatch.setattr(Domain, "_delivered", record)
+    ben.reader(WANTED, callback=taken.append)
+    writer = writer_of(ana, WANTED)
+    while "orderwire-reader" not in receivers:  # the loop reads while the thread is not waiting
+        assert len(taken) < 1_000
+        writer.write(b"x")
+        until(lambda: len(taken) == ana.counters.written and is_polling(ben))
+
+
+def test_input_that_a_guest_leaves_is_read_by_the_loop(pair):
+    ana, ben = pair
+    wanted, other = ben.reader(WANTED), ben.reader(OTHER)
+    first, second = writer_of(ana, WANTED), writer_of(ana, OTHER)
+    guest = threading.Thread(target=wanted.take, args=(WAIT_S,))
+    guest.start()
+    until(lambda: is_polling(ben))
+    first.write(b"ends the wait")
+    second.write_many([bytes(1_000)] * 2_000 + [bytes(200_000)] * 3)
+    guest.join()
+    until(lambda: other.pending == 2_003)
+
+
+def test_a_loop_callback_stays_on_the_loop_while_a_guest_reads(pair):
+    ana, ben = pair
+    threads, wanted = [], ben.reader(WANTED)
+    ben.reader(OTHER, callback=lambda _: threads.append(threading.get_ident()), in_thread=False)
+    first, second = writer_of(ana, WANTED), writer_of(ana, OTHER)
+    guest = threading.Thread(target=wanted.take, args=(WAIT_S,))
+    guest.start()
+    until(lambda: is_polling(ben))
+    second.write(b"x")
+    until(lambda: threads)
+    first.write(b"x")
+    guest.join()
+    assert threads == [ben._background._thread.ident]
+
+
+def test_closing_wakes_all_waiting_threads_and_frees_the_descriptors():
+    before = len(os.listdir("/proc/self/fd"))
+    with sync.Participant("ana", members=free_members("ana")) as ana:
+        guests = [threading.Thread(target=list, args=(ana.reader(WANTED),)) for _ in range(3)]
+        for guest in guests:
+            guest.start()
+        until(lambda: is_polling(ana))
+    for guest in guests:
+        guest.join(WAIT_S)
+        assert not guest.is_alive()
+    assert len(os.listdir("/proc/self/fd")) <= before

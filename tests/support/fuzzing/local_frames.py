@@ -1,0 +1,116 @@
+"""The frames of a local link, through a Unix socket with a slot, into a Δ-causal host."""
+
+import asyncio
+import os
+import socket
+import struct
+from types import SimpleNamespace
+
+from fuzzing.datagrams import NOW, WAY, Ignoring, Offline
+from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.net.turn import Turn
+from orderwire.aio.pubsub import frames, local_link, shared_memory
+from orderwire.aio.pubsub.channel import Channel
+from orderwire.aio.pubsub.host import Host
+from orderwire.aio.pubsub.link import Link
+from orderwire.aio.pubsub.local_link import DATA, RELEASE, RETIRE, SHARED, SLOT
+from orderwire.aio.pubsub.local_links import LocalLinks
+from orderwire.aio.pubsub.local_socket import HEADER
+from orderwire.kernel import RemoteProtocolError
+from orderwire.ordering import bursts
+from orderwire.ordering.catalog import algorithm
+from orderwire.ordering.pdu import Delivered, Multicast
+from orderwire.ordering.settings import OrderingSettings
+
+SETTINGS = OrderingSettings(members=2, lifetime_ns=10**9)
+JANG = algorithm("bounded-jang")
+CLOCK = GroupClock(monotonic_ns=lambda: NOW, origin_ns=0)
+
+
+def _burst():
+    builder = bursts.BurstBuilder(1)
+    builder.start(0, 0, 0)
+    builder.add(b"\2", bytes(70_000), b"key", None, None, 0, False)
+    return b"".join(builder.finish())
+
+
+PAYLOAD = _burst()
+
+
+class Loop:
+    """Takes the place of the event loop. Nothing that is scheduled runs."""
+
+    def __getattr__(self, name):
+        return lambda *_, **__: Ignoring()
+
+    def call_exception_handler(self, context):
+        raise context["exception"]
+
+
+def frame(kind, content):
+    return HEADER.pack(len(content) + 1, kind) + content
+
+
+def datagram(number, payload):
+    (send, *_) = JANG.create(1, SETTINGS).submit(Multicast(payload, 1), NOW)
+    return frames.data_head(WAY, number, NOW, 1, local_link.SINGLE) + send.pdu.control + payload
+
+
+def seeds():
+    slot = struct.pack("<Q", 7)
+    shared = frame(SHARED, slot + struct.pack("<II", 0, len(PAYLOAD)) + datagram(0, b""))
+    yield frame(DATA, datagram(0, b"\2\0\0\1x"))
+    yield frame(DATA, datagram(3, b"\2\0\0\1x")) + frame(DATA, frames.data_datagram(WAY, 9, 0, []))
+    yield frame(SLOT, slot) + shared + frame(RETIRE, slot)
+    yield frame(RELEASE, struct.pack("<Q?", 0, True)) + frame(RELEASE, struct.pack("<Q?", 1, False))
+
+
+def parse(data):
+    asyncio._set_running_loop(Loop())
+    try:
+        _parse(data)
+    finally:
+        asyncio._set_running_loop(None)
+
+
+def _parse(data):
+    link = Link(0, 1, WAY.target, Ignoring(), monotonic_ns=lambda: NOW)
+    link.greet(WAY.session)
+    endpoint, problems = Offline(link), []
+    endpoint.clock, endpoint.multicasts = CLOCK, False
+    endpoint.callback_failed = lambda error: Loop().call_exception_handler({"exception": error})
+    channel = endpoint._channels[0] = Channel(endpoint, 0, SETTINGS.lifetime_ns)
+    channel.join(link, 1_400)
+
+    def tell(indication):
+        try:
+            if isinstance(indication, Delivered):
+                bursts.messages_of(indication.payload, indication.stamp)
+        except RemoteProtocolError as error:
+            problems.append(error)
+
+    host = Host(JANG.create(0, SETTINGS), JANG.codec(0, SETTINGS), channel, CLOCK, tell)
+    links = LocalLinks(
+        SimpleNamespace(name_of=lambda _: problems.append("closed") if not link.local else ""),
+        {1: link},
+        endpoint._channels,
+        Turn(),
+        CLOCK.now,
+        dispatch=endpoint._dispatch_streamed,
+        drained=lambda: None,
+        watch=endpoint.watch,
+    )
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        links._attach(1, ours)
+        for _ in range(2):  # for releases to refer to
+            link.local.transmit(b"", links.pool.place(b"", PAYLOAD, [link.local]))
+        slot = shared_memory._new_slot(len(PAYLOAD))
+        slot.write(PAYLOAD)
+        rights = [slot.descriptor] if data[4:5] == bytes([SLOT]) else []
+        socket.send_fds(theirs, [data], rights)
+        os.close(slot.descriptor)
+        links.part(link)
+        links.close()
+    if problems or link.malformed or host.malformed:
+        raise RemoteProtocolError("malformed frame")
