@@ -175,28 +175,8 @@ def test_the_rate_recovers_when_the_bottleneck_goes():
     simulate(scenario, {"ana": Link(), "ben": link})
 
 
-LOSES, DELAYS = AssertionError, pytest.fail.Exception
-THROTTLED = {
-    **{(0.1, seed): LOSES for seed in (1, 4, 7, 13)},
-    (0.1, 3): DELAYS,
-    (0, 13): LOSES,
-}
-"""How each known case fails, by loss rate and seed. Any additional datagram changes this table."""
-
-
-def jitter_case(loss, seed):
-    throttled = pytest.mark.xfail(
-        (loss, seed) in THROTTLED,
-        reason="congestion control (Flow.lost) takes jitter and random loss for congestion",
-        raises=THROTTLED.get((loss, seed)),
-        strict=True,
-    )
-    return pytest.param(loss, seed, marks=throttled, id=f"loss={loss}-seed={seed}")
-
-
 @pytest.mark.parametrize(
-    ("loss", "seed"),
-    [*(jitter_case(0.1, seed) for seed in range(1, 17)), jitter_case(0, 12), jitter_case(0, 13)],
+    ("loss", "seed"), [*((0.1, seed) for seed in range(1, 17)), (0, 12), (0, 13)]
 )
 def test_random_loss_and_jitter_do_not_throttle(loss, seed):
     async def scenario(ana, ben):
@@ -210,8 +190,7 @@ def test_random_loss_and_jitter_do_not_throttle(loss, seed):
     samples, unsent = simulate(scenario, links)
     assert (len(samples), unsent) == (1_500, 0)
     assert sorted(numbers(samples)) == list(range(1_500))
-    if (delay_ms := statistics.median(sample.delay_ms for sample in samples)) >= 40:
-        pytest.fail(f"all messages arrived, but with a median delay of {delay_ms:.0f} ms")
+    assert statistics.median(sample.delay_ms for sample in samples) < 40
 
 
 def test_a_lone_lost_message_is_repaired_in_one_round_trip():

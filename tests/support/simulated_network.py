@@ -108,7 +108,9 @@ class _Poll:
 
 class _Tcp(asyncio.Transport):
     def __init__(self, loop, protocol, host, to):
-        socket = SimpleNamespace(setsockopt=lambda *_: None, fileno=lambda: -1)
+        socket = SimpleNamespace(
+            setsockopt=lambda *_: None, getsockopt=lambda *_: b"", fileno=lambda: -1
+        )
         super().__init__({"peername": (to, PORT), "socket": socket})
         self.loop, self.protocol, self.closed = loop, protocol, False
         self.near, self.far = loop.links[host], loop.links[to]
