@@ -1,4 +1,4 @@
-"""`orderwire chaos` exercises compaction, transactions and reassignment, and audits them."""
+"""`orderwire chaos` exercises and audits compaction, transactions, reassignment and bad disks."""
 
 import json
 
@@ -23,6 +23,28 @@ def test_every_invariant_is_examined_and_valid(tmp_path):
     assert exercised["compaction"]["values_removed"]
     assert exercised["transactions"]["committed"]
     assert exercised["reassignment"]["moved"]
+
+
+@pytest.mark.network
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param("active-active", marks=pytest.mark.extended),
+        pytest.param("active-standby", marks=pytest.mark.release),
+        pytest.param("active-active-lanes", marks=pytest.mark.release),
+    ],
+)
+def test_bad_disks_cost_only_the_records_without_an_intact_copy(tmp_path, mode):
+    faults = ("corrupt-same", "shorten-apart", "no-space")
+    options = [f"--mode={mode}", "--rounds=3", "--seed=9", "--engine=local", "--pause-ms=200"]
+    options += ["--no-compaction", "--no-transactions", "--json", f"--data={tmp_path}"]
+    done = CliRunner().invoke(main, ["chaos", *options, *(f"--fault={each}" for each in faults)])
+    assert done.exit_code == 0, done.output
+    report = json.loads(done.stdout)
+    assert report["faults"] == dict.fromkeys(faults, 1)
+    disks = report["exercised"]["disks"]
+    assert 0 < disks["records_lost"] <= disks["records_destroyed"]
 
 
 def test_transactions_are_refused_in_a_mode_without_them():

@@ -65,7 +65,8 @@ class Clients:
     ) -> tuple[list[list[Record]], set[str]]:
         """Read each partition from its start to this offset; return the records and the errors.
 
-        When nothing arrives, `skip(partition, position)` returns the offset at which to continue.
+        When nothing arrives or the broker answers CORRUPT_MESSAGE, `skip(partition, position)`
+        returns the offset at which to continue.
         """
         settings = {
             "group.id": self._topic,
@@ -80,17 +81,22 @@ class Clients:
         positions = [0] * len(lasts)
         end = time.monotonic() + seconds
         with closing(Consumer(self._config | settings)) as consumer:
-            while any(map(le, positions, lasts)) and time.monotonic() < end:
+
+            def seek() -> None:
                 consumer.assign([TopicPartition(self._topic, *at) for at in enumerate(positions)])
-                while any(map(le, positions, lasts)) and time.monotonic() < end:
-                    message: Any = consumer.poll(_IDLE_S)
-                    if message is None:
-                        stuck, positions = positions, list(starmap(skip, enumerate(positions)))
-                        if positions != stuck:
-                            break
-                    elif message.error() is not None:
-                        errors.add(message.error().str())
-                    else:
-                        read[message.partition()].append((message.offset(), message.value()))
-                        positions[message.partition()] = message.offset() + 1
+
+            seek()
+            while any(map(le, positions, lasts)) and time.monotonic() < end:
+                message: Any = consumer.poll(_IDLE_S)
+                error = None if message is None else message.error()
+                if message is not None and error is None:
+                    read[message.partition()].append((message.offset(), message.value()))
+                    positions[message.partition()] = message.offset() + 1
+                elif error is not None and error.code() != KafkaError.INVALID_MSG:
+                    errors.add(error.str())
+                elif (skipped := list(starmap(skip, enumerate(positions)))) != positions:
+                    positions = skipped
+                    seek()
+                elif error is not None:  # The broker claims a loss that its status lacks.
+                    errors.add(error.str())
         return read, errors
