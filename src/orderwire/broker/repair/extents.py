@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from orderwire.broker.log.checking import PIECE_BYTES, checked
-from orderwire.broker.log.empty import is_placeholder
+from orderwire.broker.log.empty import SPAN_MAX, is_placeholder
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.storage import LogFile
 from orderwire.broker.wire.batch import HEADER_BYTES, MAGIC, BatchHeader, crc_matches, read_header
@@ -52,8 +52,11 @@ def batches(file: LogFile, position: int, end: int) -> Iterator[tuple[Extent, Ba
 class SegmentReader:
     """Reads one segment file, and resumes at the next intact batch after each corrupt one."""
 
-    def __init__(self, file: LogFile, base: int, limit: int, epochs: EpochHistory) -> None:
-        """Offsets lie from `base` up to `limit`."""
+    def __init__(
+        self, file: LogFile, base: int, limit: int, epochs: EpochHistory, log_end: int = -1
+    ) -> None:
+        """Offsets lie from `base` up to `limit`. `log_end` is the log's last recorded end."""
+        self._log_end = log_end
         self._file = file
         self._base = base
         self._limit = limit
@@ -114,8 +117,9 @@ class SegmentReader:
         """Return the position and offset of the next intact batch after a corrupt one."""
         file = self._file
         corrupt = _header(file, position)
+        expected = -1 if corrupt is None else offset + corrupt.last_offset_delta + 1
         if corrupt is not None and corrupt.size_bytes >= HEADER_BYTES:
-            at, expected = position + corrupt.size_bytes, offset + corrupt.last_offset_delta + 1
+            at = position + corrupt.size_bytes
             header = _header(file, at)
             if at == file.size:
                 return at, offset
@@ -125,11 +129,19 @@ class SegmentReader:
             for match in _HEADER.finditer(file.read(piece, PIECE_BYTES + HEADER_BYTES)):
                 at = piece + match.start()
                 header = _header(file, at)
-                if header is None or header.base_offset <= offset or header.batch_length <= 0:
+                if header is None or header.batch_length <= 0:
+                    continue
+                if not offset < header.base_offset <= max(offset + SPAN_MAX, self._log_end):
                     continue
                 # No checksum covers the base offset, and a record may contain a batch.
                 after = _header(file, at + header.size_bytes)
-                continued = after is None or after.base_offset == header.last_offset + 1
-                if continued and self._fits(at, epochs_known):
+                end = header.last_offset + 1
+                if after is None:
+                    confirmed = (
+                        end in (self._limit, self._log_end) or header.base_offset == expected
+                    )
+                else:
+                    confirmed = after.base_offset == end
+                if confirmed and self._fits(at, epochs_known):
                     return at, header.base_offset
         return file.size, offset

@@ -107,6 +107,8 @@ class Survey:
             EpochHistory(),
             False,
         )
+        if self._checkpoint is not None and self._checkpoint.epoch > self.epochs.latest:
+            self._epochs_known = False
         if not self._epochs_known or summary is None or summary.version < SUMMARY_VERSION:
             suspects = None
         self._files = bases_of(storage, "#" + LOG)
@@ -115,7 +117,11 @@ class Survey:
         self._old = Holes(storage)
         self._plans: list[_Plan] = []
         self._bases: list[int] = []
+        recorded = EpochHistory(self.epochs.entries)
         self._read(suspects, durable_end)
+        if self._epochs_known and self.epochs.latest > recorded.latest:  # EPOCHS was shortened
+            self.epochs, self._epochs_known, self._plans, self._bases = recorded, False, [], []
+            self._read(None, durable_end)
         self.end = self._plans[-1].end
         self._parts: dict[int, list[Extent | bytes]] = {}
         self.holes: list[Hole] = []
@@ -150,7 +156,7 @@ class Survey:
                 and not clipped(self._old.all, base, limit)
             ):
                 continue
-            reader = None if file is None else SegmentReader(file, base, limit, self.epochs)
+            reader = file and SegmentReader(file, base, limit, self.epochs, durable_end)
             extents = list(reader.extents(epochs_known=self._epochs_known)) if reader else []
             reached = extents[-1].end if extents else base
             if limit == _NO_LIMIT:

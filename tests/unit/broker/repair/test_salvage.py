@@ -160,6 +160,15 @@ def test_no_other_file_costs_a_record(tmp_path: Path) -> None:
             check(repaired(storage), set())
 
 
+def test_an_epoch_history_without_its_last_rows_costs_no_record(folder: Path) -> None:
+    for rows in range(1, 4):
+        storage = in_memory(folder)
+        storage.files["epochs"].truncate(16 * rows)
+        log = repaired(storage)
+        assert log.epochs.entries == [(0, 0), (1, 10), (2, 20)]
+        check(log, set())
+
+
 def test_several_faults_at_once(folder: Path) -> None:
     everything = list(places(folder))
     for seed in range(40):
@@ -169,6 +178,15 @@ def test_several_faults_at_once(folder: Path) -> None:
             lost |= offsets
         storage.remove(chance.choice(sorted(folder.glob("*.index"))).name)
         check(repaired(storage), lost)
+
+
+def test_a_flipped_offset_after_a_corrupt_batch_does_not_move_records(folder: Path) -> None:
+    (path, before, lost), (_, last, also) = list(places(folder))[-2:]
+    for at in last[:8]:
+        storage = in_memory(folder)
+        storage.files[path.name].content[before[9]] ^= 1
+        storage.files[path.name].content[at] ^= 1
+        check(repaired(storage), lost | also)
 
 
 def test_a_batch_inside_a_record_is_not_taken_for_the_next_batch() -> None:
