@@ -19,7 +19,6 @@ cdef class Coalescer:
     cdef readonly int64_t copies
     cdef BurstBuilder _builder
     cdef int64_t _fan_out, _span_ns, _origin_ns, _written_at, _closes_at, _lone_at, _flush_at
-    cdef int64_t _pause_ns
     cdef bint _local, _scheduled, _answering, _lone, _active
 
     @cython.locals(now=int64_t)
@@ -43,7 +42,6 @@ cdef class Coalescer:
     @cython.locals(_=Py_ssize_t)
     cdef _count(self, Py_ssize_t samples)
 
-    @cython.locals(now=int64_t, pause_ns=int64_t)
     cdef _end_message(self, lifetime_ns, bint full)
     cdef _submit(self, lifetime_ns, bint at_once)
     cdef _seal(self, bint at_once)

@@ -16,9 +16,8 @@ from orderwire.participant.samples import Counters, Written
 
 SPAN_NS_MAX = 1 * NS_PER_MS
 """Longest time from the first write of a burst to its last; at most 1/16 of a lifetime."""
-LONE_AFTER_NS = 500 * NS_PER_US
-"""A write after a pause is sent at once. The pause must last twice as long as the last such send,
-within this time and a tenth of it."""
+LONE_AFTER_NS = 50 * NS_PER_US
+"""A write after such a pause per destination is sent at once. That is about twice a send's cost."""
 _LARGE_BYTES = LARGE_BYTES
 """A larger sample is a burst of its own, and is submitted before its write returns."""
 
@@ -111,7 +110,6 @@ class Coalescer:
         self._origin_ns = self._written_at = self._closes_at = 0
         self._lone_at = self._flush_at = 0
         """On the monotonic clock, unlike the times above."""
-        self._pause_ns = LONE_AFTER_NS
         self._scheduled = self._answering = self._lone = self._active = False
 
     def append(
@@ -266,12 +264,8 @@ class Coalescer:
         full = full or not builder.fits(0, 0)
         if builder.count == 1 and (self._lone or full or self._upcoming is None):
             sent = self._submit(lifetime_ns, self._lone or full)
-            now = self._now()
-            if self._lone:
-                self._lone = False
-                pause_ns = max(2 * (now - self._written_at), LONE_AFTER_NS // 10)
-                self._pause_ns = min(pause_ns, LONE_AFTER_NS)
-            self._lone_at = now - self._origin_ns + self._pause_ns
+            self._lone = False
+            self._lone_at = self._monotonic_ns() + LONE_AFTER_NS * self._fan_out
             return Written(sent.number, sent.stamp, self._fan_out)
         if not self._scheduled:
             self._scheduled = True
@@ -332,7 +326,7 @@ class Coalescer:
         if self._shared is not None:
             self._shared.held.discard(self.flush)
         self._seal(True)
-        self._lone_at = self._monotonic_ns() + self._pause_ns
+        self._lone_at = self._monotonic_ns() + LONE_AFTER_NS * self._fan_out
 
     def held_bytes(self) -> int:
         """Return about what the open burst will add to a send buffer."""
