@@ -213,6 +213,12 @@ class Connections:
         stream = self._streams.get(to)
         return stream is not None and stream.send(FrameKind.DATA, data, body)
 
+    def compete(self, to: ProcessId, competes: bool) -> None:
+        """Let the stream to a peer compete with other traffic for the path, or stop that."""
+        stream = self._streams.get(to)
+        if stream is not None and stream.controller is not None:
+            stream.controller.compete(competes)
+
     def send_control(self, to: ProcessId, data: bytes) -> None:
         """Send a control message, or let it wait for the first connection."""
         if to not in self._addresses:

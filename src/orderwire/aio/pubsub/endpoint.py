@@ -756,6 +756,8 @@ class Endpoint:
         elif kind == Kind.ECHO:
             link.trip.unanswered = 0
             lane.outbound.stream.acknowledge(first, now)
+            flows = (each.outbound.stream.flow for each in link.lanes.values())
+            self.connections.compete(peer, any(flow.competes(now) for flow in flows))
             link.pump(lane, now)
             lane.receiver.has_room()
             self.watch(link, now)

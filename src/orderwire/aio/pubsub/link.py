@@ -388,6 +388,8 @@ class Link:
     def _pump_stream(self, lane: Lane, now: Instant) -> None:
         out = lane.outbound
         before = out.stream.sent
+        if not before and self.trip.is_measured:
+            out.stream.flow.track_base(self.trip.fastest_ns, now)
         done = out.stream.pump(lane.way, self._write, now)
         if out.stream.sent != before:
             out.last_sent_at, out.heartbeats = now, 0
@@ -684,7 +686,8 @@ class Link:
             self._wire.datagrams(self.peer, batch)
             if now - self._cut_at > self.trip.rtt_ns:
                 self._cut_at = now
-                self.window = self._threshold = max(WINDOW_BYTES_MIN, self.window * 7 // 10)
+                least = min(self.window, WINDOW_BYTES_MIN + flow.path_bytes())
+                self.window = self._threshold = max(least, self.window * 7 // 10)
 
     def _lost_segments(self, lane: Lane, packet: Packet, asked: int, now: Instant) -> list[bytes]:
         """Return the requested segments, or none if the stream takes the packet over."""

@@ -59,6 +59,11 @@ class RoundTrip:
         self._since = 0
         self._samples: deque[int] = deque(maxlen=RTT_SAMPLES)
 
+    @property
+    def is_measured(self) -> bool:
+        """Whether `fastest_ns` comes from a ping."""
+        return bool(self._samples)
+
     def _schedule(self) -> None:
         is_known = len(self._samples) >= FIRST_SAMPLES
         self.due_at = self._pinged_at + (self._pause_ns if is_known else FIRST_PING_PAUSE_NS)

@@ -17,6 +17,7 @@ from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.framing import FrameBuffer
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.keepalive import watch_silence
+from orderwire.aio.net.tcp_congestion import TcpController
 from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.aio.pubsub.version import MAGIC, NEGOTIATING_VERSION, Offer
 from orderwire.aio.security.tls_layer import require_plaintext
@@ -161,6 +162,7 @@ class Stream(asyncio.BufferedProtocol):
         self.local_host = ""
         self.tunnelled = False
         """Whether it passes through a rendezvous server, whose address `host` then is."""
+        self.controller: TcpController | None = None
         self.bytes_sent = 0
         self.bytes_received = 0
 
@@ -248,6 +250,7 @@ class Stream(asyncio.BufferedProtocol):
         if self._silence_s is not None:
             close_on_fork(transport.get_extra_info("socket"))
             watch_silence(transport.get_extra_info("socket"), self._silence_s)
+            self.controller = TcpController(transport.get_extra_info("socket"))
         self.host = (self.address or ("",))[0]
         self.local_host = unmapped((transport.get_extra_info("sockname") or ("",))[0])
         self._owner.stream_opened(self)
