@@ -30,8 +30,8 @@ def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
             assert process.returncode == status, output
             return output
 
-        def serve(*indexes):
-            common = "up", f"--hosts={','.join(reversed(HOSTS))}", "--no-web", "--json"
+        def serve(indexes, *options):
+            common = "up", f"--hosts={','.join(reversed(HOSTS))}", "--no-web", "--json", *options
             servers = [
                 start(*common, f"--listen={HOSTS[n]}", f"--data={n}", f"--http=127.0.0.1:800{n}")
                 for n in indexes
@@ -45,7 +45,7 @@ def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
                 server.terminate()
             assert [server.wait(120) for server in servers] == [0] * len(servers)
 
-        servers = serve(0, 1, 2)
+        servers = serve([0, 1, 2])
         run("pub", "log", "1", "--durability=persistent", ADDRESS)
         deadline = time.monotonic() + 60
         while subprocess.call([*machine.prefix, sys.executable, "-c", READY.format(1)]):
@@ -58,8 +58,9 @@ def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
         assert "old" in reader.communicate(timeout=60)[0]
         stop(servers)
 
-        servers = serve(1, 2)
+        servers = serve([1, 2], "--replicas=5")
         run("pub", "log", "2", "--durability=persistent", ADDRESS)
         assert run("topic", "read", "log", ADDRESS).count("12") == 1
         run("cluster", "status", "--data=1", "--check", status=1)
+        assert len(json.loads(run("cluster", "status", "--data=1", "--json"))["brokers"]) == 3
         stop(servers)

@@ -21,6 +21,7 @@ TARGETS = (
     "envelopes",
     "ordering",
     "hosts",
+    "local_frames",
     "peer_requests",
 )
 
