@@ -210,6 +210,7 @@ def test_torn_tail_is_cut_and_commits_never_point_behind_the_end(tmp_path: Path)
         broker.kill()
     logs = (tmp_path / "data" / "topics").glob("*/0/*.log")
     (segment,) = (path for path in logs if b"ahead" not in path.read_bytes())
+    segment.with_name("synced").unlink()  # or the last batch would count as durable
     with segment.open("r+b") as file:
         file.truncate(segment.stat().st_size - 10)
     with BrokerProcess.start(tmp_path / "data", listen=address):

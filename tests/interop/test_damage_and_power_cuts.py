@@ -74,9 +74,6 @@ def test_4_a_flipped_bit_is_found_not_served_and_mended(
 ) -> None:
     """nats-server #7549: one replica's bits differ, in every field of a batch, and in its body.
 
-    After a proper end that is damage; in what a killed broker had just written it may as well be a
-    torn tail.
-
     https://github.com/nats-io/nats-server/issues/7549
     """
     count = len(FIELDS)
@@ -107,9 +104,8 @@ def test_4_a_flipped_bit_is_found_not_served_and_mended(
                 lambda partition=partition: in_sync(cluster.bootstrap, "t", partition) == [0, 1, 2],
                 f"partition {partition} is not whole",
             )
-        if not killed:
-            log = cluster.brokers[1].log.read_text()
-            assert log.count("quarantined the corrupt log") == count
+        log = cluster.brokers[1].log
+        until(lambda: log.read_text().count("repaired without loss") == count, "not all repaired")
 
         def ends() -> set[int]:
             told = asyncio.run(ask_status(cluster.brokers[1].internal, None))["partitions"]
