@@ -104,7 +104,7 @@ def _parse(data):
     with ours, theirs:
         links._attach(1, ours)
         for _ in range(2):  # for releases to refer to
-            link.local.transmit(b"", links.pool.place(b"", PAYLOAD, [link.local]))
+            link.local._send_shared(b"", links.pool.place(b"", PAYLOAD, [link.local]))
         slot = shared_memory._new_slot(len(PAYLOAD))
         slot.write(PAYLOAD)
         rights = [slot.descriptor] if data[4:5] == bytes([SLOT]) else []

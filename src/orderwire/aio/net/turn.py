@@ -1,6 +1,7 @@
 """Shares each event-loop iteration between an endpoint's sockets and the application."""
 
 import asyncio
+import operator
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -72,6 +73,13 @@ class Turn:
             self._collects = False
             while callbacks:
                 self._loop.call_soon(callbacks.popleft())
+
+    def after_reader(self, work: Callable[[], None]) -> None:
+        """Do work now or, if this thread is about to use what it has read, when it next waits.
+
+        It may never wait again, so a later input must ask for the same work.
+        """
+        getattr(self._loop, "call_before_waiting", operator.call)(work)
 
     def throttle(self, stream: Pausable) -> None:
         """Let readers catch up after a read that exceeded the budget. This slows the writer."""

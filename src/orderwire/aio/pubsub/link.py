@@ -311,6 +311,8 @@ class Link:
                 break  # the receiver would have to hold it, and may run out of space or time
             if local is not None:
                 if blocked := not local.has_room(out):
+                    if not out.heartbeats and out.untold:
+                        self.heartbeat(lane, now)
                     break
                 self.flight_cost += local.send(out, out.pop(), now)
                 lane.notice_credit = NOTICE_BYTES_MAX
@@ -668,7 +670,7 @@ class Link:
                     continue
                 lane.outbound.to_stream(packet)
             elif self.local is not None:
-                self.local.transmit(packet.data, packet.body)
+                self.local.resend(packet)
             elif packet.segments == 1 and packet.data[1] & frames.LONG:
                 # From a local link that has ended. Without a length, it would not survive padding.
                 self.flight_cost -= lane.outbound.divert(packet)
@@ -807,6 +809,13 @@ class Link:
         flags, lane.delayed = lane.flags | (frames.DELAYED if lane.delayed else 0), False
         report = Report(inbound.settled, inbound.expected, window, missing, inbound.received, flags)
         return frames.report_datagram(lane.way, report)
+
+    def acknowledge(self, now: Instant) -> None:
+        """Report on each lane that has received something since its last report."""
+        for lane in self.lanes.values():
+            if lane.inbound.unreported_datagrams:
+                lane.report_now = True
+                self.after_batch(lane, now)
 
     def farewell(self) -> None:
         """Tell the peer what has come before leaving, so that it does not wait to hear that."""

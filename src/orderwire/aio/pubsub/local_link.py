@@ -55,6 +55,7 @@ class LocalLink:
         turn: The endpoint's receive budget.
         received: Takes a datagram. If its `obj` is `Gathered`, that has the payload.
         drained: Follows each read.
+        acknowledge: Reports what has been received.
         unblocked: Called when the socket takes packets again.
         closed: Called once, with the peer's fault if there was one.
     """
@@ -67,6 +68,7 @@ class LocalLink:
         *,
         received: Callable[[memoryview], None],
         drained: Callable[[], None],
+        acknowledge: Callable[[], None],
         unblocked: Callable[[], None],
         closed: Callable[[RemoteProtocolError | None], None],
     ) -> None:
@@ -74,6 +76,7 @@ class LocalLink:
         """Our slots that the member has not released."""
         self.unblocked = unblocked
         self._received, self._drained, self._closed = received, drained, closed
+        self._acknowledge, self._turn = acknowledge, turn
         self._pool, self._mappings = pool, Mappings()
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -91,11 +94,13 @@ class LocalLink:
         cost = packet.cost = packet.size + OVERHEAD_BYTES * (packet.last - packet.first + 1)
         out.in_flight(packet, now)
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
-        out.unpolled_cost += cost
-        poll = packet.large or out.unpolled_cost > _POLL_COST  # a packet keeps its slot
-        if poll:
-            out.unpolled_cost = 0
-        self.transmit(frames.polling(packet.data) if poll else packet.data, packet.body)
+        if not self._send_shared(packet.data, packet.body):  # that is acknowledged unasked
+            out.unpolled_cost += cost
+            if poll := packet.large or out.unpolled_cost > _POLL_COST:
+                out.unpolled_cost = 0
+            self.socket.send(
+                DATA, frames.polling(packet.data) if poll else packet.data, packet.body
+            )
         return cost
 
     def send_next(self, out: Outbound, way: Way, pdu: bytes, samples: int, now: Instant) -> int:
@@ -143,16 +148,14 @@ class LocalLink:
         out.unpolled_cost += cost
         return cost
 
-    def transmit(self, head: bytes, body: bytes | memoryview) -> None:
-        """Send a datagram, and its body by reference if that is in a slot for this member."""
-        slot = body.obj if type(body) is memoryview else None
-        if isinstance(slot, Slot) and self._lend(slot):
-            self.socket.send(SHARED, _SHARED.pack(slot.number, slot.offset, len(body)) + head)
-        else:
-            self.socket.send(DATA, head, body)
+    def resend(self, packet: Packet) -> None:
+        """Send a packet that the network or an earlier local link has lost."""
+        self.socket.send(DATA, packet.data, packet.body)
 
-    def _lend(self, slot: Slot) -> bool:
-        if self not in slot.addressees or self in slot.borrowers:
+    def _send_shared(self, head: bytes, body: bytes | memoryview) -> bool:
+        """Send a body by reference, if it is in a slot that this member may map."""
+        slot = body.obj if type(body) is memoryview else None
+        if not isinstance(slot, Slot) or self not in slot.addressees:
             return False
         if self not in slot.audience:
             if not self.socket.send_descriptor(SLOT, _NUMBER.pack(slot.number), slot.descriptor):
@@ -160,6 +163,7 @@ class LocalLink:
             slot.audience.add(self)
         slot.borrowers.add(self)
         self.borrowed[slot.number] = slot
+        self.socket.send(SHARED, _SHARED.pack(slot.number, slot.offset, len(body)) + head)
         return True
 
     def send_signals(self, datagrams: list[bytes]) -> None:
@@ -210,11 +214,13 @@ class LocalLink:
 
     def end_read(self) -> None:
         """End the batch, and return the slots whose payloads have been copied or dropped."""
-        if self._mappings.borrowed:
-            self._release()
         self._drained()
+        if self._mappings.borrowed:
+            self._turn.after_reader(self._release)
 
     def _release(self) -> None:
+        if self._mappings.borrowed:
+            self._acknowledge()  # until then, the writer keeps the payloads for retransmission
         for released in self._mappings.release():
             self.socket.send(RELEASE, _RELEASE.pack(*released))
         if self._mappings.borrowed and self._timer is None:

@@ -73,6 +73,7 @@ class LocalLinks:
             self._turn,
             received=partial(self._receive, link),
             drained=self._drained,
+            acknowledge=lambda: link.acknowledge(self._now()),
             unblocked=partial(self._pump, link),
             closed=partial(self._detach, link),
         )

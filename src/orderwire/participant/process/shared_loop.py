@@ -85,6 +85,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
         self._inside: set[int] = set()
         """The loop's thread, and guests from before they take the lock until after its release."""
         self._must_wake = False
+        self._postponed: set[Callable[[], None]] = set()
         super().__init__(self._waiting)
         self.set_debug(False)  # debug mode rejects calls from other threads
 
@@ -209,6 +210,19 @@ class SharedLoop(asyncio.SelectorEventLoop):
         """Send the open bursts, because a thread is about to wait."""
         if self.held:
             self.visit_or_post(lambda: [send() for send in tuple(self.held)])
+
+    def call_before_waiting(self, work: Callable[[], None]) -> None:
+        """Call a function now, or for a guest when a thread is next about to wait."""
+        if not self.has_guest:
+            work()
+            return
+        self._postponed.add(work)
+        self.held.add(self._run_postponed)
+
+    def _run_postponed(self) -> None:
+        self.held.discard(self._run_postponed)
+        while self._postponed:
+            self._postponed.pop()()
 
     def pause_with(self, pause: Callable[[], None]) -> None:
         """Call a blocking function without the lock, before the loop next reads its sockets."""
