@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -189,6 +190,28 @@ def test_writes_continue_without_a_bad_disk(running, tmp_path, calls, record_pro
     wait_until_healthy(cluster)
     traffic.acknowledged(0.5)
     assert check(cluster)[0] == 0
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("calls", ["pwrite64", None], ids=["hung-writes", "full"])
+def test_the_only_producer_leaves_the_lane_of_a_bad_follower(running, tmp_path, calls):
+    cluster, traffic = running
+    traffic.close()
+    topic, config = Mode.ACTIVE_ACTIVE_LANES.value, {"bootstrap.servers": cluster.bootstrap}
+    config |= {"request.timeout.ms": 300_000, "socket.timeout.ms": 300_000, "log_level": 0}
+    producers = (Producer(config | {"client.id": f"lane{number}"}) for number in count())
+    producer = next(
+        each
+        for each in producers
+        if each.list_topics(topic).topics[topic].partitions[1].leader == BAD
+    )
+    results = []
+    with delayed([cluster.brokers[BAD]], calls) if calls else filled(tmp_path / f"broker-{BAD}"):
+        producer.produce(
+            topic, bytes(100_000), partition=1, on_delivery=lambda e, _: results.append(e)
+        )
+        producer.flush(60)
+    assert results == [None]
 
 
 @pytest.mark.release

@@ -26,7 +26,7 @@ def unhealthy(reports: list[dict[str, Any]], topics: tuple[str, ...]) -> dict[st
         registered = {one["id"] for one in report["brokers"]}
         live = registered & {reporter, *report["connected"]}
         live -= {id_ for id_ in by_broker if id_ not in held}  # its replica is not open
-        in_sync = {id_ for id_ in state["isr"] if not held.get(id_, {}).get("is_blank")} & live
+        in_sync = {id_ for id_ in state["isr"] if _is_complete(held.get(id_, {}))} & live
         if state["original"] not in live:
             offline.add(key)
         elif len(in_sync) < len(state["replicas"]) - len(state.get("adding", ())):
@@ -35,6 +35,11 @@ def unhealthy(reports: list[dict[str, Any]], topics: tuple[str, ...]) -> dict[st
         kind: [f"{topic}-{index}" for topic, index in sorted(keys)]
         for kind, keys in (("under_replicated", short), ("offline", offline))
     }
+
+
+def _is_complete(replica: dict[str, Any]) -> bool:
+    corrupt = any(hole["state"] != "skipped" for hole in replica.get("damaged", ()))
+    return not (corrupt or replica.get("is_blank"))
 
 
 def bad_disks(reports: list[dict[str, Any]]) -> dict[str, str]:

@@ -136,6 +136,8 @@ class BrokerMetrics:
         space, scrub = self._broker.space, self._broker.scrub
         full = space is not None and space.full is not None
         yield gauge("disk_full", "Whether new records are refused.", full)
+        corrupt = sum(not one.log.is_readable for one in self._broker.all_partitions())
+        yield gauge("corrupt_partitions", "Logs with offsets that consumers cannot pass.", corrupt)
         yield counter("scrub_bytes", "Bytes checked for corruption.", scrub.bytes_read)
         yield counter("scrub_corruptions", "Corrupt logs found.", scrub.damaged)
 

@@ -309,6 +309,20 @@ class Replicas:
             partition.open_at.discard(other)
             self.have(partition, lambda it: it.disconnected(other, now), now)
             self.have(partition, lambda it: it.ended(other, now), now)
+            self._check_lanes(partition, now)
+
+    def _check_lanes(self, partition: Partition, now: Instant) -> None:
+        """Clients write to every in-sync replica of a lanes partition, so even an idle leader must
+        remove one that is offline or hung."""
+        replica = partition.replica
+        if not isinstance(replica, ActiveActiveLanes) or (leader := replica.original) is None:
+            return
+        if any(
+            self._is_closed_at(each, partition) or self.disks.states.get(each) == DiskState.HUNG
+            for each in replica.isr
+            if each != self.me
+        ):
+            self.have(partition, lambda _: leader.check_members(now), now)
 
     def _is_closed_at(self, other: BrokerId, partition: Partition) -> bool:
         return (partition.topic_id, partition.index) in self._closed_at.get(other, ())
@@ -330,7 +344,7 @@ class Replicas:
         """
         disks, space = self.disks, self._broker.space
         full = disks.stays_full(now, full=space is not None and space.full is not None)
-        if not (full or disks.hung or DiskState.HUNG in disks.states.values()):
+        if not (full or disks.hung or self._closed_at or DiskState.HUNG in disks.states.values()):
             return
         exhausted = full and not disks.hung and space is not None and space.exhausted
         for partition in self._all():
@@ -344,9 +358,10 @@ class Replicas:
             if disks.hung or refuses:
                 if self._may_suspend(topic, partition.index, view):
                     self._suspend(partition, f"the disk is {'hung' if disks.hung else 'full'}", now)
+            elif leader == self.me:
+                self._check_lanes(partition, now)
             elif (
                 leader is not None
-                and leader != self.me
                 and disks.states.get(leader) == DiskState.HUNG
                 and self.me in view.isr
                 and not replica.is_blank

@@ -197,6 +197,11 @@ class LaneOriginal:
         known = self.committed_round and member in self._replica.isr
         return [Tell(member, self._commit())] if known else []
 
+    def check_members(self, now: Instant) -> Effects:
+        """Run a round even if it is empty, so that members that cannot store it leave the ISR."""
+        is_idle = self._complete and self.recovered and self._replica.office.leaving is None
+        return self._order(now) if is_idle else []
+
     def start_moved(self) -> Effects:
         """Our log begins later; before the first commit of this epoch the commit will tell."""
         return self._tell_all(self._commit()) if self.committed_round else []

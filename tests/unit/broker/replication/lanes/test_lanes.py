@@ -669,3 +669,14 @@ def test_a_member_that_reopens_learns_of_a_commit_that_was_sent_before_it_opened
     side._do(2, replica.connected(side.ids[0], side.now))  # a broker tells it the view first
     side.settle()
     assert replica.high_watermark == 1
+
+
+def test_an_idle_leader_can_find_a_member_whose_disk_hangs(side: Side) -> None:
+    side.unsynced.add(2)
+    side._do(0, side.replicas[0].original.check_members(side.now))
+    side.settle(3 * NS_PER_S)
+    assert side.replicas[0].isr == (0, 1)
+    side.unsynced.clear()
+    side.settle(3 * NS_PER_S)
+    side.produce(2, batch("a"))
+    assert whole(side) == ["a"]
