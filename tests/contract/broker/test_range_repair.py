@@ -107,6 +107,12 @@ class Brokers:
                 return offset
             await asyncio.sleep(0.01)
 
+    async def elect(self, node: int) -> None:
+        unclean = ElectLeadersRequest(1, [TopicPartitions("t", [0])], 1_000)
+        while original_of([self.servers[node]]) is None:
+            await ask(self.servers[node], ApiKey.ELECT_LEADERS, 2, unclean)
+            await asyncio.sleep(0.05)
+
     async def serves(self, node: int, lost: range = range(0)) -> None:
         """Wait until a broker serves every other record, and reports these as lost."""
         wanted = [(lost.start, lost.stop, "lost")] if lost else []
@@ -231,11 +237,27 @@ def test_an_unclean_election_counts_a_quarantined_log(tmp_path: Path, mode: Mode
             (folder / "damaged").write_text("found by a read")
             open_or_set_aside(DiskStorage(folder), lambda: None, 0)  # type: ignore[arg-type, return-value]
             await brokers.start(0)
-            election = ElectLeadersRequest(1, [TopicPartitions("t", [0])], 1_000)
-            while original_of([brokers.servers[0]]) is None:
-                await ask(brokers.servers[0], ApiKey.ELECT_LEADERS, 2, election)
-                await asyncio.sleep(0.05)
+            await brokers.elect(0)
             await brokers.serves(0, lost=range(4, 5))
             assert await brokers.write(b"next") == END
+
+    run(work)
+
+
+@pytest.mark.parametrize("name", ["lane-cuts", pytest.param("replica", marks=pytest.mark.release)])
+def test_a_corrupt_state_file_of_the_last_replica_costs_no_record(
+    tmp_path: Path, name: str
+) -> None:
+    async def work() -> None:
+        async with filled(tmp_path, Mode.ACTIVE_ACTIVE_LANES, 1) as brokers:
+            await brokers.stop(0, killed=True)
+            path = brokers.folder(0) / name
+            flip(path, path.stat().st_size // 2)
+            for lane in path.parent.glob("lane-0*"):  # trimmed, so it cannot be ordered again
+                lane.unlink()
+            await brokers.start(0)
+            await brokers.elect(0)
+            assert await brokers.write(b"next") == END
+            await brokers.serves(0)
 
     run(work)

@@ -4,11 +4,14 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from orderwire.broker.log import LogConfig, LogDamaged, PartitionLog, Storage
+from orderwire.broker.log.cutting import last_cut
 from orderwire.broker.log.model import DAMAGED
 from orderwire.broker.log.storage import LogOutdated
+from orderwire.broker.log.syncing import read_synced_end
 from orderwire.broker.repair.quarantine import RESTORE, match_cuts, quarantined_end, restore
 from orderwire.broker.repair.salvage import Survey, salvage
 from orderwire.broker.replication.damage import open_or_set_aside
+from orderwire.broker.replication.lanes.cuts import CUTS, read_cuts
 from orderwire.broker.replication.replica import Replica
 
 T = TypeVar("T")
@@ -68,6 +71,16 @@ def restore_log(storage: Storage, config: LogConfig, now_ms: int) -> None:
     salvage(storage, config, now_ms, None)
 
 
+def _check_cuts(storage: Storage) -> None:
+    """With replication lanes, opening would truncate the log to its last readable cut."""
+    data = storage.read_file(CUTS) or b""
+    records, good = read_cuts(data)
+    if records and good < len(data):
+        cut = last_cut(storage)
+        if records[-1].end_offset < read_synced_end(storage, 0 if cut is None else cut.number):
+            raise LogDamaged(f"{CUTS} is corrupt at byte {good}")
+
+
 def open_or_repair(
     storage: Storage,
     open_replica: Callable[[], Replica],
@@ -81,6 +94,7 @@ def open_or_repair(
     """
 
     def attempt() -> Replica:
+        _check_cuts(storage)
         replica = open_replica()
         replica.log.check(config.recovery_bytes)
         return replica

@@ -42,7 +42,7 @@ class CutHistory:
             storage.replace_file(CUTS, b"".join(map(_framed, self.records)))
             self._file = storage.open(CUTS)
         else:
-            self.records, good = _read(data)
+            self.records, good = read_cuts(data)
             self._file = storage.open(CUTS)
             if good < len(data):
                 self._file.truncate(good)
@@ -130,7 +130,7 @@ def _framed(record: CutRecord) -> bytes:
     return pack_frame(_encoder.encode(record))
 
 
-def _read(data: bytes) -> tuple[list[CutRecord], int]:
+def read_cuts(data: bytes) -> tuple[list[CutRecord], int]:
     """Every whole record, and where the first that is not begins."""
     frames = list(read_frames(data))
     return [_decoder.decode(payload) for payload, _ in frames], frames[-1][1] if frames else 0
