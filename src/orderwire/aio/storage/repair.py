@@ -21,6 +21,7 @@ from orderwire.broker.repair.quarantine import (
     REPLACED,
     RESTORE,
     append_to_quarantined,
+    compare_quarantined,
     quarantined_end,
 )
 from orderwire.broker.repair.salvage import Survey, salvage, unreadable_state
@@ -127,6 +128,9 @@ class _Log:
         reused = lost_epoch > epoch and later < min(end, survey.end)
         if not reused and quarantined <= (survey.epochs.at(survey.end - 1), survey.end):
             return False
+        newer, lacks = compare_quarantined(storage) if reused else (set(), True)
+        if not lacks:
+            return False
         report.needs_repair = True
         if not (wanted and self._apply):
             report.notes.append(f"--restore-aside would bring back the offsets below {end}")
@@ -138,7 +142,7 @@ class _Log:
             )
             return False
         if reused:
-            append_to_quarantined(storage, later, end)
+            append_to_quarantined(storage, newer, later, end)
             report.notes.append(
                 f"the newer records among offsets {later} to {survey.end - 1} now begin at {end}"
             )

@@ -1,5 +1,6 @@
 """Brings back a log that was quarantined as `aside-*` for a whole copy.  [S004:9.10]"""
 
+from collections.abc import Iterator
 from contextlib import suppress
 
 from orderwire.broker.log import LogDamaged, Storage
@@ -10,19 +11,22 @@ from orderwire.broker.log.recovery import CLEAN, Checkpoint, CleanStop
 from orderwire.broker.log.sealed import unseal
 from orderwire.broker.log.segment import LOG, segment_name
 from orderwire.broker.log.syncing import CHECKPOINT
-from orderwire.broker.repair.extents import SegmentReader, batches
+from orderwire.broker.repair.extents import Extent, SegmentReader, batches
 from orderwire.broker.repair.salvage import bases_of
 from orderwire.broker.replication.damage import ASIDE, is_log_file
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.lanes.cuts import CUTS, CutHistory
 from orderwire.broker.replication.lanes.messages import CutRecord
-from orderwire.broker.wire.batch import CONTROL, place
+from orderwire.broker.wire.batch import CONTROL, BatchHeader, place
 from orderwire.broker.wire.marker import MARKER
 
 RESTORE = "restoring the quarantined log"
 """As content of the `damaged` file: the current log's files are being moved away."""
 _MOVING_BACK = RESTORE + ", step 2"
 _KEPT = ".kept"
+_QUARANTINED = ASIDE + "{}" + _KEPT
+_Identity = tuple[int, int, int]
+"""The checksum, size and timestamp of a batch."""
 _JOINED = "joined.new"
 REPLACED = ".replaced"
 """Ends the names of the files that a restored log has replaced."""
@@ -30,12 +34,12 @@ REPLACED = ".replaced"
 
 def quarantined_end(storage: Storage) -> tuple[int, int] | None:
     """Return the last epoch and the end offset of the quarantined log, if there is one."""
-    files = bases_of(storage, f"{ASIDE}#{LOG}{_KEPT}")
+    files = bases_of(storage, _QUARANTINED.format("#" + LOG))
     if not files:
         return None
 
     def read(name: str) -> bytes | None:
-        return storage.read_file(f"{ASIDE}{name}{_KEPT}")
+        return storage.read_file(_QUARANTINED.format(name))
 
     epochs, known = EpochHistory.read(read(EPOCHS)) or (EpochHistory(), False)
     base = max(files)
@@ -46,28 +50,52 @@ def quarantined_end(storage: Storage) -> tuple[int, int] | None:
     return epochs.at(max(ends) - 1), max(ends)
 
 
-def append_to_quarantined(storage: Storage, start: int, end: int) -> None:
-    """Copy the log's records from `start` on to the quarantined log, which ends at `end`."""
-    own = EpochHistory.read(storage.read_file(EPOCHS))
-    kept = EpochHistory.read(storage.read_file(f"{ASIDE}{EPOCHS}{_KEPT}"))
-    if own is None or kept is None:
-        raise LogDamaged(f"cannot join the logs: a file {EPOCHS} is unreadable")
-    epochs, offset, file = kept[0], end, storage.create(_JOINED)
-    epochs.cut(end)
-    for base, name in bases_of(storage, "#" + LOG).items():
-        for run in SegmentReader(storage.open(name), base, 1 << 62, own[0]).extents():
+def _epochs(storage: Storage, name: str) -> EpochHistory:
+    found = EpochHistory.read(storage.read_file(name))
+    if found is None:
+        raise LogDamaged(f"cannot compare the log with the quarantined one: {name} is unreadable")
+    return found[0]
+
+
+def _records(storage: Storage, name: str) -> Iterator[tuple[Extent, BatchHeader, _Identity]]:
+    """Yield the intact batches but seals and fillers. `name` maps a file name to its stored one."""
+    epochs = _epochs(storage, name.format(EPOCHS))
+    for base, segment in bases_of(storage, name.format("#" + LOG)).items():
+        for run in SegmentReader(storage.open(segment), base, 1 << 62, epochs).extents():
             for batch, header in batches(run.file, run.position, run.position + run.size):
-                is_seal = header.attributes & MARKER == CONTROL
-                if batch.start >= start and header.count and not is_seal:
-                    data = bytearray(batch.file.read(batch.position, batch.size))
-                    place(data, 0, header.batch_length, offset, header.leader_epoch)
-                    file.append(data)
-                    if header.leader_epoch > epochs.latest:
-                        epochs.begin(header.leader_epoch, offset)
-                    offset += batch.end - batch.start
+                if header.count and header.attributes & MARKER != CONTROL:
+                    yield batch, header, (header.crc, batch.size, header.base_timestamp)
+
+
+def compare_quarantined(storage: Storage) -> tuple[set[_Identity], bool]:
+    """Return the batches that only the log has, and whether only the quarantined log has any.
+
+    They may have other offsets there: a replication lane orders its batches again.
+    """
+    own = {identity for _, _, identity in _records(storage, "{}")}
+    only_own, lacks = set(own), False
+    for _, _, identity in _records(storage, _QUARANTINED):
+        only_own.discard(identity)
+        lacks = lacks or identity not in own
+    return only_own, lacks
+
+
+def append_to_quarantined(storage: Storage, wanted: set[_Identity], start: int, end: int) -> None:
+    """Copy these batches from `start` on to the quarantined log, which ends at `end`."""
+    epochs = _epochs(storage, _QUARANTINED.format(EPOCHS))
+    epochs.cut(end)
+    offset, file = end, storage.create(_JOINED)
+    for batch, header, identity in _records(storage, "{}"):
+        if batch.start >= start and identity in wanted:
+            data = bytearray(batch.file.read(batch.position, batch.size))
+            place(data, 0, header.batch_length, offset, header.leader_epoch)
+            file.append(data)
+            if header.leader_epoch > epochs.latest:
+                epochs.begin(header.leader_epoch, offset)
+            offset += batch.end - batch.start
     file.sync()
-    storage.replace_file(f"{ASIDE}{EPOCHS}{_KEPT}", epochs.to_bytes())
-    storage.rename(_JOINED, f"{ASIDE}{segment_name(end, LOG)}{_KEPT}")
+    storage.replace_file(_QUARANTINED.format(EPOCHS), epochs.to_bytes())
+    storage.rename(_JOINED, _QUARANTINED.format(segment_name(end, LOG)))
     storage.sync_directory()
 
 
