@@ -103,9 +103,13 @@ class HostExchange:
     async def listen(self, interface: str) -> asyncio.Server:
         """Raises OSError."""
         port = split_address(self.record.host)[1] + EXCHANGE_OFFSET
-        tls = self._credentials and self._credentials.server
+        tls = self._credentials.server if self._credentials else None
         return await asyncio.start_server(
-            self._respond, interface, port, ssl=tls, ssl_handshake_timeout=tls and RESPONSE_S
+            self._respond,
+            interface,
+            port,
+            ssl=tls,
+            ssl_handshake_timeout=RESPONSE_S if tls else None,
         )
 
     async def join(self) -> None:
@@ -200,7 +204,7 @@ class HostExchange:
     async def _request(self, host: str) -> HostRecord:
         """Raises _Conflict, OSError."""
         name, port = split_address(host)
-        tls = self._credentials and self._credentials.client
+        tls = self._credentials.client if self._credentials else None
         try:
             async with asyncio.timeout(RESPONSE_S):
                 reader, writer = await asyncio.open_connection(
@@ -225,8 +229,8 @@ class HostExchange:
             raise OSError(f"it closed the connection; {_SAME_CERTIFICATES} directory") from None
         except (RemoteProtocolError, asyncio.LimitOverrunError) as error:
             raise _Conflict(f"{error}; run the same release of `orderwire up` there") from None
-        if why := conflict(self.record, peer):
-            raise _Conflict(why)
+        if difference := conflict(self.record, peer):
+            raise _Conflict(difference)
         if peer.host != host:
             raise _Conflict(f"is the same machine as {peer.host}; correct --hosts")
         if not peer.disk:

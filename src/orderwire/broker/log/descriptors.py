@@ -13,7 +13,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 
-from orderwire.kernel.open_files import limit
+from orderwire.kernel.open_files import limit as limit
 from orderwire.kernel.open_files import raise_limit as raise_limit
 
 _OTHER_USES = 48

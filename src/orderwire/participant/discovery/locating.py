@@ -24,7 +24,7 @@ async def locate(settings: DomainSettings) -> tuple[DomainSettings, Deployment |
         settings = replace(settings, address=local_deployment(settings.domain))
     target = MDNS_GROUP if settings.mdns else settings.address
     if settings.address is not None:
-        tls = settings.credentials and settings.credentials.client
+        tls = settings.credentials.client if settings.credentials else None
         deployment = await resolve(settings.address, settings.join_s, all_hosts=True, tls=tls)
         if settings.domain == DEFAULT_DOMAIN and not deployment.hosts:
             settings = replace(
