@@ -147,7 +147,8 @@ class Caller:
         if request.to_all:
             request.calls = [_Call(self, request, [each]) for each in found]
         else:
-            found.sort(key=partial(self._rank, self.time()))
+            if len(found) > 1:
+                found.sort(key=partial(self._rank, self.time()))
             request.calls = [_Call(self, request, found[::-1])]
         request.unanswered, request.finished = len(request.calls), finished
         for call in request.calls:

@@ -1,13 +1,13 @@
 """The request/reply methods of a participant."""
 
 import contextlib
-import threading
 from abc import ABC, abstractmethod
 from functools import partial
 from typing import Any, cast
 
 from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.process.guest_input import Sleeper
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.process.stalls import LoopBlockedError
 from orderwire.participant.samples import Sample
@@ -112,20 +112,19 @@ class Requesting(ABC):
     def _request_blocking(self, owner: LoopThread, request: Request) -> Request:
         """Send a request from this thread, as a guest of a shared loop, and wait until it ends."""
         owner.require_guest()
-        loop, exchange, finished = cast(SharedLoop, owner.loop), self._exchange, threading.Lock()
-        finished.acquire()
+        loop, exchange = cast(SharedLoop, owner.loop), self._exchange
+        sleeper = Sleeper(loop)
         request.deadline = deadline = loop.time() + request.timeout_s  # the loop may be busy
         try:
             started = False
             with contextlib.suppress(LoopBlockedError):  # `run` waits longer
-                started = exchange is not None and loop.visit(
-                    exchange.start, request, finished.release
-                )
+                started = exchange is not None and loop.visit(exchange.start, request, sleeper.wake)
             if not started:
                 owner.run(lambda: self._opened_exchange().run(request))
             else:
                 loop.send_held()
-                finished.acquire(timeout=min(max(deadline - loop.time(), 0), threading.TIMEOUT_MAX))
+                while not sleeper.wait(deadline) and loop.time() < deadline:
+                    pass  # one wait has an upper limit
         finally:
             if exchange is not None and request.unanswered:
                 loop.visit_or_post(partial(exchange.caller.abandon, request))

@@ -84,7 +84,11 @@ class Responder:
         self._owner = LoopThread()
         self._now = now
         self._concurrency = concurrency
-        self._threads = DaemonExecutor(concurrency, "orderwire-handler") if in_thread else None
+        loop = self._owner.loop
+        self._shared = loop if isinstance(loop, SharedLoop) else None
+        self._threads = (
+            DaemonExecutor(concurrency, "orderwire-handler", self._shared) if in_thread else None
+        )
         self._waiting: deque[Job] = deque()
         self._running = 0
         self._starting = False
@@ -108,7 +112,8 @@ class Responder:
         self._waiting.clear()
         for task in self._tasks - {asyncio.current_task()}:
             task.cancel()
-        self._start_waiting()
+        if self._threads is not None:
+            self._threads.shutdown()
 
     def _start_waiting(self) -> None:
         if self._starting:  # a plain handler has finished inside the loop below
@@ -122,7 +127,7 @@ class Responder:
                     self._settle(job, self._run(job, (Exception, asyncio.CancelledError)))
                     continue
                 try:
-                    self._threads.submit(self._run_in_thread, job)
+                    self._threads.post(partial(self._run_in_thread, job))
                 except RuntimeError as error:  # no thread could be started
                     self._settle(job, error)
         finally:
@@ -146,8 +151,8 @@ class Responder:
 
     def _run_in_thread(self, job: Job) -> None:
         settle = partial(self._settle, job, self._run(job, (BaseException,)))
-        if isinstance(loop := self._owner.loop, SharedLoop):
-            loop.visit_or_post(settle)
+        if self._shared is not None:
+            self._shared.visit_or_post(settle)
         else:
             self._owner.post(settle)
 
