@@ -1,6 +1,7 @@
 """Selectively totally ordered broadcast over real sockets.  [S003]"""
 
 import asyncio
+import itertools
 import socket
 from typing import Any
 
@@ -261,3 +262,21 @@ async def test_beyond_this_machine_needs_a_word() -> None:
 
 def _free_port() -> int:
     return int(free_members("group")["group"].rpartition(":")[2])
+
+
+@in_a_loop
+async def test_the_relay_repeats_pdus_after_a_real_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with fixed_group(3) as (channel, groups):
+        endpoint, calls = channel._endpoint, itertools.count()
+        send = endpoint.datagrams
+
+        def lose_some(*arguments: Any) -> None:
+            if next(calls) % 10:
+                send(*arguments)
+
+        monkeypatch.setattr(endpoint, "datagrams", lose_some)
+        told = Told(3)
+        await run_to_rest(groups, told, 150, seed=2)
+        _check(told)
+        assert endpoint.is_lossy()
+        assert sum(group.counters().get("copies", 0) for group in groups) > 0

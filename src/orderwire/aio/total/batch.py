@@ -16,7 +16,8 @@ class Batch:
     """Collects PDUs and makes datagrams of them.
 
     `head(first)` returns the head of a datagram whose first PDU has that number; `send(data)` sends
-    one.  Each is at most `bytes_max` long, unless one PDU alone is longer.
+    one.  Each is at most `bytes_max` long, unless one PDU alone is longer. With `repeats`, PDUs
+    are repeated while `is_lossy()`.
     """
 
     def __init__(
@@ -27,7 +28,9 @@ class Batch:
         head_bytes: int,
         bytes_max: int,
         repeats: bool,
+        is_lossy: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._is_lossy = is_lossy
         self._head = head
         self._send = send
         self._room = bytes_max - head_bytes
@@ -69,7 +72,7 @@ class Batch:
         if not pdus:
             return
         first = self._next - len(pdus)
-        if self._repeats:
+        if self._repeats and self._is_lossy():
             last = self._last
             room = self._room - self._bytes
             begin = len(last)
@@ -82,6 +85,7 @@ class Batch:
             self.last_datagram = datagram if self._bytes <= self._limit else b""
         else:
             datagram = self._head(first) + b"".join(pdus)
+            self._last, self.last_datagram = [], b""
         self._pdus = []
         self._bytes = 0
         self._send(datagram)

@@ -74,7 +74,7 @@ class PortSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """None: what the path takes unfragmented."""
     multicast_interface: str = "127.0.0.1"
     repeats: bool = True
-    """Whether each datagram carries the PDUs of the one before once more: its loss is none then."""
+    """Whether, after a loss, each datagram also carries the PDUs of the previous one."""
     repeat_ns: int = 2 * NS_PER_MS
     """After this the last datagram is sent once more, when none has followed."""
     hello_ns: int = 1 * NS_PER_S
@@ -107,6 +107,7 @@ class _Connection:
             head_bytes=UP_HEAD_BYTES,
             bytes_max=batch_bytes(port.address[0], settings.datagram_bytes_max),
             repeats=settings.repeats,
+            is_lossy=lambda: not self.lossless or endpoint.is_lossy(),
         )
         self.repeater = Repeater(loop, settings.repeat_ns, self.up.repeat)
         self.chance = stream(welcome.seed, f"channel/down/{port.me}")

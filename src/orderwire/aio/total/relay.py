@@ -91,7 +91,7 @@ class RelaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     datagram_bytes_max: int | None = None
     """None: what the path takes unfragmented."""
     repeats: bool = True
-    """Whether each datagram carries the PDUs of the one before once more: its loss is none then."""
+    """Whether, after a loss, each datagram also carries the PDUs of the previous one."""
     repeat_ns: int = 2 * NS_PER_MS
     """After this the last datagram is sent once more, when none has followed."""
     loss: float = 0.0
@@ -197,6 +197,7 @@ class ChannelRelay:
             head_bytes=DOWN_HEAD_BYTES,
             bytes_max=self.datagram_bytes,
             repeats=self.settings.repeats,
+            is_lossy=lambda: self.settings.loss > 0 or self._endpoint.is_lossy(),
         )
 
     def renew(self, incarnation: int) -> None:

@@ -7,6 +7,7 @@ path probing, TCP fallback and encryption. The transport delivers datagrams as t
 
 import asyncio
 import socket
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
@@ -25,6 +26,9 @@ BATCH_BYTES = 1_200
 """Largest batch of PDUs between hosts, so that it fits one datagram on common paths."""
 BACKLOG_BYTES_MAX = 128 << 20
 """A connection is reset if more waits to be sent, or for an earlier PDU. Windows allow far less."""
+LOSSY_S = 30.0
+"""PDUs are repeated for this long after the transport last had to retransmit."""
+_LOSS_CHECK_S = 0.01
 _HELD_PDU_BYTES = 128
 
 
@@ -64,6 +68,8 @@ class RelayEndpoint(Endpoint):
             self._encrypt(credentials)
         self.pdus = self.channel(0)
         self.pdus.enforces_limit = False
+        self._retransmitted: dict[ProcessId, int] = {}
+        self._lossy_until = self._loss_check_at = 0.0
 
     async def listen(self, listener: socket.socket) -> None:
         """Accept connections on a listening socket."""
@@ -78,6 +84,19 @@ class RelayEndpoint(Endpoint):
     def backlog_bytes(self, peer: ProcessId) -> int:
         """Return how much waits to be sent to a peer."""
         return self.link(peer).lanes[self.pdus.number].outbound.backlog
+
+    def is_lossy(self) -> bool:
+        """Return whether a datagram to any peer was lost recently."""
+        now = time.monotonic()
+        if now >= self._loss_check_at:
+            self._loss_check_at = now + _LOSS_CHECK_S
+            before, number = self._retransmitted, self.pdus.number
+            self._retransmitted = {
+                peer: self.link(peer).lanes[number].counters.retransmitted for peer in self.peers
+            }
+            if any(count > before.get(peer, 0) for peer, count in self._retransmitted.items()):
+                self._lossy_until = now + LOSSY_S
+        return now < self._lossy_until
 
     def _take_plaintext(self, data: memoryview, address: Address, arrived: Instant) -> bool:
         if data[: len(MAGIC)] != MAGIC or self.connections.keyring is None:

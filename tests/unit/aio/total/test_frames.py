@@ -138,3 +138,21 @@ def test_the_last_datagram_is_repeated_once() -> None:
     batch.repeat()
     batch.repeat()
     assert sent == [b"a", b"a"]
+
+
+def test_pdus_are_repeated_only_while_the_link_is_lossy() -> None:
+    sent: list[bytes] = []
+    batch = Batch(
+        lambda first: b"%d" % first,
+        sent.append,
+        head_bytes=1,
+        bytes_max=100,
+        repeats=True,
+        is_lossy=iter([False, True, True, False, True]).__next__,
+    )
+    for pdu in (b"a", b"b", b"c", b"d", b"e"):
+        batch.add(pdu)
+        batch.flush()
+        if pdu in b"acd":
+            batch.repeat()
+    assert sent == [b"1a", b"2b", b"2bc", b"2bc", b"4d", b"5e"]
