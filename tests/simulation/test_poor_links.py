@@ -128,12 +128,21 @@ JITTERY = {"loss": 0.1, "delay_ms": 15, "jitter_ms": 15}
     ("seed", "size", "per_s", "faults"),
     [
         (0, 1_000, 500, {**JITTERY, "loss": 0.2}),
-        (2, 1_000, 1_000, JITTERY),
+        pytest.param(2, 1_000, 1_000, JITTERY, marks=pytest.mark.release),
         (0, 1_000, 500, {"delay_ms": 15, "jitter_ms": 5, "fade_ms": 20}),
         (1, 1_000, 500, {"delay_ms": 15, "fade_ms": 60}),
         (0, 1_000, 500, {"loss": 0.1, "delay_ms": 2, "jitter_ms": 4}),
-        (0, 1_000, 500, {"loss": 0.05, "delay_ms": 40, "jitter_ms": 25}),
+        pytest.param(
+            0,
+            1_000,
+            500,
+            {"loss": 0.05, "delay_ms": 40, "jitter_ms": 25},
+            marks=pytest.mark.release,
+        ),
         (0, 5_000, 100, JITTERY),
+        pytest.param(
+            0, 1_200, 2_000, {**JITTERY, "loss": 0.05, "jitter_ms": 8}, marks=pytest.mark.extended
+        ),
     ],
     ids=str,
 )
@@ -149,7 +158,7 @@ def test_an_idle_lossy_link_delivers_everything(seed, size, per_s, faults):
         (1_200, {"megabits": 5}),
         (20_000, {}),
         (100_000, {"delay_ms": 15}),
-        pytest.param(1_200, {"head_start_s": 2}, marks=pytest.mark.extended),
+        pytest.param(1_200, {"head_start_s": 2}, marks=pytest.mark.release),
     ],
     ids=str,
 )
