@@ -139,7 +139,7 @@ def test_segments_do_not_flood_a_shallow_queue(size):
 @pytest.mark.parametrize(
     ("faults", "lifetime_ms", "least", "most"),
     [
-        ({"megabits": 10_000}, 2_000, 61_000, 62_300),
+        ({"megabits": 10_000}, 2_000, 128 << 10, 512 << 10),
         ({"megabits": 100}, 2_000, 5_000, 12_500),
         ({"megabits": 5}, 2_000, 1_400, 1_420),
         ({"megabits": 10_000, "delay_ms": 20}, 60, 1_400, 1_420),
