@@ -82,7 +82,7 @@ class DaemonExecutor(Executor):
                 try:
                     call()
                 except BaseException:  # the thread must survive, because it is not replaced
-                    _LOG.exception("a call in an %s thread failed", self._name)
+                    _LOG.exception("a call failed in the thread %r", self._name)
                 _RUNNING.discard(running)
 
 
