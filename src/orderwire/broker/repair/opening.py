@@ -52,13 +52,14 @@ def open_log(
     storage: Storage, config: LogConfig, now_ms: int, *, accept_loss: bool = False
 ) -> PartitionLog:
     """Open a standalone broker's log. Raises StorageError, and LogDamaged if repair fails."""
-    log, log.repaired = _repairing(
+    log, repaired = _repairing(
         storage,
         lambda: PartitionLog.open(storage, config, now_ms, cuts_damage=False),
         config,
         now_ms,
         _marked(storage),
     )
+    log.repaired = repaired
     log.holes.lose(0, log.end_offset, accepted=accept_loss)
     return log
 
@@ -108,7 +109,8 @@ def open_or_repair(
     if whole is None:
         try:
             found = "; ".join(dict.fromkeys(reasons)) or None
-            replica, replica.log.repaired = _repairing(storage, attempt, config, now_ms, found)
+            replica, repaired = _repairing(storage, attempt, config, now_ms, found)
+            replica.log.repaired = repaired
         except LogDamaged as damage:  # such as the replica's own state files
             whole = str(damage)
     if whole is not None:

@@ -156,7 +156,9 @@ class Survey:
                 and not clipped(self._old.all, base, limit)
             ):
                 continue
-            reader = file and SegmentReader(file, base, limit, self.epochs, durable_end)
+            reader = None
+            if file is not None:
+                reader = SegmentReader(file, base, limit, self.epochs, durable_end)
             extents = list(reader.extents(epochs_known=self._epochs_known)) if reader else []
             reached = extents[-1].end if extents else base
             if limit == _NO_LIMIT:
