@@ -232,6 +232,14 @@ class DatagramSocket:
         """Start or stop leaving datagrams in the socket, for up to `POSTPONED_NS_MAX` at a time."""
         self._postponed = postponed
 
+    def shorten_drain(self, by_ns: int) -> None:
+        """See `Turn.shorten`."""
+        self._turn.shorten(by_ns)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """See `Turn.call_soon`."""
+        self._turn.call_soon(callback)
+
     def close(self) -> None:
         """Stop reading and close the socket."""
         self._loop.remove_reader(self._socket)

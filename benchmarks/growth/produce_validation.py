@@ -1,6 +1,6 @@
 """CPU time that the broker spends per produced record, without sockets or a disk.
 
-    python benchmarks/produce_validation.py [OTHER_PYTHON]
+    python benchmarks/growth/produce_validation.py [OTHER_PYTHON]
 
 OTHER_PYTHON is the interpreter of another Orderwire installation to compare with.
 """
