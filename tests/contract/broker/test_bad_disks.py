@@ -129,8 +129,14 @@ def total(cluster, metric, **labels):
 
 def wait_until_healthy(cluster):
     until(lambda: all(get(one.http, "/readyz")[0] == 200 for one in cluster.brokers))
-    until(lambda: Scrape(cluster.brokers[BAD].http)("leader_partitions") == len(Mode))
-    until(lambda: total(cluster, "partition_isr") == 3 * len(PLACES))
+    bad = cluster.brokers[BAD]
+    for topic in (mode.value for mode in Mode):
+        until(lambda t=topic: Scrape(bad.http)("partition_isr", topic=t, partition="0"))
+        until(lambda t=topic: total(cluster, "partition_isr", topic=t) == 3 * len(PLACEMENTS))
+
+
+def elections(cluster):
+    return sum(one.log.read_text().count(": Elected(") for one in cluster.brokers)
 
 
 @pytest.fixture
@@ -218,12 +224,13 @@ def test_the_only_producer_leaves_the_lane_of_a_bad_follower(running, tmp_path, 
 @pytest.mark.parametrize(("slow", "delay"), [(slice(BAD, None), "300ms"), (slice(None), "5s")])
 def test_slow_disks_cause_no_election(running, slow, delay):
     cluster, traffic = running
-    before = total(cluster, "replication_events_total", event="Elected")
+    before = elections(cluster)
     with delayed(cluster.brokers[slow], SYNCS, delay):
         end = time.monotonic() + 15
         until(lambda: traffic.records[-1][0] > end)
-        assert total(cluster, "replication_events_total", event="Elected") == before
     traffic.acknowledged(0.5)
+    wait_until_healthy(cluster)
+    assert elections(cluster) == before
 
 
 @pytest.mark.release
@@ -243,7 +250,8 @@ def test_clients_continue_through_a_long_zookeeper_outage(running, record_proper
         consumer.close()
 
     consume("before")
-    elections = total(cluster, "replication_events_total", event="Elected")
+    until(lambda: total(cluster, "offline_partitions") == 0)
+    before = elections(cluster)
     cluster.server.kill()
     record_property("longest_acknowledgement_s", traffic.acknowledged(35))
     assert total(cluster, "zookeeper_connected") == 0
@@ -257,4 +265,4 @@ def test_clients_continue_through_a_long_zookeeper_outage(running, record_proper
     cluster.server.start()
     wait_until_healthy(cluster)
     traffic.acknowledged(0.5)
-    assert total(cluster, "replication_events_total", event="Elected") == elections
+    assert elections(cluster) == before

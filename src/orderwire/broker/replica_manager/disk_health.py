@@ -11,6 +11,8 @@ from orderwire.kernel import NS_PER_S, Instant
 FULL_GRACE_NS = 2 * NS_PER_S
 """A full broker keeps leading this long. Its last records are committed meanwhile, and brokers
 that share its file system report that they are full too."""
+RECOVERED_GRACE_NS = 3 * NS_PER_S
+"""A disk that has recovered takes over nothing for this long: the others may be about to, too."""
 
 
 class DiskState(StrEnum):
@@ -37,6 +39,17 @@ class DiskHealth:
         self.hung = False
         """Whether our own disk is."""
         self._full_since: Instant | None = None
+        self._recovered_at: dict[BrokerId, Instant] = {}
+
+    def update(self, states: Mapping[BrokerId, str | None], now: Instant) -> None:
+        """Take the current states. Call it periodically too."""
+        for broker, state in states.items():
+            if state == DiskState.OK and self.states.get(broker) not in (DiskState.OK, None):
+                self._recovered_at[broker] = now
+        self._recovered_at = {
+            broker: at for broker, at in self._recovered_at.items() if now < at + RECOVERED_GRACE_NS
+        }
+        self.states = states
 
     def stays_full(self, now: Instant, *, full: bool) -> bool:
         """Record whether our disk is full, and return whether the grace period is over."""
@@ -61,6 +74,7 @@ class DiskHealth:
             for other in view.replicas
             if other != broker
             and self.states.get(other, DiskState.HUNG) in (DiskState.OK, None)
+            and other not in self._recovered_at
             and not cluster.may_have_ended(other)
         }
         topic = self._broker.topics.by_id(topic.topic_id) or topic

@@ -329,7 +329,7 @@ class Replicas:
 
     def disks_changed(self, states: Mapping[BrokerId, str | None], now: Instant) -> None:
         """Take the disk state of every registered broker."""
-        self.disks.states = states
+        self.disks.update(states, now)
         self._avoid_bad_disks(now)
 
     def own_disk_changed(self, state: DiskState, now: Instant) -> None:
@@ -379,6 +379,7 @@ class Replicas:
             for partition in self._all():
                 _trim_lane(partition)
         self._removed.delete(now)
+        self.disks.update(self.disks.states, now)
         self._suspended.check(now, full=full)
         self._avoid_bad_disks(now)
         for topic_id, index in list(self._opening):

@@ -7,7 +7,11 @@ from broker_harness.replicated_world import ALL, ID, World
 from msgspec.structs import replace
 
 from orderwire.broker.metadata.cluster import Question
-from orderwire.broker.replica_manager.disk_health import FULL_GRACE_NS, DiskState
+from orderwire.broker.replica_manager.disk_health import (
+    FULL_GRACE_NS,
+    RECOVERED_GRACE_NS,
+    DiskState,
+)
 from orderwire.broker.replica_manager.suspended_replicas import LEADERLESS_NS
 from orderwire.broker.replication.effects import Evict, Note, Resign
 
@@ -67,6 +71,16 @@ def test_a_hung_leader_stays_unless_the_others_can_accept_writes(others):
     world.hang()
     assert world.is_open
     assert world.requests() == []
+
+
+def test_disks_that_recover_one_after_the_other_cause_no_election():
+    world = Disks("hung", "hung", "hung")
+    world.hang()
+    world.manager.disks_changed({0: "hung", 1: "ok", 2: "ok"}, world.now)
+    world.check(RECOVERED_GRACE_NS - 1)
+    assert world.is_open
+    world.check(1)
+    assert world.requests() == [Resign(3)]
 
 
 def test_a_hung_leader_stays_while_no_successor_can_be_elected():
