@@ -14,7 +14,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.batch import walk
 from orderwire.cli import log, topic
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.network, pytest.mark.extended]
 VALUES = [b"%03d" % number * 80 for number in range(12)]
 
 

@@ -37,6 +37,15 @@ from orderwire.kernel import NS_PER_MS
 
 pytestmark = pytest.mark.network
 EACH_MODE = pytest.mark.parametrize("mode", list(Mode), ids=[mode.value for mode in Mode])
+ONE_MODE = pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param(
+            mode, id=mode.value, marks=[pytest.mark.release] * (mode is not Mode.ACTIVE_STANDBY)
+        )
+        for mode in Mode
+    ],
+)
 VALUES = [b"%03d" % number * 80 for number in range(12)]
 END = len(VALUES)
 
@@ -206,7 +215,7 @@ def test_what_no_replica_has_is_reported_and_its_offsets_are_not_reused(
     run(work)
 
 
-@EACH_MODE
+@ONE_MODE
 def test_a_new_replica_copies_past_a_hole_that_a_returning_one_then_fills(
     tmp_path: Path, mode: Mode
 ) -> None:
@@ -226,7 +235,7 @@ def test_a_new_replica_copies_past_a_hole_that_a_returning_one_then_fills(
     run(work)
 
 
-@EACH_MODE
+@ONE_MODE
 def test_an_unclean_election_counts_a_quarantined_log(tmp_path: Path, mode: Mode) -> None:
     async def work() -> None:
         async with filled(tmp_path, mode, 1) as brokers:

@@ -155,9 +155,16 @@ class RangeFetch:
         self.step()
 
     def _fall_back(self, peer: BrokerId, reason: str) -> None:
-        """Allow a whole copy, if this peer has all committed records."""
+        """Allow a whole copy, if this peer has all committed records.
+
+        A replica that is joining the ISR waits, or it could be admitted with its emptied log.
+        """
         view = self._cluster.view(self.partition.of, self.partition.index)
-        if view is not None and view.original is not None and peer in view.isr:
+        if (
+            view is not None
+            and view.original is not None
+            and {peer, self._cluster.me} <= {*view.isr}
+        ):
             self._fallback = reason
 
     def _take(self, hole: Hole, peer: BrokerId, found: Range) -> None:

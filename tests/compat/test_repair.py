@@ -1,0 +1,119 @@
+"""Repairs beside brokers of release 0.3.0, of what they quarantined, and from stored fixtures."""
+
+import contextlib
+import json
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+import released
+from broker_harness.cluster_client import Acked, make, read_all, until
+from broker_harness.corruption import flip
+from broker_harness.monitoring import free_address
+from click.testing import CliRunner
+from confluent_kafka import ElectionType, KafkaException, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from orderwire.aio.child_process import reap, spawn
+from orderwire.aio.storage.files import read_record
+from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.broker.replication.settings import Mode
+from orderwire.cli import log
+
+COUNT = 20
+
+
+def repair(data, *options):
+    done = CliRunner().invoke(log.command, ["repair", "--data", str(data), "--json", *options])
+    assert done.exit_code == 0, done.output
+    return json.loads(done.stdout)["partitions"]
+
+
+def test_version_1_of_the_repair_files(tmp_path):
+    """Offset 1 is skipped; 3 is a hole with a `fetched` batch; only `synced` knows of 5."""
+    with tarfile.open(Path(__file__).with_name("repair-1.tar.xz")) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(tmp_path)
+    (found,) = repair(tmp_path)
+    assert found["topic"] == "t"
+    assert [(each["from"], each["to"], each["reason"][25:]) for each in found["damaged"]] == [
+        (1, 2, "was corrupt"),
+        (5, 6, "was too short"),
+    ]
+
+
+@pytest.mark.extended
+@pytest.mark.network
+def test_a_broker_among_those_of_0_3_0(tmp_path):
+    source = released.check_out("0.3.0", tmp_path)
+    listen = [free_address() for _ in range(3)]
+    bootstrap, data = ",".join(listen), tmp_path / "broker-0"
+    single, replicated = ([f"{count}-{mode.value}" for mode in Mode] for count in (1, 3))
+
+    def launch(number, directory):
+        """`python -m` prefers a package in the working directory."""
+        command = [sys.executable, "-m", "orderwire", "broker", f"--node-id={number}"]
+        command += [f"--data={tmp_path}/broker-{number}", f"--listen={listen[number]}"]
+        command += [f"--zookeeper={server.address}"]
+        process = spawn(command, tmp_path / f"broker-{number}.log", cwd=directory)
+        stack.callback(reap, process)
+        return process
+
+    def write(topic, first, count):
+        producer = Acked(bootstrap, topic, **{"batch.num.messages": 1})
+        producer.sent = first
+        producer.send(count)
+        producer.flush()
+        return sorted(producer.at)
+
+    def folder(topic):
+        (topic_id,) = (key for key, each in read_record(data).topics.items() if each.name == topic)
+        return data / "topics" / topic_id / "0"
+
+    def restart(broker, topics, directory):
+        broker.terminate()
+        assert reap(broker, 60) == 0
+        restored = repair(data, "--restore-aside") if topics is replicated else None
+        for topic in topics:
+            flip(folder(topic) / f"{0:020}.log", 30)
+        broker = launch(0, directory)
+        until(lambda: all(list(folder(each).glob("aside-*.log.kept")) for each in topics), "aside")
+        return broker, restored
+
+    def elected(topic):
+        admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
+        with contextlib.suppress(KafkaException):
+            admin.elect_leaders(ElectionType.UNCLEAN, [TopicPartition(topic, 0)]).result(30)
+        return admin.list_topics(topic, 30).topics[topic].partitions[0].leader == 0
+
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(managed_zookeeper(tmp_path / "zookeeper"))
+        broker, *_ = [launch(number, source) for number in range(3)]
+        for topic in (*single, *replicated):
+            count, mode = topic.split("-", 1)
+            replicas, config = [list(range(int(count)))], {"orderwire.mode": mode}
+            make(bootstrap, NewTopic(topic, 1, replica_assignment=replicas, config=config))
+            write(topic, 0, COUNT)
+        broker, _ = restart(broker, single, source)
+        for topic in single:
+            until(lambda topic=topic: elected(topic), "no leader")
+            offsets = write(topic, COUNT, 2)
+            assert offsets == [0, 1] or topic == single[2], "0.3.0 reuses offsets"
+
+        _, restored = restart(broker, replicated, tmp_path)
+        losses = {each["topic"]: [hole["to"] for hole in each["damaged"]] for each in restored}
+        assert losses == {topic: [1] for topic in single[:2]}, "a lane has ordered all again"
+        values = {offset: b"%d" % offset for offset in range(COUNT + 3)}
+        for topic in single:
+            assert write(topic, COUNT + 2, 1) == [COUNT + 2]
+            assert {0: b"0"} | read_all(bootstrap, topic, len(values) - (topic in losses)) == values
+        for topic in replicated:
+            name = folder(topic).relative_to(data) / f"{0:020}.log"
+            whole = (tmp_path / "broker-1" / name).read_bytes()
+            until(
+                lambda path=data / name, whole=whole: path.exists() and path.read_bytes() == whole,
+                "no copy",
+            )
+    for number in (1, 2):
+        assert "malformed" not in (tmp_path / f"broker-{number}.log").read_text()
