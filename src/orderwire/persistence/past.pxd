@@ -1,8 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-@cython.final
-cdef class Past:
+cdef class PastBase:
     cdef public int64_t version
     cdef public list on_first
     cdef dict _entries

@@ -12,10 +12,10 @@ REPEATED = 4
 """Recent entries that a record carries even if unchanged, for readers that start in mid-stream."""
 
 
-class Past:
-    """The last sample of each stream that precedes the participant's next write."""
+class PastBase:
+    """The compiled part of `Past`."""
 
-    def __init__(self, repeated: int = REPEATED) -> None:
+    def __init__(self, repeated: int) -> None:
         self._repeated = repeated
         self._entries: dict[int, list[Any]] = {}
         """Stream → sequence, version, topic and timestamp, in order of version."""
@@ -75,3 +75,10 @@ class Past:
             if other != stream:
                 causes.append(Cause(other, sequence, topic, stamp))
         return tuple(reversed(causes))
+
+
+class Past(PastBase):
+    """The last sample of each stream that precedes the participant's next write."""
+
+    def __init__(self, repeated: int = REPEATED) -> None:
+        super().__init__(repeated)

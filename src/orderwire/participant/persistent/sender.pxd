@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t
 from orderwire.participant.bursts.sending cimport Coalescer, OutletState
 from orderwire.participant.persistent.stream cimport Record, Stream
 from orderwire.participant.transient.history cimport History
-from orderwire.persistence.past cimport Past
+from orderwire.persistence.past cimport PastBase
 
 cdef Py_ssize_t _REPEATED
 
@@ -15,7 +15,7 @@ cdef class Sender:
     cdef OutletState _outlet
     cdef Stream _stream
     cdef History _history
-    cdef Past _past
+    cdef PastBase _past
     cdef tuple _causes
     cdef bytes _encoded_causes
     cdef bint _agreed, _keeps
@@ -27,10 +27,10 @@ cdef class Sender:
     @cython.locals(stream=Stream, sizes=list, at=Py_ssize_t, count=Py_ssize_t, place=Py_ssize_t)
     cpdef send(self, envelopes, lifetime_ns)
 
-    @cython.locals(stream=Stream, past=Past)
+    @cython.locals(stream=Stream, past=PastBase)
     cdef _begin(self)
 
-    @cython.locals(stream=Stream, past=Past)
+    @cython.locals(stream=Stream, past=PastBase)
     cdef _finish(self)
 
     @cython.locals(stream=Stream, causes=bytes, sizes=list)
