@@ -3,7 +3,8 @@
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, TypeAlias
 
 from orderwire.aio.cluster.status import ask_status
@@ -46,6 +47,7 @@ class ClusterStatus:
         self._topic = topic
         self._report = report
         self._ignored: set[str] = set()
+        self._reopening: int | None = None
         self._unresponsive: dict[int, str] = {}
         self._latest: dict[tuple[int, int], Sample] = {}
         self._removals: Counter[tuple[int, int]] = Counter()
@@ -76,9 +78,21 @@ class ClusterStatus:
         """Leave a topic out from the next poll on."""
         self._ignored.add(topic)
 
+    @contextmanager
+    def reopening(self, broker: int) -> Iterator[None]:
+        """Within, a broker may close and reopen its replicas between two polls.
+
+        As after a restart, a reopened replica begins at the last high watermark that it stored.
+        """
+        self._reopening = broker
+        try:
+            yield
+        finally:
+            self._reopening = None
+
     def _sample(self, broker: int, partition: int, status: Mapping[str, Any] | None) -> None:
         key = broker, partition
-        if status is None:
+        if status is None or broker == self._reopening:
             self._removals[key] += self._latest.pop(key, None) is not None
             return
         life = self._cluster.brokers[broker].pid * _REOPENINGS_MAX + self._removals[key]

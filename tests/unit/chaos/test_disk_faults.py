@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from crc32c import crc32c
@@ -15,6 +16,7 @@ from crc32c import crc32c
 from orderwire.chaos.disks import checker, files, syscalls
 from orderwire.chaos.disks.checker import Observed, check
 from orderwire.chaos.evidence import lost_offsets
+from orderwire.chaos.status import ClusterStatus
 from orderwire.verify.replicated.kafka_batches import HEADER
 
 RECORDS = [(offset, b"v%d" % offset) for offset in range(10)]
@@ -94,6 +96,23 @@ def test_a_range_under_repair_is_not_a_report():
     states = ("missing", "lost", "skipped")
     damaged = [{"from": at, "to": at + 1, "state": state} for at, state in enumerate(states)]
     assert lost_offsets([{}, {"damaged": damaged}]) == [range(1, 2), range(2, 3)]
+
+
+def test_only_the_broker_with_the_bad_disk_starts_a_new_incarnation(monkeypatch):
+    marks = iter([5, 5, 9, 9, 7, 10])
+
+    async def ask_status(_):
+        return {"partitions": [{"topic": "t", "partition": 0, "high_watermark": next(marks)}]}
+
+    monkeypatch.setattr("orderwire.chaos.status.ask_status", ask_status)
+    cluster = SimpleNamespace(brokers=[SimpleNamespace(internal="", pid=0)] * 2)
+    status = ClusterStatus(cluster, None, "t", pytest.fail)
+    status.poll()
+    with status.reopening(0):
+        status.poll()
+    status.poll()
+    seen = sorted((each.broker, each.life, each.high_watermark) for each in status.samples)
+    assert seen == [(0, 0, 5), (0, 1, 7), (1, 0, 5), (1, 0, 9), (1, 0, 10)]
 
 
 def batch(first):

@@ -115,7 +115,8 @@ class DiskRounds:
         victim, a, b = self._rng.sample(range(len(self._cluster.brokers)), 3)
         injections = self._rng.choice(choices)
         self._done.append(f"broker {victim}: {[each.partition(':')[0] for each in injections]}")
-        with self._topic([[victim, a, b], [a, victim, b]], 1) as topic:
+        assignment = [[victim, a, b], [a, victim, b]]
+        with self._status.reopening(victim), self._topic(assignment, 1) as topic:
             with tampering(self._cluster.brokers[victim].pid, *injections):
                 began = sent = time.monotonic()
                 while self._write(topic, 1):
