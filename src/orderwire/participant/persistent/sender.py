@@ -85,7 +85,7 @@ class Sender:
         else:
             record.number, record.stamp = written.number, written.stamp
         record.place, record.rank = 0, next(self._ranks)
-        stream.stamp = record.stamp
+        stream.stamp = record.stamp  # type: ignore[assignment]
         stream.reserve(size)
         self._history.append(record, record.sequence, key, size)
         stream.append(record)
