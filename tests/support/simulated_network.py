@@ -122,6 +122,11 @@ class _Tcp(asyncio.Transport):
     def get_write_buffer_size(self):
         return 0
 
+    def pause_reading(self):
+        """A pause lasts a few loop iterations, which take no virtual time."""
+
+    resume_reading = pause_reading
+
     def write(self, data):
         self.far.streamed_bytes += len(data)
         for at in range(0, len(data), SEGMENT_BYTES):

@@ -316,6 +316,33 @@ async def test_a_member_cannot_map_payloads_for_others():
 
 
 @in_a_loop
+async def test_a_member_cannot_map_the_end_of_an_earlier_payload():
+    secret = Topic("secret", Fifo())
+    async with group(ana={}, ben={}, cem={}) as (ana, ben, cem):
+        public, private = ben.reader(TOPIC), cem.reader("*")
+        public_writer, secret_writer = await matched(ana, TOPIC, 2), await matched(ana, secret)
+        secret_writer.write(b"secret" * 50_000)
+        await private.read(WAIT_S)
+        await until(lambda: all(map(ana._endpoint.pool._is_free, slots(ana))))
+        public_writer.write(bytes(200_000))
+        await public.read(WAIT_S)
+        (mapped,) = local(ben, ana)._mappings._mappings.values()
+        assert mapped.find(b"secret", 0) == -1
+
+
+@in_a_loop
+async def test_steady_traffic_is_acknowledged_without_a_flush():
+    """A killed reader would otherwise be reported to have missed minutes of samples."""
+    async with group(ana={}, ben={}) as (ana, ben):
+        ben.reader(TOPIC)
+        writer = await matched(ana, TOPIC)
+        (lane,) = ana._endpoint.link(ben.id).lanes.values()
+        while lane.outbound.settled < 2:
+            assert writer.write(b"x").number < 500
+            await asyncio.sleep(0.01)
+
+
+@in_a_loop
 async def test_a_view_that_a_forked_child_may_have_is_not_overwritten():
     async with group(ana={}, ben={}) as (ana, ben):
         reader = ben.reader(TOPIC, zero_copy=True)

@@ -1,7 +1,7 @@
 """The frames of a local link, through a Unix socket with a slot, into a Δ-causal host."""
 
 import asyncio
-import os
+import functools
 import socket
 import struct
 from types import SimpleNamespace
@@ -45,6 +45,13 @@ class Loop:
 
     def call_exception_handler(self, context):
         raise context["exception"]
+
+
+@functools.cache
+def sealed_slot():
+    with shared_memory._new_slot(len(PAYLOAD)) as slot:
+        slot.write(PAYLOAD)
+        return slot.descriptor
 
 
 def frame(kind, content):
@@ -103,13 +110,9 @@ def _parse(data):
     ours, theirs = socket.socketpair()
     with ours, theirs:
         links._attach(1, ours)
-        for _ in range(2):  # for releases to refer to
+        for _ in range(2 if data[4:5] == bytes([RELEASE]) else 0):
             link.local._send_shared(b"", links.pool.place(b"", PAYLOAD, [link.local]))
-        slot = shared_memory._new_slot(len(PAYLOAD))
-        slot.write(PAYLOAD)
-        rights = [slot.descriptor] if data[4:5] == bytes([SLOT]) else []
-        socket.send_fds(theirs, [data], rights)
-        os.close(slot.descriptor)
+        socket.send_fds(theirs, [data], [sealed_slot()] if data[4:5] == bytes([SLOT]) else [])
         links.part(link)
         links.close()
     if problems or link.malformed or host.malformed:

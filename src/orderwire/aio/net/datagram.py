@@ -373,6 +373,7 @@ class DatagramSocket:
             self._drained()
         if self._after_backlog:
             self._check_backlog()
+        turn.left_ns = DRAIN_NS_MAX
         return more
 
     def _readable(self) -> bool:

@@ -30,7 +30,7 @@ DATA, SLOT, SHARED, RELEASE, RETIRE = range(5)
 WINDOW_BYTES = 8 << 20
 """What a lane may send without acknowledgement. It bounds the backlog of a paused lane."""
 HEARTBEAT_PAUSE_NS = 250 * NS_PER_MS
-"""Nothing is lost here, so a sender that waits for nothing seldom asks for acknowledgements."""
+"""Nothing is lost here, so a sender that waits for nothing asks for acknowledgements this seldom."""
 UNSENT_PARTS_MAX = 4_096
 """Beyond this, signals to a member that does not read are dropped, as on a network."""
 RELEASE_CHECK_S = 0.05
@@ -96,8 +96,8 @@ class LocalLink:
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
         if not self._send_shared(packet.data, packet.body):  # that is acknowledged unasked
             out.unpolled_cost += cost
-            if poll := packet.large or out.unpolled_cost > _POLL_COST:
-                out.unpolled_cost = 0
+            if poll := packet.large or out.unpolled_cost > _POLL_COST or now > out.poll_at:
+                out.unpolled_cost, out.poll_at = 0, now + HEARTBEAT_PAUSE_NS
             self.socket.send(
                 DATA, frames.polling(packet.data) if poll else packet.data, packet.body
             )
@@ -117,6 +117,7 @@ class LocalLink:
             or self.socket.unsent
             or out.flight_cost >= WINDOW_BYTES
             or out.unpolled_cost > _POLL_COST
+            or now > out.poll_at
         ):
             return 0
         number, deadline = out.unsent, now + out.lifetime_ns if out.lifetime_ns else 0

@@ -58,7 +58,9 @@ class LocalSocket:
         self.descriptors: deque[int] = deque()
         """Received descriptors, which the owner takes with their frames."""
         self._socket, self._owner, self._turn = connected, owner, turn
-        self._buffer = FrameBuffer(HEADER, DATAGRAM_BYTES_MAX, lent_bytes_min=LARGE_BYTES)
+        self._buffer = FrameBuffer(
+            HEADER, DATAGRAM_BYTES_MAX, size_bytes=LARGE_BYTES, lent_bytes_min=LARGE_BYTES
+        )
         self._empty: memoryview | None = None
         """The buffer, while it holds no part of a frame."""
         self._loop = asyncio.get_running_loop()

@@ -83,6 +83,7 @@ class Outbound:
         "open",
         "open_bytes",
         "open_surplus",
+        "poll_at",
         "queue",
         "queue_bytes",
         "settled",
@@ -103,8 +104,8 @@ class Outbound:
         """The flow of the latest PDU that exceeded a datagram. Its rate is the most recent."""
         self.last_burst = -1
         """The number of the latest burst that was too large for datagrams."""
-        self.unpolled_cost = 0
-        """Sent over a local link since it last requested an acknowledgement."""
+        self.unpolled_cost = self.poll_at = 0
+        """A local link requests an acknowledgement by the cost since the last, or at this time."""
         self.flight_bytes = 0
         """Of the datagrams in `flight`."""
         self.large_bytes = 0

@@ -44,7 +44,7 @@ class Slot(mmap.mmap):
     audience: set["Borrower"]
     """Who has received the descriptor, and can therefore read every later payload too."""
     addressees: frozenset["Borrower"]
-    """Who may map the current payload."""
+    """Who may map the current payload, and what is left of earlier ones. It never grows."""
     borrowers: set["Borrower"]
     """Who has been sent the current payload and has not released it."""
     offset: int
@@ -104,8 +104,11 @@ class Pool:
     def _reuse(self, size: int, addressees: frozenset[Borrower]) -> Slot | None:
         slots = self._slots
         for number in slots:
-            fits = size <= len(slots[number]) <= 2 * size and slots[number].audience <= addressees
-            if fits and self._is_free(number):
+            if (
+                size <= len(slots[number]) <= 2 * size
+                and slots[number].audience <= addressees <= slots[number].addressees
+                and self._is_free(number)
+            ):
                 return slots[number]
         return None
 
