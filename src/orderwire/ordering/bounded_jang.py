@@ -122,6 +122,7 @@ class BoundedJang(CausalNode[BoundedJangPdu]):
         known = self._known
         dead = self._dead_before()
         head = encode_head(stamp, number, destinations)
+        taken: list[Taken]
         if (sole := known.sole) is not None and sole[1] == remote and sole[0] >= dead:
             taken, is_plain = [(self._me, sole[0], remote)], True  # a stream to the same readers
         else:

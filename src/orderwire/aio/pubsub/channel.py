@@ -270,13 +270,14 @@ class Channel:
         link, out = lane.link, lane.outbound
         if link.local is not None:
             return BURST_BYTES_MAX
-        size, rtt_ns = out.bulk_flow.burst_bytes(), link.trip.rtt_ns
-        if link.is_near and out.last_sent_at >= lane.repairing_until:
-            size *= min(NEAR_BURST_MS, max(1, lifetime_ns // (64 * NS_PER_MS)))
-        if size > 2 * LARGE_BYTES and not self._endpoint.is_impaired:
-            return min(size, BURST_BYTES_MAX)
+        rtt_ns = link.trip.rtt_ns
         count, content = 1, out.fit - segments.EXTRA_BYTES
         if lifetime_ns >= rtt_ns + REPAIRS_MIN * (rtt_ns + out.heartbeat_pause_ns):
+            size = out.bulk_flow.burst_bytes()
+            if link.is_near and out.last_sent_at >= lane.repairing_until:
+                size *= min(NEAR_BURST_MS, max(1, lifetime_ns // (64 * NS_PER_MS)))
+            if size > 2 * LARGE_BYTES and not self._endpoint.is_impaired:
+                return min(size, BURST_BYTES_MAX)
             datagram = content + segments.HEADER_BYTES + self._endpoint.overhead_bytes
             count = min(SEGMENTS_MAX, min(SEGMENTED_BYTES_MAX, out.flow.burst_bytes()) // datagram)
         return count * content if count > 1 else out.fit - LENGTH_BYTES

@@ -349,7 +349,7 @@ class Link:
             poll = flow.sent(size, out.unsent, out.flight_bytes, now, packet.segments)
             poll = poll or self._fills_window(size)
             if packet.segments > 1:
-                batch += segments.cut(packet.data, packet.body, packet.segments, poll)
+                batch += segments.cut(packet.data, bytes(packet.body), packet.segments, poll)
             else:
                 batch.append(packet.datagram(poll))
             if lane.notice_credit < NOTICE_BYTES_MAX:
@@ -694,7 +694,7 @@ class Link:
     def _lost_segments(self, lane: Lane, packet: Packet, asked: int, now: Instant) -> list[bytes]:
         """Return the requested segments, or none if the stream takes the packet over."""
         out = lane.outbound
-        lost = segments.cut(packet.data, packet.body, packet.segments, out.flow.blocked)
+        lost = segments.cut(packet.data, bytes(packet.body), packet.segments, out.flow.blocked)
         if not asked & 1:
             lost = [each for bit, each in enumerate(lost, 1) if asked >> bit & 1]
         out.flow.lost(packet.sent_at, now, len(lost), packet.segments)

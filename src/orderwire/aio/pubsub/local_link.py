@@ -30,7 +30,7 @@ DATA, SLOT, SHARED, RELEASE, RETIRE = range(5)
 WINDOW_BYTES = 8 << 20
 """What a lane may send without acknowledgement. It bounds the backlog of a paused lane."""
 HEARTBEAT_PAUSE_NS = 250 * NS_PER_MS
-"""Nothing is lost here, so a sender that waits for nothing asks for acknowledgements this seldom."""
+"""Nothing is lost here, so acknowledgements are requested this seldom, unless something waits."""
 UNSENT_PARTS_MAX = 4_096
 """Beyond this, signals to a member that does not read are dropped, as on a network."""
 RELEASE_CHECK_S = 0.05
@@ -193,7 +193,8 @@ class LocalLink:
             elif kind == RETIRE:
                 self._mappings.remove(*_NUMBER.unpack(content))
             elif kind == SLOT and self.socket.descriptors:
-                self._mappings.add(*_NUMBER.unpack(content), self.socket.descriptors.popleft())
+                (number,) = _NUMBER.unpack(content)
+                self._mappings.add(number, self.socket.descriptors.popleft())
             else:
                 raise RemoteProtocolError(f"unexpected local frame of kind {kind}")
         except struct.error:
