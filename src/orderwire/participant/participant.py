@@ -113,8 +113,8 @@ class Participant(Subscribing, Requesting, Spooling):
         me: Name of this participant. With `members`, one of its keys.
         members: The `host:port` of every member by name, including this one.
         domain: Name of the discovery domain to join; `"default"` if omitted.
-        address: The `host:port` that `orderwire up` prints. It supplies discovery, total order and
-            the brokers.
+        address: The `host:port`, or list of them, that `orderwire up` prints. It supplies
+            discovery, total order and the brokers.
         mdns: Find participants on the LAN with multicast DNS.
         bootstrap: `host:port` of the domain's bootstrap server (`orderwire bootstrap`).
         seeds: Discovery addresses (`host:port`) of long-running members.

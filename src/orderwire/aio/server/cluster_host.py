@@ -500,7 +500,7 @@ class ClusterHost:
         self.links.know(peers)
         if peers and self._server is not None:
             self._broker.replicas.has_seen_peers = True
-        disks = getattr(self.driver, "disks", dict)()
+        disks: Mapping[BrokerId, str | None] = getattr(self.driver, "disks", dict)()
         self._turn(lambda replicas, now: replicas.disks_changed(disks, now))
         self._turn(lambda replicas, now: replicas.upkeep.look_soon(now))
 

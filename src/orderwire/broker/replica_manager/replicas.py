@@ -286,7 +286,8 @@ class Replicas:
         """
         topic, index = partition.of, partition.index
         self._send_offline(topic, index, self._connected)
-        if any(self.disks.states.get(other, "") is None for other in topic.replicas[index]):
+        states = self.disks.states
+        if any(states.get(BrokerId(other), "") is None for other in topic.replicas[index]):
             self.cluster.break_links()  # release 0.3.0 then waits for its round timeout only
         view = None if partition.replica is None else partition.replica.view
         if view is not None and view.original == self.me:
