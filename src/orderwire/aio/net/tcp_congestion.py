@@ -3,8 +3,8 @@
 import contextlib
 import socket
 import struct
-import sys
 
+_CONGESTION, _INFO = getattr(socket, "TCP_CONGESTION", 0), getattr(socket, "TCP_INFO", 0)
 _NAME_BYTES = 16
 _ROUND_TRIPS = struct.Struct("=68xI76xI")
 """`tcpi_rtt` and `tcpi_min_rtt` of Linux's `struct tcp_info`."""
@@ -23,15 +23,15 @@ class TcpController:
 
     def compete(self, competes: bool) -> None:
         """Switch in either direction, if that is needed and the system allows it."""
-        if competes == bool(self._replaced) or sys.platform != "linux":
+        if competes == bool(self._replaced) or not _CONGESTION:
             return
         with contextlib.suppress(OSError, struct.error):
             if not competes:
                 name, self._replaced = self._replaced, b""
                 self._select(name)
                 return
-            name = self._tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _NAME_BYTES)
-            info = self._tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ROUND_TRIPS.size)
+            name = self._tcp.getsockopt(socket.IPPROTO_TCP, _CONGESTION, _NAME_BYTES)
+            info = self._tcp.getsockopt(socket.IPPROTO_TCP, _INFO, _ROUND_TRIPS.size)
             rtt_us, least_us = _ROUND_TRIPS.unpack(info)
             if name.startswith(b"bbr") and rtt_us > 3 * least_us:
                 try:
@@ -41,4 +41,4 @@ class TcpController:
                 self._replaced = name
 
     def _select(self, name: bytes) -> None:
-        self._tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
+        self._tcp.setsockopt(socket.IPPROTO_TCP, _CONGESTION, name)
