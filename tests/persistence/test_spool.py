@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import lzma
+import json
 import os
 import signal
 import sqlite3
@@ -45,9 +46,11 @@ from orderwire.persistence.records import HEADER, decode_header
 
 pytestmark = pytest.mark.interop
 CHILD = """
-import sys
+import json, sys
 from orderwire import Fifo, Persistent, Topic, sync
-ana = sync.Participant("ana", brokers=sys.argv[1], spool=sys.argv[2])
+ana = sync.Participant(
+    "ana", brokers=sys.argv[1], spool=sys.argv[2], broker_config=json.loads(sys.argv[3])
+)
 def writer(name, **options):
     return ana.writer(Topic(name, Fifo(), durability=Persistent(**options)))
 for line in sys.stdin:
@@ -81,9 +84,9 @@ def spool(tmp_path):
 
 
 @contextlib.contextmanager
-def child(brokers, spool, *, killed=True):
+def child(brokers, spool, *, killed=True, config=None):
     """Yield a function that runs a line in a process with the blocking participant `ana`."""
-    command = [sys.executable, "-c", CHILD, brokers, spool]
+    command = [sys.executable, "-c", CHILD, brokers, spool, json.dumps(config)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
 
         def run(line):
@@ -166,7 +169,8 @@ async def test_records_that_were_appended_but_not_acknowledged_are_not_repeated(
         return [each for some in found for each in some]
 
     write = "for n in range({}): w.write(b'%-500d' % n, key=str(n) if n % 2 else None)"
-    with contextlib.ExitStack() as stack, child(broker.address, spool) as run:
+    config = {"batch.size": 16_384}  # the kill could cut a request that takes several writes
+    with contextlib.ExitStack() as stack, child(broker.address, spool, config=config) as run:
         run(f"w = writer('{name}', partitions={partitions})")
         run(write.format("100"))
         run("w.flush()")

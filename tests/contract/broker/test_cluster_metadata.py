@@ -175,6 +175,7 @@ async def test_a_restored_directory_needs_recovery_to_lead(address: str, tmp_pat
 
 def test_a_directory_used_in_both_ways_can_return_to_standalone(tmp_path: Path) -> None:
     (tmp_path / "topics.json").touch()
+    (tmp_path / "broker.json").touch()  # a standalone broker writes it before any topic
     (tmp_path / "cluster.json").write_text('{"cluster_id":"c","foreign":[]}')
     with pytest.raises(MetadataMismatch, match=r"move cluster\.json"):
         BrokerFiles(tmp_path, alone=True)

@@ -15,7 +15,7 @@ _VERSION = 1
 PRODUCER_ID_BLOCK = 1_000
 """Ids are reserved on disk by the block: after a crash the rest of a block is never used."""
 REMEDY = (
-    "A member of a cluster can do without it: remove it. A standalone broker needs its cluster id,"
+    "A member of a cluster can start without that file. A standalone broker needs its cluster id,"
     ' or its groups lose their offsets: write {"version": 1, "cluster_id": "ID",'
     ' "next_producer_id": N} to it, with N above every producer id in use'
 )
