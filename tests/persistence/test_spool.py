@@ -2,8 +2,8 @@
 
 import asyncio
 import contextlib
-import lzma
 import json
+import lzma
 import os
 import signal
 import sqlite3
