@@ -40,6 +40,8 @@ PAYLOAD = _burst()
 class Loop:
     """Takes the place of the event loop. Nothing that is scheduled runs."""
 
+    log_dispatcher = None
+
     def __getattr__(self, name):
         return lambda *_, **__: Ignoring()
 
