@@ -95,7 +95,7 @@ class Cluster(Protocol):
         ...
 
     def now(self) -> Instant:
-        """The clock that ends leases, read anew for the same reason."""
+        """The clock that ends leases, read on each call for the same reason."""
         ...
 
     def is_upgraded(self) -> bool:
