@@ -1,6 +1,8 @@
 """A thread that waits for a sample reads the sockets itself, and leaves nothing unread."""
 
 import os
+import selectors
+import socket
 import sys
 import threading
 import time
@@ -105,3 +107,34 @@ def test_closing_wakes_all_waiting_threads_and_frees_the_descriptors():
         guest.join(WAIT_S)
         assert not guest.is_alive()
     assert len(os.listdir("/proc/self/fd")) <= before
+
+
+def test_a_guest_may_close_a_socket_whose_event_the_loop_has_received(monkeypatch):
+    """As when a peer exits: the guest reads the end of the stream while the loop waits to run."""
+    ours, theirs = socket.socketpair()
+    theirs.close()
+    select = selectors.DefaultSelector.select
+    reported, handled = threading.Event(), threading.Event()
+
+    def watch(self, timeout=None):
+        events = select(self, timeout)
+        if any(key.fileobj is ours for key, _ in events):
+            reported.set()
+        return events
+
+    def handle():
+        reported.clear()
+        handled.set()
+
+    def close():
+        assert reported.wait(WAIT_S)
+        loop.remove_reader(ours)
+        ours.close()
+
+    monkeypatch.setattr(selectors.DefaultSelector, "select", watch)
+    with sync.Participant("ana", members=free_members("ana"), restarted=False) as ana:
+        loop = ana._owner.loop
+        loop.visit(loop.add_reader, ours, handle)
+        assert handled.wait(WAIT_S)
+        loop.visit(close)
+        assert ana.flush(WAIT_S) == {}

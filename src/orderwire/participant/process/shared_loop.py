@@ -33,6 +33,13 @@ class _Selector(selectors.DefaultSelector):
         self.pauses: set[Callable[[], None]] = set()
         self.pausing = False
         self.guest_input = GuestInput() if GuestInput.is_supported() else None
+        self._removed: set[int] = set()
+        """The descriptors that were unregistered since the current wait began."""
+
+    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
+        key = super().unregister(fileobj)
+        self._removed.add(key.fd)
+        return key
 
     def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         self.unregister(fileobj)  # an exclusive entry cannot be modified
@@ -53,14 +60,20 @@ class _Selector(selectors.DefaultSelector):
             pauses, self.pauses, timeout = self.pauses, set(), 0
             self.pausing = True
         self.wakes_at = math.inf if timeout is None else timeout and time.monotonic() + timeout
+        self._removed.clear()
         self.lock.release()
         try:
             for pause in pauses:
                 pause()
             self.pausing = False
-            return super().select(timeout)
+            events = super().select(timeout)
         finally:
             self.lock.acquire()
+        if self._removed:
+            # A guest may have closed such a socket, and asyncio would raise on its stale event.
+            # One that is registered again is reported by the next wait.
+            return [each for each in events if each[0].fd not in self._removed]
+        return events
 
 
 class SharedLoop(asyncio.SelectorEventLoop):
