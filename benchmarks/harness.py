@@ -1,4 +1,4 @@
-"""What every benchmark shares: interleaved repeats, medians, the machine, one shape of result.
+"""Shared by the benchmarks: options, medians, the machine's description and the result format.
 
 A benchmark is a script: it measures several contestants in the same run, round by round, so that a
 noisy machine disturbs them alike, and prints one JSON object:
@@ -6,7 +6,6 @@ noisy machine disturbs them alike, and prints one JSON object:
 """
 
 import argparse
-import gc
 import os
 import platform
 import statistics
@@ -64,29 +63,6 @@ def cpu_s_of(pids: Iterable[int]) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
-def measure(work: Callable[[], int]) -> Measured:
-    """Run `work` once; it returns how many units it did."""
-    gc.collect()
-    wall, cpu = time.perf_counter(), time.process_time()
-    units = work()
-    cpu_s, wall_s = time.process_time() - cpu, time.perf_counter() - wall
-    return Measured(units=units, wall_s=wall_s, cpu_s=cpu_s)
-
-
-def interleave(
-    contestants: Mapping[str, Callable[[], int]], repeats: int, *, warm_up: bool = True
-) -> dict[str, list[Measured]]:
-    """Run every contestant once per round, for `repeats` rounds, in turn."""
-    if warm_up:
-        for work in contestants.values():
-            work()
-    rounds: dict[str, list[Measured]] = {name: [] for name in contestants}
-    for _ in range(repeats):
-        for name, work in contestants.items():
-            rounds[name].append(measure(work))
-    return rounds
-
-
 def summarise(runs: list[Measured]) -> Summary:
     """Medians of one contestant's runs."""
     rates = [run.units / run.wall_s for run in runs]
@@ -113,11 +89,6 @@ def median_ratio(
 def units_per_cpu_s(run: Measured) -> float:
     """Units per second of CPU, for `median_ratio`."""
     return run.units / max(run.cpu_s, 1e-9)
-
-
-def units_per_s(run: Measured) -> float:
-    """Units per second of wall time, for `median_ratio`."""
-    return run.units / run.wall_s
 
 
 def at_least(minimum: int) -> Callable[[str], int]:
