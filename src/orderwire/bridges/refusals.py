@@ -5,6 +5,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
+from orderwire.kernel.backoff import Backoff
+
 Write: TypeAlias = tuple[bytes, Any, Any]
 """Payload, key and headers."""
 
@@ -27,12 +29,12 @@ class Refusal:
         self.retry_at = 0.0
         self._reason = ""
         self._held_bytes = self._failures = self._dropped = 0
-        self._pause_s = 0.0
+        self._backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
 
     def fail(self, reason: str, unlogged: Sequence[Write]) -> None:
         """Record a failed append, and hold its messages ahead of the others."""
-        self._reason, self.retry_at = reason, time.monotonic() + self._pause_s
-        self._pause_s = min(max(2 * self._pause_s, RETRY_MIN_S), RETRY_MAX_S)
+        pause_s = self._backoff.next() if self._failures else 0.0
+        self._reason, self.retry_at = reason, time.monotonic() + pause_s
         self._failures += 1
         self.held.extendleft(reversed(unlogged))
         self._held_bytes = sum(len(each[0]) + _OVERHEAD_BYTES for each in self.held)

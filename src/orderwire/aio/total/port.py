@@ -52,6 +52,7 @@ from orderwire.kernel import (
     RemoteProtocolError,
     stream,
 )
+from orderwire.kernel.backoff import Backoff
 
 _LOG = logging.getLogger(__name__)
 
@@ -304,25 +305,24 @@ class ChannelPort:
         """Stay connected."""
         if former is not None:
             await asyncio.wait([former])  # it reads the same socket
-        pause_ns = self.settings.hello_first_ns
+        backoff = Backoff(self.settings.hello_first_ns, self.settings.hello_ns)
         while self.replaced is None:
             try:
                 if await self._connect(relay):
-                    pause_ns = self.settings.hello_first_ns
+                    backoff.reset()
             except RefusedError as error:
                 self._refuse(str(error))
             except PlaintextRelayError:
                 pass
             except (OSError, RemoteProtocolError) as error:
                 _LOG.debug("no connection with the relay at %s: %r", relay, error)
-                retried = pause_ns > self.settings.hello_first_ns
+                retried = backoff.delay > self.settings.hello_first_ns
                 if retried and await runs_older_release(relay, self.address[0]):
                     self._refuse(
                         f"the relay at {join_address(*relay)} runs Orderwire 0.2.0 or older; run "
                         "the same release on the relay and all members"
                     )
-            await asyncio.sleep(pause_ns / NS_PER_S)
-            pause_ns = min(2 * pause_ns, self.settings.hello_ns)
+            await asyncio.sleep(backoff.next() / NS_PER_S)
 
     def _refuse(self, why: str) -> None:
         if why != self.refused:

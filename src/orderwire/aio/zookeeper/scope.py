@@ -20,9 +20,9 @@ from orderwire.aio.zookeeper.errors import (
 )
 from orderwire.broker.coordination.layout import Malformed
 from orderwire.kernel import NS_PER_MS, NS_PER_S
+from orderwire.kernel.backoff import Backoff
 
 _LOG = logging.getLogger(__name__)
-_DOUBLINGS_MAX = 16
 
 
 class ScopeLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -134,14 +134,16 @@ class Worker:
             self._task = self.scope.spawn(self._run())
 
     async def _run(self) -> None:
-        scope, failures = self.scope, 0
+        scope, limits = self.scope, self.scope.limits
+        backoff = Backoff(min(limits.retry_min_ns, limits.retry_max_ns), limits.retry_max_ns)
         me = asyncio.current_task()
         try:
             while self.pending():
                 try:
                     async with scope.slots:
                         await self.step()
-                    failures, scope.trouble = 0, None
+                    backoff.reset()
+                    scope.trouble = None
                     continue
                 except Malformed as error:
                     scope.found_malformed(error)
@@ -151,10 +153,7 @@ class Worker:
                     scope.failed(error)
                 if not scope.usable:  # It is kicked when there is a connection again.
                     return
-                limits = scope.limits
-                pause_ns = min(limits.retry_min_ns << failures, limits.retry_max_ns)
-                failures = min(failures + 1, _DOUBLINGS_MAX)
-                await asyncio.sleep(pause_ns / NS_PER_S)
+                await asyncio.sleep(backoff.next() / NS_PER_S)
         finally:
             if self._task is me:
                 self._task = None

@@ -36,6 +36,7 @@ from orderwire.bridges.mqtt.sessions import Sessions
 from orderwire.bridges.mqtt.subscription import Subscription
 from orderwire.bridges.names import topic_name
 from orderwire.kernel import MessageTooLargeError
+from orderwire.kernel.backoff import Backoff
 from orderwire.participant import Sample
 from orderwire.participant.durability import TransientLocal
 
@@ -160,7 +161,7 @@ class MqttAdapter(Adapter):
             await asyncio.wait(tasks)
 
     async def _stay_connected(self) -> None:
-        pause_s, reported = RECONNECT_MIN_S, ""
+        backoff, reported = Backoff(RECONNECT_MIN_S, RECONNECT_MAX_S), ""
         while True:
             began = time.monotonic()
             try:
@@ -180,9 +181,8 @@ class MqttAdapter(Adapter):
             finally:
                 self._disconnect()
             if time.monotonic() - began > RECONNECT_MAX_S:
-                pause_s = RECONNECT_MIN_S
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, RECONNECT_MAX_S)
+                backoff.reset()
+            await asyncio.sleep(backoff.next())
 
     async def _connect_and_serve(self) -> None:
         connection, lasts = await self._resume(), bool(self._server.session_s)

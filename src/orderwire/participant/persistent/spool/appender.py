@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from orderwire.kernel import ClosedError, PersistenceError, SpoolFullError
+from orderwire.kernel.backoff import Backoff
 from orderwire.participant.durability import SpoolStatus
 from orderwire.participant.persistent.appender import (
     BUFFER_BYTES_MAX,
@@ -443,7 +444,7 @@ class SpoolAppender(Appender):
     # Starting uploads.
 
     async def _upload(self, backlog: Backlog) -> None:
-        source, pause_s = backlog.source, REFUSED_MIN_S
+        source, backoff = backlog.source, Backoff(REFUSED_MIN_S, REFUSED_MAX_S)
         while not backlog.is_finished:
             await self._is_verified.wait()
             self.streams.append(upload := backlog.new_upload(self.buffer))
@@ -465,8 +466,7 @@ class SpoolAppender(Appender):
                         f"cannot append {source.topic!r} to Kafka topic {source.kafka_topic!r}: "
                         f"{upload.failure}"
                     )
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, REFUSED_MAX_S)
+                await asyncio.sleep(backoff.next())
         backlog.previous = None
         if backlog.is_inherited:
             del self._backlogs[source]
