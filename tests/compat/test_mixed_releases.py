@@ -274,6 +274,9 @@ def test_either_member_leaves_cleanly_and_returns(setup, connect):
         assert stayer.next_event() == (leaver.name, True)
         leaver.module.write(leaver.writer("farewell"), BURST)
         assert leaver.participant.flush(TIMEOUT_S) == {}
+        if stayer.name == "old":  # it reports a loss if the goodbye overtakes the reader's closing
+            news.close()
+            until(lambda writer=writer: writer.matched == 0, "the reader to close")
         leaver.leave()
         assert stayer.take(reader, len(BURST)) == BURST
         assert stayer.next_event() == (leaver.name, False)

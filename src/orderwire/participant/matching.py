@@ -593,6 +593,15 @@ class Matching:
         self._connected.discard(member)
         self._forget_readers(member, [*self._seated])
 
+    def close_readers(self, member: ProcessId) -> None:
+        """Unmatch the readers of a member that left cleanly, so that it counts as missing nothing.
+
+        It closed them first, but its goodbye takes another path and may overtake those messages.
+        """
+        for outlet in self._numbers.values():
+            if outlet.is_read_by(member) and outlet.domain not in self._seated:
+                outlet.set_readers(member, 0)
+
     def forget(self, member: ProcessId) -> None:
         """This member has left: it writes nothing any more, and reads nothing."""
         self._refused.discard(member)

@@ -486,6 +486,7 @@ class Participant(Subscribing, Requesting, Spooling):
             matching.on_offers = self._offer
             discovering.list_endpoints = self._endpoints_offered
             discovering.is_in_use = matching.shares_topics
+            discovering.on_goodbye = matching.close_readers
             matching.interest_only = self._discovery.interest_only and self._permissions is not None
             self._first_writes = FirstWrites(
                 discovering, endpoint, matching, self._settle, secured=self._permissions is not None

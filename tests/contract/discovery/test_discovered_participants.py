@@ -58,6 +58,19 @@ async def meet(parts: list[Participant]) -> None:
 
 
 @in_a_loop
+async def test_a_goodbye_that_overtakes_the_closing_of_a_reader_reports_no_loss(monkeypatch):
+    async with server() as at, member("ana", at) as ana:
+        writer = ana.writer(CHAT)
+        async with member("ben", at) as ben:
+            ben.reader(CHAT)
+            await writer.wait_matched(1, timeout_s=60)
+            monkeypatch.setattr(ben._endpoint.connections, "send_control", lambda *_: None)
+        await until(lambda: not ana.peers())
+        assert writer.write(b"to no reader") is None
+        assert await writer.flush(60) == {}
+
+
+@in_a_loop
 async def test_a_reader_that_appears_gets_what_is_written_from_then_on() -> None:
     async with server() as at, member("ana", at) as ana, member("ben", at) as ben:
         writer = ana.writer(CHAT)

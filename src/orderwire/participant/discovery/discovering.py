@@ -179,6 +179,8 @@ class Discovering:
         """Returns what we write and read. Call `offers_changed` when that changes."""
         self.is_in_use: Callable[[ProcessId], bool] = lambda member: False
         """Whether a member's connection carries a matched topic."""
+        self.on_goodbye: Callable[[ProcessId], None] = lambda member: None
+        """Called before `lost` for a member that left cleanly."""
         self._endpoints: tuple[EndpointData, ...] = ()
         self._offers = Offers(())
         self._concern = Concern(self._offers)
@@ -641,6 +643,9 @@ class Discovering:
         elif isinstance(indication, Unreadable):
             self._unreadable(indication.id, indication.inc, indication.map)
         elif isinstance(indication, Ended):
+            peer = self.peers.get(ProcessId(indication.id))
+            if indication.left and peer is not None and peer.inc == indication.inc:
+                self.on_goodbye(peer.id)
             self._forget(ProcessId(indication.id), indication.inc)
         elif isinstance(indication, IdWanted):
             assert self._registry is not None
