@@ -1,4 +1,4 @@
-"""What the application and the runtime tell a participant, and what it tells the application."""
+"""Commands from the application and runtime to a discovery core, and its indications to them."""
 
 from typing import Protocol, TypeAlias
 
@@ -9,17 +9,17 @@ from orderwire.discovery.messages import Contact, MapRecord
 
 
 class Start(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Join the domain with this MAP."""
+    """Join the domain with this encoded MAP."""
 
     map: bytes
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """This is my MAP from now on."""
+    """Replace the local MAP."""
 
     map: bytes
     collect: bool = False
-    """Tell it with the next heartbeat, together with what changes until then. [R12]"""
+    """Defer the UPDATE to the next heartbeat, batching it with later changes. [FDP/1 R12]"""
 
 
 class End(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -27,23 +27,23 @@ class End(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 
 class Unreachable(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The runtime could not connect to this address, or its connection broke. [R14]"""
+    """The runtime could not connect to this address, or its connection broke. [FDP/1 R14]"""
 
     address: Address
 
 
 class Granted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An id, from whatever gives ids where it is not the bootstrap server or seeds."""
+    """Assigns an id. It is a command when an external registry such as ZooKeeper issues ids."""
 
     id: int
     inc: int
     id_space: int
     members: tuple[Contact, ...]
-    """All that were given an id before."""
+    """The participants that already hold ids."""
 
 
 class Meet(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """These are there too, from whatever gave the id: SYNC with those that are unknown. [R16]"""
+    """Members listed by an external registry; SYNC with the unknown or expired. [FDP/1 R16]"""
 
     members: tuple[Contact, ...]
 
@@ -52,29 +52,29 @@ Command: TypeAlias = Start | Change | End | Unreachable | Granted | Meet
 
 
 class IdWanted(msgspec.Struct, frozen=True):
-    """Please command `Granted`: there is no id yet, or the one of `lost_inc` is another's."""
+    """The core needs a `Granted` command. `lost_inc` is the incarnation that lost its id, or 0."""
 
     lost_inc: int
 
 
 class Joined(msgspec.Struct, frozen=True):
-    """The participant has an id and has told the others that it knows."""
+    """The participant has an id and is announcing itself. Repeats if a lost id is replaced."""
 
     id: int
     inc: int
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """The domain is full, or its server recovers; another attempt comes by itself."""
+    """The domain is full or its server is recovering. The core retries automatically."""
 
     retry_ms: int
     recovering: bool
     limit: int = 0
-    """Of participants, if the domain is full."""
+    """The domain's capacity, if it is full."""
 
 
 class Learnt(msgspec.Struct, frozen=True):
-    """A participant's MAP: the first that was seen, or a newer one."""
+    """A peer's MAP was received: its first, or a newer version."""
 
     id: int
     inc: int
@@ -82,41 +82,41 @@ class Learnt(msgspec.Struct, frozen=True):
     addr: Address
     map: MapRecord
     hop: int
-    """Hops of the broadcast that brought it; 0 when it was asked for."""
+    """Hop count of the broadcast that delivered it; 0 if it came in a response."""
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """That incarnation is no longer there."""
+    """A peer's incarnation is no longer a member."""
 
     id: int
     inc: int
     left: bool
-    """It said goodbye; else there was no evidence of it for too long."""
+    """True after a LEAVE; False if it timed out or was superseded."""
 
 
 class Gone(msgspec.Struct, frozen=True):
-    """This participant has left; nothing more will come of it."""
+    """The local participant has finished leaving; the core can be discarded."""
 
 
 class MapForm(Protocol):
-    """What the core must know of MAPs, which are bytes to it."""
+    """Delta operations on encoded MAPs, which are opaque to the core."""
 
     def difference(self, old: bytes, new: bytes) -> bytes:
-        """Return the change from one full MAP to another."""
+        """Return the delta between two snapshots."""
         ...
 
     def shortened(self, record: MapRecord) -> MapRecord:
-        """Return the same MAP without changes behind it."""
+        """Compact a record by applying its deltas to its snapshot."""
         ...
 
 
 class WholeMaps:
-    """A change is the whole new MAP."""
+    """The trivial `MapForm`, in which each delta is a complete MAP."""
 
     def difference(self, old: bytes, new: bytes) -> bytes:
         """Return the new MAP."""
         return new
 
     def shortened(self, record: MapRecord) -> MapRecord:
-        """Return the last change as the full MAP."""
+        """Return the last delta as the snapshot."""
         return MapRecord(record.ver, record.deltas[-1] if record.deltas else record.full)

@@ -1,6 +1,6 @@
-"""What a discovery core asks its runtime to do: post to an address, or tell the application.
+"""The outputs of a discovery core: messages to send, and indications for the application.
 
-Peers are known by the address they listen at, since ids come and go.
+Messages are routed by listening address, because ids are reassigned.
 """
 
 from typing import Any, TypeAlias
@@ -10,15 +10,15 @@ import msgspec
 from orderwire.kernel import Indicate
 
 Address: TypeAlias = str
-"""Where a participant listens, as its runtime writes it, e.g. `127.0.0.1:7400`."""
+"""A participant's listening address in the runtime's format, such as `127.0.0.1:7400`."""
 
 
 class Post(msgspec.Struct, frozen=True, gc=False):
-    """Send this message to the process that listens there, over a reliable stream in order."""
+    """Send a message to an address over a reliable, ordered stream."""
 
     to: Address
     message: Any
 
 
 DiscoveryEffects: TypeAlias = list[Post | Indicate[Any]]
-"""Applied by the runtime in order, before it asks for the next deadline."""
+"""The runtime applies these in order, before it calls `next_deadline`."""

@@ -1,7 +1,6 @@
-"""What a participant tells of itself: its own data and all its endpoints, the MAP.  [S002:sec.3]
+"""The MAP: a participant's announcement of its data and all its endpoints. [S002:sec.3]
 
-To the discovery protocol a MAP is bytes with a version; `map_codec` turns them into these and back.
-A change is told as a `MapDelta`.
+The protocol carries MAPs and `MapDelta`s as versioned bytes; `map_codec` encodes them.
 """
 
 from collections.abc import Iterable
@@ -15,44 +14,44 @@ from orderwire.discovery.messages import Count, Id, Text
 from orderwire.kernel import LocalProtocolError, RemoteProtocolError
 
 ENDPOINTS_MAX = 65_536
-"""Most endpoints of one participant."""
+"""Endpoints per participant."""
 KEY_MAX = (1 << 32) - 1
 PAIRS_MAX = 64
-"""Most addresses, properties or QoS values of one thing."""
+"""Entries in one list of addresses, properties or QoS policies."""
 TEXT_MAX = 255
-"""Longest name, in characters, as `messages.Text` has it."""
+"""Characters in a name. Must equal the limit of `messages.Text`."""
 VALUE_MAX = 512
-"""Longest value, in characters."""
+"""Characters in a value."""
 FOREIGN_MAX = 65_536
-"""Most participants of other domains that one gateway tells of."""
+"""Participants of other domains in one gateway's MAP."""
 PATTERN_MARK = "*"
-"""A reader's topic that holds it is a pattern, which may match many topics."""
+"""A reader's topic that contains this character is a pattern."""
 
 Key = Annotated[int, msgspec.Meta(ge=0, le=KEY_MAX)]
 Value = Annotated[str, msgspec.Meta(max_length=VALUE_MAX)]
 Pairs: TypeAlias = Annotated[tuple[tuple[Text, Value], ...], msgspec.Meta(max_length=PAIRS_MAX)]
-"""Names and values, in the order that the participant gave them."""
+"""(name, value) pairs, in the order given."""
 
 
 class EndpointKind(IntEnum):
-    """Which way an endpoint's data go."""
+    """Whether an endpoint subscribes or publishes."""
 
     READER = 0
     WRITER = 1
 
     @property
     def opposite(self) -> "EndpointKind":
-        """What an endpoint of this kind is matched by."""
+        """The kind that this kind matches."""
         return EndpointKind(1 - self)
 
 
 class ParticipantData(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A participant without its endpoints.  Which life of it this is says the row's incarnation."""
+    """A participant's own data, as in SPDP. Its id and incarnation are in the header."""
 
     guid: Text
     name: Text = ""
     addresses: Pairs = ()
-    """What for → where, e.g. `("data", "127.0.0.1:7401")`."""
+    """(purpose, address) pairs, such as `("data", "127.0.0.1:7401")`."""
     properties: Pairs = ()
 
     def property(self, name: str) -> str | None:
@@ -61,20 +60,20 @@ class ParticipantData(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
 
 
 class EndpointData(msgspec.Struct, frozen=True, array_like=True):
-    """A writer or reader, as others must know it to match it."""
+    """The data needed to match a writer or reader, as in SEDP."""
 
     key: Key
-    """Unique in the participant, in one life of it."""
+    """Unique within one incarnation of the participant."""
     kind: EndpointKind
     topic: Text
-    """A topic's name; of a reader also a pattern."""
+    """A topic name or, for a reader, a pattern."""
     type: Text = ""
     qos: Pairs = ()
-    """The order that it writes or reads in, and whatever else was chosen."""
+    """QoS policies, including the ordering domain."""
 
 
 class ForeignData(msgspec.Struct, frozen=True, array_like=True):
-    """A participant of another domain, as a gateway tells of it at home."""
+    """A participant of another domain, as a gateway announces it in its own domain."""
 
     domain: Text
     id: Id
@@ -82,24 +81,24 @@ class ForeignData(msgspec.Struct, frozen=True, array_like=True):
     ver: Count
     """Version of the participant's MAP in its own domain."""
     map: bytes
-    """Its data and the endpoints of it that somebody here may match, encoded as a MAP."""
+    """An encoded MAP of its data and the endpoints that may match in the gateway's domain."""
 
     @property
     def origin(self) -> tuple[str, int]:
-        """Who it is."""
+        """Its domain and id, which identify the entry."""
         return self.domain, self.id
 
 
 class Map(msgspec.Struct, frozen=True):
-    """A participant and its endpoints.  Make it with `Map.of`, which sorts and refuses."""
+    """A participant and its endpoints. Create it with `Map.of`, which sorts and validates."""
 
     participant: ParticipantData
     endpoints: tuple[EndpointData, ...] = ()
-    """By ascending key."""
+    """Sorted by key, without duplicates."""
     foreign: tuple[ForeignData, ...] = ()
-    """What a gateway learnt in other domains, by domain and id."""
+    """A gateway's entries from other domains, sorted by origin, without duplicates."""
     own_ver: int = 0
-    """Version without the foreign entries, when they have made the MAP's own another one."""
+    """A gateway's version excluding changes of `foreign`; 0 means the record's version."""
 
     @classmethod
     def of(
@@ -109,7 +108,7 @@ class Map(msgspec.Struct, frozen=True):
         foreign: Iterable[ForeignData] = (),
         own_ver: int = 0,
     ) -> "Map":
-        """Return the MAP of these, in order.  Raises LocalProtocolError."""
+        """Build a MAP. Raises LocalProtocolError for duplicates and exceeded limits."""
         ordered = tuple(sorted(endpoints, key=_key))
         entries = tuple(sorted(foreign, key=_origin))
         _refuse_participant(participant)
@@ -132,25 +131,25 @@ class Map(msgspec.Struct, frozen=True):
 
 
 class MapDelta(msgspec.Struct, frozen=True):
-    """What makes a newer MAP of an older one."""
+    """The difference between two versions of a MAP."""
 
     participant: ParticipantData | None = None
-    """The participant's own data if it changed."""
+    """None if unchanged."""
     added: tuple[EndpointData, ...] = ()
     removed: tuple[int, ...] = ()
-    """Keys."""
+    """Endpoint keys."""
     changed: tuple[EndpointData, ...] = ()
-    """Endpoints that are there under the same key, otherwise."""
+    """Replacements for existing endpoints with the same keys."""
     foreign: tuple[ForeignData, ...] = ()
-    """Entries that are new or other than before."""
+    """New or changed foreign entries."""
     foreign_removed: tuple[tuple[str, int], ...] = ()
-    """Domain and id."""
+    """Origins of removed foreign entries."""
     own_ver: int = 0
-    """The new MAP's."""
+    """The new MAP's `own_ver`."""
 
 
 def difference(old: Map, new: Map) -> MapDelta:
-    """Return what `applied` needs to make the new MAP of the old one."""
+    """Return the delta for which `applied(old, delta) == new`."""
     before = {endpoint.key: endpoint for endpoint in old.endpoints}
     after = {endpoint.key for endpoint in new.endpoints}
     told = {entry.origin: entry for entry in old.foreign}
@@ -167,10 +166,7 @@ def difference(old: Map, new: Map) -> MapDelta:
 
 
 def applied(old: Map, delta: MapDelta) -> Map:
-    """Return the MAP after the change.
-
-    Raises RemoteProtocolError when the change is not one of this MAP.
-    """
+    """Apply a delta. Raises RemoteProtocolError if it does not fit this MAP or exceeds a limit."""
     endpoints = {endpoint.key: endpoint for endpoint in old.endpoints}
     for key in delta.removed:
         if endpoints.pop(key, None) is None:

@@ -1,10 +1,9 @@
-"""The messages of FDP/1, and their form on the wire: MessagePack arrays with a small tag.
+"""The messages of FDP/1 and their wire format: tagged MessagePack arrays.
 
-Long lists of participants are deflated behind a byte that begins no MessagePack: a header of
-anti-entropy takes 22 bytes of 41 then, address and all. [FDP/1 R15]
-
-`to` names the destination id: an address may have passed to another participant. [FDP/1 R5]
-`frm` is the id of the process that sent this copy, `row` describes the source of a broadcast.
+`to` is the destination's id, which the receiver checks because an address can be reused [FDP/1 R5].
+`frm` is the id of the previous hop. In a broadcast, `row` is the originator's header and `seq` its
+sequence number, and the receiver forwards to the ids after its own, up to `hi` in `direction`. Long
+member lists are deflated, which shrinks a header with its address from 41 to 22 bytes.
 """
 
 import zlib
@@ -19,51 +18,51 @@ from orderwire.kernel import NS_PER_MS, RemoteProtocolError, parsed, probe
 
 COUNT_MAX = (1 << 63) - 1
 HOPS_MAX = 1 << 16
-"""A copy that came so far is not relayed."""
+"""A broadcast is not forwarded beyond this hop count."""
 
 Id = Annotated[int, msgspec.Meta(ge=0)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=COUNT_MAX)]
 Hops = Annotated[int, msgspec.Meta(ge=0, le=HOPS_MAX)]
 Text = Annotated[str, msgspec.Meta(max_length=255)]
-"""An address or a guid."""
+"""An address, GUID or name."""
 Direction = Annotated[int, msgspec.Meta(ge=-1, le=1)]
 
 MESSAGE_BYTES_MAX = 16 << 20
-"""Longest encoded message that is taken from a peer."""
+"""Largest message accepted from a peer, before and after decompression."""
 PATTERNS_MAX = 1_024
-"""Most patterns of one participant's or domain's readers."""
+"""Maximum number of reader patterns of one participant or discovery domain."""
 
 
 class Status(IntEnum):
-    """What is known of an incarnation."""
+    """The membership state of an incarnation."""
 
     LIVE = 0
     LEFT = 1
-    """Final for this incarnation."""
+    """It announced its departure. The state is final."""
     EXPIRED = 2
-    """No evidence for too long, as this participant sees it; never taken from another."""
+    """Timed out or superseded. This verdict is local: receivers of a header decide by its age."""
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Header of one participant's entry. [FDP/1 R15]"""
+    """A participant's header: its membership entry without the MAP. [FDP/1 R15]"""
 
     id: Id
     inc: Count
-    """Incarnation, totally ordered over all participants."""
+    """Incarnation number. The higher one wins a conflict over an id or address."""
     ver: Count
-    """Version of its MAP."""
+    """Latest MAP version that the sender knows to exist."""
     hb: Count
-    """Heartbeat counter; only the owner increases it."""
+    """Heartbeat counter; only the owner increments it."""
     age_ms: Count
-    """Age of the newest evidence, rounded up."""
+    """Age of the evidence, rounded up so that forwarding never makes it fresher."""
     addr: Text
     status: Status = Status.LIVE
     has_map: bool = False
-    """The sender of this row holds that MAP."""
+    """Whether the sender holds version `ver` of the MAP and can serve a pull."""
 
 
 class Contact(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A participant whose MAP has not been seen."""
+    """A participant's identity and address, without MAP or liveness evidence."""
 
     id: Id
     addr: Text
@@ -71,33 +70,33 @@ class Contact(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class MapRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One participant's MAP: a full one and the changes since, as bytes that only users read."""
+    """An encoded MAP: a snapshot and the deltas since. The protocol treats both as opaque."""
 
     ver: Count
-    """Version after the changes."""
+    """Version after all deltas."""
     full: bytes
     deltas: tuple[bytes, ...] = ()
 
     @property
     def size_bytes(self) -> int:
-        """What it takes on the wire, without the framing."""
+        """Encoded size without framing."""
         size = len(self.full)
         return size + sum(map(len, self.deltas)) if self.deltas else size
 
     def with_delta(self, ver: int, delta: bytes) -> "MapRecord":
-        """Return the MAP with one more change."""
+        """Return this record with one more delta, which produces version `ver`."""
         return MapRecord(ver, self.full, (*self.deltas, delta))
 
 
 class Carried(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A MAP with its header."""
+    """A MAP with its owner's header."""
 
     row: Row
     map: MapRecord
 
 
 class DeltaChain(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Changes from a version that the receiver holds to a newer one."""
+    """Consecutive deltas, one per version, from the version `base` that the receiver holds."""
 
     row: Row
     base: Count
@@ -105,51 +104,51 @@ class DeltaChain(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Have(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A MAP that the sender of this holds. [S002:sec.4, the discovery bitmap, with versions]"""
+    """The MAP version that the sender holds; 0 for none. Replaces the bitmap of [S002:sec.4]."""
 
     id: Id
     inc: Count
     ver: Count
 
 
-# -- with the bootstrap server ----------------------------------------------------------------
+# -- bootstrap server ----------------------------------------------------------------------
 
 
 class RequestId(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Participant → server.  The same guid gets the same id again. [FDP/1 R1]"""
+    """Participant → server: lease an id. Idempotent per GUID. [FDP/1 R1]"""
 
     guid: Text
     addr: Text
     lost_inc: Count = 0
-    """The id of this incarnation is lost: give another."""
+    """The incarnation that lost its id in a conflict, or 0. The server must issue a higher one."""
     wish: Id | None = None
-    """The id that the participant would like; scenarios fix ids by it."""
+    """Preferred id, granted if it is free."""
 
 
 class IdReply(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Server → participant: an id, and all that are assigned, in the order of issue. [R2]"""
+    """Server → participant: its id, and the other leaseholders in order of issue. [FDP/1 R2]"""
 
     guid: Text
     id: Id
     inc: Count
     id_space: Id
-    """Ids are 0 … id_space-1; 0 stands for 2⁶⁴."""
+    """Ids are 0 … id_space-1. The value 0 encodes 2⁶⁴, which MessagePack cannot hold."""
     members: tuple[Contact, ...]
 
 
 class Full(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Server → participant: no id now; try again later."""
+    """Server → participant: no id is available; retry after `retry_ms`."""
 
     guid: Text
     retry_ms: Count
     recovering: bool = False
-    """The server has lost its table and learns who is there."""
+    """The server lost its lease table and is rebuilding it from renewals."""
     limit: Count = 0
-    """So many participants hold an id, and there are no more; 0 while it recovers."""
+    """The domain's capacity, all of which is in use; 0 during recovery."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Participant → server: I still hold this id. [R16]"""
+    """Participant → server: renew the lease. [FDP/1 R16]"""
 
     id: Id
     guid: Text
@@ -158,7 +157,7 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class RenewOk(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """Server → participant: and these are the holders I know."""
+    """Server → participant: the lease is renewed; `members` are the other leaseholders."""
 
     id: Id
     inc: Count
@@ -166,25 +165,25 @@ class RenewOk(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class RenewNo(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Server → participant: that id belongs to another."""
+    """Server → participant: renewal is refused, so the participant must request a new id."""
 
     id: Id
     inc: Count
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Participant → server: the id is free."""
+    """Participant → server: end the lease."""
 
     id: Id
     guid: Text
     inc: Count
 
 
-# -- without a server -------------------------------------------------------------------------
+# -- seeds ---------------------------------------------------------------------------------
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Newcomer → seed: I would take this id. [FDP/1 5]"""
+    """Joiner → seed: propose an id. [FDP/1 5]"""
 
     id: Id
     inc: Count
@@ -192,16 +191,16 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
 
 class Members(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """Participant → newcomer: welcome; these are the ones I know."""
+    """Seed → joiner: the id is accepted, with the seed's member list."""
 
     id: Id
-    """The newcomer's."""
+    """The joiner's id; with `inc`, it identifies the proposal."""
     inc: Count
     members: tuple[Contact, ...]
 
 
 class Taken(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Participant → newcomer: that id is another's."""
+    """Seed → joiner: the proposed id is in use."""
 
     id: Id
     inc: Count
@@ -211,7 +210,7 @@ class Taken(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
-    """Broadcast of a newcomer, with its MAP. [S002:fig.7, R6]"""
+    """Broadcast: a new participant and its MAP. [S002:fig.7, FDP/1 R6]"""
 
     to: Id
     frm: Id
@@ -221,15 +220,15 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     hi: Id
     direction: Direction
     first: bool
-    """The nearest target in this direction: it reports the gap before itself too. [R8]"""
+    """Marks the joiner's nearest target, which also reports the ids between the two. [FDP/1 R8]"""
     map: MapRecord
     have: tuple[Have, ...]
     members: tuple[Contact, ...]
-    """All that the sender of this copy knows in the range."""
+    """The members that the previous hop knows in the receiver's range."""
 
 
 class JoinAck(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
-    """Answer to a JOIN, to the process it came from; after one hop with MAPs. [S002:fig.6, R8]"""
+    """Per-hop acknowledgement of a JOIN. Only first hops return MAPs. [S002:fig.6, FDP/1 R8]"""
 
     to: Id
     frm: Id
@@ -241,7 +240,7 @@ class JoinAck(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
-    """Broadcast of a change of one's MAP. [S002:fig.8, R12]"""
+    """Broadcast: a delta from MAP version `base` to `row.ver`. [S002:fig.8, FDP/1 R12]"""
 
     to: Id
     frm: Id
@@ -255,7 +254,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """Broadcast: I am alive. [R12]"""
+    """Broadcast: liveness evidence and the current MAP version. [FDP/1 R12]"""
 
     to: Id
     frm: Id
@@ -267,7 +266,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Broadcast: this incarnation ends. [S002:fig.9, R17]"""
+    """Broadcast: this incarnation leaves the domain. [S002:fig.9, FDP/1 R17]"""
 
     to: Id
     frm: Id
@@ -279,7 +278,7 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
 
 class LeaveAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """Answer to a LEAVE, to the process it came from."""
+    """Per-hop acknowledgement of a LEAVE."""
 
     to: Id
     frm: Id
@@ -290,7 +289,7 @@ class LeaveAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
 
 
 class Pull(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """Send me these MAPs; `have` says what I hold of them, version 0 is nothing."""
+    """Request the MAPs listed in `have`, if the receiver holds newer versions."""
 
     to: Id
     frm: Id
@@ -298,7 +297,7 @@ class Pull(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
 
 
 class Maps(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """MAPs that were asked for, each whole or as the changes since the version held."""
+    """Response to a pull: each MAP in full, or as deltas from the requester's version."""
 
     to: Id
     frm: Id
@@ -307,16 +306,16 @@ class Maps(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
 
 
 class Sync(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Anti-entropy: all headers that I know. [R15]"""
+    """Anti-entropy request: a digest of all headers that the sender knows. [FDP/1 R15]"""
 
     to: Id | None
-    """None: whoever listens there, when its id is not known."""
+    """None accepts any participant at the address, as when probing a seed or an expired peer."""
     frm: Id
     rows: tuple[Row, ...]
 
 
 class SyncReply(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """What I know better, and the MAPs that I lack."""
+    """Anti-entropy response: the headers that are newer here, and a pull for missing MAPs."""
 
     to: Id
     frm: Id
@@ -325,52 +324,52 @@ class SyncReply(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
 
 
 class NotMe(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """The id that you named is not the one that listens here. [R5]"""
+    """A message for id `asked` reached the participant `id` instead. [FDP/1 R5]"""
 
     asked: Id
     id: Id
 
 
-# -- details on demand, when MAPs are summaries ------------------------------------------------
+# -- interest-only delivery and gateways ---------------------------------------------------
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """Tell me your endpoints that I may match.  [FDP/1 5: interest-only delivery]"""
+    """Request the endpoints that may match the sender's, after seeing a summary. [FDP/1 5]"""
 
     to: Id
     inc: Count
-    """The receiver's."""
+    """The receiver's incarnation."""
     frm: Id
     number: Count
     hashes: bytes
-    """Of kinds and topics, four bytes each, ascending."""
+    """The requested `topic_hash` values, four bytes each, ascending."""
     patterns: Annotated[tuple[Text, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
-    """And your writers to topics that these mean."""
+    """Also requests the writers whose topics match these patterns."""
 
 
 class Detail(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A participant's data and those of its endpoints that were asked for."""
+    """A participant's data and its requested endpoints, encoded as a MAP."""
 
     id: Id
     inc: Count
     ver: Count
-    """Version of its MAP."""
+    """Version of its MAP, not counting changes of foreign entries."""
     age_ms: Count
-    """Age of the newest evidence of it."""
+    """Age of its latest liveness evidence."""
     map: bytes
 
 
 class Details(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
-    """Answer to an ASK: of oneself, or, from a gateway, of its domain."""
+    """Response to an ASK: the sender's own `Detail`, or a gateway's for its domain's members."""
 
     to: Id
     frm: Id
     inc: Count
-    """The sender's."""
+    """The sender's incarnation."""
     number: Count
-    """Of the ASK."""
+    """Echoes the ASK's request number."""
     ver: Count
-    """Version of the summary that this belongs to."""
+    """Version of the sender's summary when it responded."""
     entries: tuple[Detail, ...]
 
 
@@ -391,7 +390,7 @@ _AddressedT = TypeVar("_AddressedT", bound=Addressed)
 
 
 def held(message: _AddressedT, held_ns: int) -> _AddressedT:
-    """Return a message that was kept for so long: the evidence in it is older by that. [D11]"""
+    """Add queueing time to the ages in a message, so that it revives no dead peer. [FDP/1 D11]"""
     by_ms = -(-held_ns // NS_PER_MS)
     if not by_ms:
         return message
@@ -413,7 +412,7 @@ def _older(row: Row, by_ms: int) -> Row:
 
 
 def nominal_bytes(message: Message) -> int:
-    """Return about how long the message is on the wire, without encoding it."""
+    """Estimate a message's wire size without encoding it."""
     if isinstance(message, Join):
         several = len(message.members) * CONTACT_BYTES + len(message.have) * ROW_BYTES
         return HEAD_BYTES + ROW_BYTES + message.map.size_bytes + several
@@ -446,20 +445,20 @@ def _carried_bytes(maps: tuple[Carried, ...]) -> int:
 
 
 LISTED_BYTES = 52
-"""What a header or a contact takes on the wire beside its address, at most."""
+"""Upper bound on an encoded header or contact, excluding its address."""
 LISTED_LONGEST_BYTES = LISTED_BYTES + 4 * 255
 
 _ListedT = TypeVar("_ListedT", Row, Contact)
 
 
 def listed_bytes(each: Row | Contact) -> int:
-    """Return what it takes on the wire, at most."""
+    """Return an upper bound on the encoded size."""
     addr = each.addr
     return LISTED_BYTES + (len(addr) if addr.isascii() else 4 * len(addr))
 
 
 def fitting(listed: Sequence[_ListedT], room_bytes: int) -> tuple[_ListedT, ...]:
-    """Return the first of these that surely take no more room on the wire."""
+    """Return the longest prefix that is guaranteed to fit in `room_bytes` when encoded."""
     if len(listed) * LISTED_LONGEST_BYTES > room_bytes:
         for at, each in enumerate(listed):
             room_bytes -= listed_bytes(each)
@@ -471,17 +470,17 @@ def fitting(listed: Sequence[_ListedT], room_bytes: int) -> tuple[_ListedT, ...]
 
 _Lists: TypeAlias = Sync | SyncReply | IdReply | RenewOk | Members
 DEFLATED = b"\xc1"
-"""Leads what is deflated: MessagePack never uses it."""
+"""Prefix of a compressed message. MessagePack never uses this byte."""
 DEFLATED_FROM_BYTES = 512
 INFLATED_TIMES_MAX = 64
-"""So many times as long as on the wire may a message be: who sends little is not to cost much."""
+"""Maximum compression ratio, so that a small message cannot force a large allocation."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """Return the message's bytes."""
+    """Encode a message; long member lists are compressed if the receiver will accept the ratio."""
     plain = _encoder.encode(message)
     if len(plain) < DEFLATED_FROM_BYTES or not isinstance(message, _Lists):
         return plain
@@ -508,7 +507,7 @@ def _inflated(data: memoryview) -> bytes:
 
 
 def decode(data: bytes | bytearray | memoryview) -> Message:
-    """Parse one message.  Raises RemoteProtocolError when a correct peer would not send it."""
+    """Decode one message. Raises RemoteProtocolError if it is malformed or too large."""
     if len(data) > MESSAGE_BYTES_MAX:
         raise RemoteProtocolError(
             f"discovery message of {len(data)} bytes is too large; at most {MESSAGE_BYTES_MAX}"

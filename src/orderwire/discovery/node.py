@@ -1,6 +1,6 @@
-"""The frame of a participant: commands, its id, its heartbeat, and what the application is told.
+"""A participant's lifecycle: id assignment, heartbeats, failure detection and leaving.
 
-How MAPs travel, and what else keeps views right, is for those who fill it: `FdpNode`, `MeshNode`.
+The subclasses `FdpNode` and `MeshNode` implement dissemination and repair.
 """
 
 from abc import ABC, abstractmethod
@@ -57,7 +57,7 @@ LEAVE = "leave"
 
 
 class Node(ABC):
-    """One participant: its own MAP and its view of the others."""
+    """One participant: its own MAP and its membership view."""
 
     def __init__(
         self,
@@ -75,15 +75,15 @@ class Node(ABC):
         self.roster = Roster(settings, address)
         self.own = Own(address, self.roster, form if form is not None else WholeMaps())
         self._early: list[tuple[Instant, Address, Addressed]] = []
+        """Messages that arrived without a local id, with arrival time and source. [FDP/1 R4]"""
         self._early_bytes = 0
         self._early_dropped = 0
         self.leaving = False
         self.gone = False
-
-    # -- the core's contract ----------------------------------------------------------------
+        """Leaving has finished. Implies `leaving`; received messages are ignored from then on."""
 
     def submit(self, command: Command, now: Instant) -> DiscoveryEffects:
-        """Take a command.  Raises LocalProtocolError when it makes no sense now."""
+        """Execute a command. Raises LocalProtocolError if it is out of order or too large."""
         own = self.own
         if isinstance(command, Unreachable):
             effects = self._from_entrance(self._entrance.unreachable(command.address, now), now)
@@ -114,10 +114,7 @@ class Node(ABC):
         return self._settle(effects, now)
 
     def receive(self, source: Address, message: Message, now: Instant) -> DiscoveryEffects:
-        """Take a message from the process that listens at `source`.
-
-        Raises RemoteProtocolError when no correct process sends it.
-        """
+        """Handle a message from the peer listening at `source`. Raises RemoteProtocolError."""
         if self.gone:
             return []
         effects: DiscoveryEffects = []
@@ -136,7 +133,7 @@ class Node(ABC):
         return self._settle(effects, now)
 
     def wake(self, now: Instant) -> DiscoveryEffects:
-        """Act on every deadline at or before `now`."""
+        """Run the timers that are due at `now`."""
         effects: DiscoveryEffects = []
         for name in self._timers.pop_due(now):
             effects += self._due(name, now)
@@ -146,17 +143,17 @@ class Node(ABC):
         return self._settle(effects, now)
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` must next be called."""
         return None if self.gone else soonest(self._timers.next(), self._entrance.next_deadline())
 
     @property
     def id(self) -> int | None:
-        """One's own id, while there is one."""
+        """The local id; None before the first assignment and while a lost id is being replaced."""
         return self.roster.me
 
     @property
     def dropped(self) -> dict[str, int]:
-        """What was not kept because of a limit, by kind; anti-entropy repairs what it can."""
+        """Counts of items dropped at a resource limit, by kind. Anti-entropy repairs most."""
         roster = self.roster
         return {
             "early messages": self._early_dropped,
@@ -164,51 +161,50 @@ class Node(ABC):
             "MAPs": roster.maps_refused,
         }
 
-    # -- what is different from one protocol to another ----------------------------------------
+    # -- hooks for subclasses --------------------------------------------------------------
 
     @abstractmethod
     def _joined(self, now: Instant) -> DiscoveryEffects:
-        """There is an id: tell those who are known."""
+        """Announce this participant under its new id."""
 
     @abstractmethod
     def _id_lost(self) -> None:
-        """There is none any more: forget what was about it."""
+        """Discard the state that belongs to the lost id."""
 
     @abstractmethod
     def _meet(self, contact: Contact, now: Instant) -> DiscoveryEffects:
-        """The server or a seed named this participant."""
+        """Handle a member listed by the server, a seed or a registry."""
 
     @abstractmethod
     def _update(self, now: Instant) -> DiscoveryEffects:
-        """Tell what has changed. [R12]"""
+        """Announce a change of the local MAP. [FDP/1 R12]"""
 
     @abstractmethod
     def _beat(self, now: Instant) -> DiscoveryEffects:
-        """Tell that one is alive, or what has changed."""
+        """Send a heartbeat, or a deferred update in its place."""
 
     @abstractmethod
     def _say_goodbye(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
-        """Tell that one leaves. [R17]"""
+        """Announce the departure. [FDP/1 R17]"""
 
     @property
     @abstractmethod
     def _is_dismissed(self) -> bool:
-        """Whether those who were told goodbye have acknowledged."""
+        """Whether no acknowledgement is outstanding, so that leaving can finish."""
 
     @abstractmethod
     def _addressed(self, source: Address, message: Addressed, now: Instant) -> DiscoveryEffects:
-        """Take another participant's message.  Raises RemoteProtocolError."""
+        """Handle a peer's message while this node has an id. Raises RemoteProtocolError."""
 
     @abstractmethod
     def _not_there(self, identity: int, now: Instant) -> DiscoveryEffects:
-        """Whoever was thought to have this id has another. [R5]"""
+        """Handle NOT_ME: another participant now listens at this id's address. [FDP/1 R5]"""
 
     @abstractmethod
     def _unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
-        """Nothing can be sent there. [R14]"""
+        """Handle a failed connection. [FDP/1 R14]"""
 
     def _due(self, name: Hashable, now: Instant) -> DiscoveryEffects:
-        """Act on this timer."""
         if name == HEARTBEAT:
             return self._beat(now)
         if name == CHECK:
@@ -234,7 +230,7 @@ class Node(ABC):
         return effects
 
     def _adopt(self, granted: Granted, now: Instant) -> DiscoveryEffects:
-        """Take this id and tell all. [R2 R6]"""
+        """Start using an id, announce it, and replay the buffered messages. [FDP/1 R2 R4 R6]"""
         roster = self.roster
         if roster.me is not None or self.leaving:
             return []
@@ -251,12 +247,11 @@ class Node(ABC):
         for came, source, message in early:
             try:
                 effects += self._addressed(source, held(message, now - came), now)
-            except RemoteProtocolError:  # Its sender's fault, and nobody's who joins.
+            except RemoteProtocolError:  # A peer's bad message must not fail our join.
                 probe("fdp: early message refused")
         return effects
 
     def _keep_early(self, source: Address, message: Addressed, now: Instant) -> None:
-        """Keep it until there is an id, unless there are too many. [R4]"""
         if not self._mechanisms.early:
             return
         probe("fdp: early message")
@@ -275,7 +270,7 @@ class Node(ABC):
             self._timers.set(HEARTBEAT, Instant(now + int(period)))
 
     def _lose_id(self, now: Instant) -> DiscoveryEffects:
-        """A newer incarnation has this id: take another. [R11.1]"""
+        """Yield the id to a newer incarnation and request another. [FDP/1 R11.1]"""
         probe("fdp: id lost")
         lost = self.roster.inc
         self.roster.lose()
@@ -287,7 +282,7 @@ class Node(ABC):
         return self._from_entrance(self._entrance.ask(lost, now), now)
 
     def _leave(self, now: Instant) -> DiscoveryEffects:
-        """Say goodbye, and go when those told have acknowledged. [R17]"""
+        """Send LEAVE and wait for acknowledgements, for at most `leave_ns`. [FDP/1 R17]"""
         self.leaving = True
         self._timers.cancel(HEARTBEAT)
         if self.roster.me is None:
@@ -307,7 +302,7 @@ class Node(ABC):
         return [Indicate(Gone())]
 
     def _settle(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
-        """Act on what the input has brought about: a lost id, ends."""
+        """Finish every input: replace a lost id, report ended peers and complete a departure."""
         roster = self.roster
         while roster.lost and not self.gone:
             effects += self._lose_id(now)
@@ -326,7 +321,7 @@ def _refuse_long(map_bytes: bytes) -> None:
 
 
 def _check_lengths(message: Addressed) -> None:
-    """Refuse what could not be kept or passed on: what this sends must fit a message."""
+    """Reject payloads too large to store or forward, so that our own messages stay in bounds."""
     size = 0
     if isinstance(message, Join):
         size = message.map.size_bytes

@@ -1,4 +1,4 @@
-"""What a participant says of itself: its MAP, its version, its heartbeat counter."""
+"""The local participant's entry: its MAP, delta history and counters."""
 
 from collections import deque
 
@@ -11,33 +11,33 @@ from orderwire.kernel import LocalProtocolError
 
 
 class Own:
-    """One's own entry; only the participant itself changes it."""
+    """The local entry. Only its owner advances the version and the heartbeat counter."""
 
     def __init__(self, address: Address, roster: Roster, form: MapForm) -> None:
         self.address = address
         self.form = form
         self._roster = roster
         self.map = MapRecord(0, b"")
-        """As it is; version 0 before the start."""
+        """The current MAP; version 0 before `Start`. At most one version ahead of `told`."""
         self.told = self.map
-        """As the others have been told."""
+        """The last announced MAP. It is the same object as `map` unless an update is pending."""
         self.history: deque[bytes] = deque(maxlen=DELTAS_MAX)
-        """The last changes; the newest leads to the version told."""
+        """Recent deltas for serving pulls, one per version; the last produces `told`."""
         self.left = False
-        """Goodbye is said: that is final, and what everybody is told from now on. [R11.4 R17]"""
+        """LEAVE was sent. Later headers must report LEFT, which is final. [FDP/1 R11.4 R17]"""
         self._hb = 0
         self._seq = 0
 
     def tell_whole(self) -> None:
-        """Let what others are told be what is, without changes that lead to it."""
+        """Mark the current MAP as announced in full. Older deltas no longer lead to it."""
         if self.map is not self.told:
             self.told = self.map
             self.history.clear()
 
     def tell_change(self) -> tuple[int, bytes] | None:
-        """Return the version told so far and the change to what is, which is told now.
+        """Mark the current MAP as announced; return the previous version and the delta from it.
 
-        None when the change is too long to be sent: the others ask for the MAP. [R12]
+        Return None if the delta is too large to send; peers then pull the MAP. [FDP/1 R12]
         """
         base = self.told
         try:
@@ -54,7 +54,7 @@ class Own:
         return base.ver, delta
 
     def folded(self, record: MapRecord) -> MapRecord:
-        """Return what is kept of a MAP: it whole, when its changes are many or longer than it."""
+        """Compact a record if it has too many deltas, or they are larger than its snapshot."""
         if not record.deltas:
             return record
         changes = sum(map(len, record.deltas))
@@ -63,16 +63,16 @@ class Own:
         return self.form.shortened(record)
 
     def beat(self) -> None:
-        """Give new evidence of life."""
+        """Increment the heartbeat counter."""
         self._hb += 1
 
     def next_seq(self) -> int:
-        """Return the number of the next broadcast."""
+        """Allocate a broadcast sequence number."""
         self._seq += 1
         return self._seq
 
     def row(self) -> Row:
-        """Return one's own header."""
+        """Return the local header."""
         roster = self._roster
         assert roster.me is not None, "a participant without an id has no header"
         status = Status.LEFT if self.left else Status.LIVE
@@ -80,10 +80,10 @@ class Own:
         return Row(roster.me, roster.inc, self.told.ver, self._hb, 0, self.address, status, there)
 
     def next_row(self) -> Row:
-        """Return one's own header, as new evidence."""
+        """Increment the heartbeat counter and return the local header."""
         self.beat()
         return self.row()
 
     def carried(self) -> Carried:
-        """Return one's own MAP with its header; of who has left it is the header alone."""
+        """Return the announced MAP with its header. After LEAVE, the MAP is empty."""
         return Carried(self.row(), MapRecord(0, b"") if self.left else self.told)

@@ -1,7 +1,7 @@
-"""Pure arithmetic of the id ring: distances, ranges, successor rows and who serves which range.
+"""Arithmetic on the Chord-style id ring: distances, ranges, finger tables and broadcast trees.
 
-Ids are 0 … size-1 and circular; ranges are inclusive and walked in a direction, +1 or -1.
-A ring is given as the ascending list of the ids that are known, without one's own.
+Ids are 0 … size-1 and wrap around. A range is traversed in a direction, +1 or -1. The argument
+`ring` is the ascending list of known ids, excluding `me`.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,18 +15,19 @@ DOWN = -1
 
 
 class RangePolicy(Enum):
-    """How a node divides the range that it must serve among those it knows."""
+    """How a node divides its broadcast range among the members that it knows."""
 
     RANK = "rank"
-    """The members at ranks 1, 2, 4, 8 …: depth ⌈log₂ n⌉ also when ids are sparse. [FDP/1 R3]"""
+    """Targets are the 1st, 2nd, 4th … member, so depth is ⌈log₂ n⌉ with sparse ids too.
+    [FDP/1 R3]"""
     SUCC = "succ"
-    """The first member at or after own id + 2^j, serving up to the next target. [S002:sec.4.1]"""
+    """Targets are the fingers, successor(me + 2^j), each serving up to the next. [S002:sec.4.1]"""
     SLOT = "slot"
-    """The same, serving its power-of-two slot only; an empty slot is skipped. [S002:sec.4.1]"""
+    """As SUCC, but each finger serves only its power-of-two interval. [S002:sec.4.1]"""
 
 
 class Hop(NamedTuple):
-    """One copy of a broadcast: to whom, and up to where it serves, its own id included."""
+    """A broadcast target, which is responsible for the ids from `to` to `hi` inclusive."""
 
     to: int
     hi: int
@@ -34,17 +35,17 @@ class Hop(NamedTuple):
 
 
 def distance(start: int, end: int, size: int, direction: int = UP) -> int:
-    """How many steps from `start` to `end` in this direction, 0 … size-1."""
+    """Return the number of steps from `start` to `end` in this direction, 0 … size-1."""
     return (end - start) * direction % size
 
 
 def within(identity: int, lo: int, hi: int, size: int, direction: int = UP) -> bool:
-    """Whether the id lies in the circular range from `lo` to `hi`, both included."""
+    """Whether an id lies in the circular range from `lo` to `hi` inclusive."""
     return distance(lo, identity, size, direction) <= distance(lo, hi, size, direction)
 
 
 def between(ring: Sequence[int], me: int, hi: int, size: int, direction: int = UP) -> list[int]:
-    """Return the known ids behind `me` up to and including `hi`, nearest first."""
+    """Return the known ids in (me, hi], nearest first."""
     count = count_between(ring, me, hi, direction)
     if not count:
         return []
@@ -61,14 +62,14 @@ def between(ring: Sequence[int], me: int, hi: int, size: int, direction: int = U
 
 
 def nearest(ring: Sequence[int], me: int, hi: int, direction: int = UP) -> int | None:
-    """Return the first known id behind `me` up to and including `hi`."""
+    """Return the first known id in (me, hi], or None."""
     if not count_between(ring, me, hi, direction):
         return None
     return _at_rank(ring, me, 1, direction)
 
 
 def count_between(ring: Sequence[int], me: int, hi: int, direction: int = UP) -> int:
-    """How many known ids lie behind `me` up to and including `hi`; none when they are the same."""
+    """Count the known ids in (me, hi]. The range is empty if `hi` equals `me`."""
     if hi == me:
         return 0
     if direction == UP:
@@ -92,9 +93,9 @@ def targets(
     direction: int = UP,
     policy: RangePolicy = RangePolicy.RANK,
 ) -> list[Hop]:
-    """Return who serves which part of the range behind `me` up to `hi`, widest range first.
+    """Divide (me, hi] into disjoint ranges, each starting at its target. [S002:sec.4.1, FDP/1 R3]
 
-    [S002:sec.4.1, FDP/1 R3]
+    The farthest target is first, because its subtree is usually the deepest.
     """
     if policy is RangePolicy.RANK:
         chosen = _by_rank(ring, me, hi, direction)
@@ -129,7 +130,7 @@ def _by_rank(ring: Sequence[int], me: int, hi: int, direction: int) -> list[int]
 
 
 def _by_power(ring: Sequence[int], me: int, hi: int, size: int, direction: int) -> list[int]:
-    """Return the first id at or behind `me` + 2^j for each j, inside the range."""
+    """Return the distinct fingers, successor(me + 2^j), that lie in (me, hi]."""
     reach = distance(me, hi, size, direction)
     chosen: list[int] = []
     offset = 1
@@ -138,7 +139,7 @@ def _by_power(ring: Sequence[int], me: int, hi: int, size: int, direction: int) 
         to = _at_rank(ring, before, 1, direction)
         at = distance(me, to, size, direction)
         if not offset <= at <= reach:
-            break  # Nobody from here on.
+            break  # No member remains in the range.
         if not chosen or chosen[-1] != to:
             chosen.append(to)
         offset *= 2
@@ -153,10 +154,10 @@ def own_targets(
     both_ways: bool,
     policy: RangePolicy = RangePolicy.RANK,
 ) -> list[Hop]:
-    """Return the first hops of one's own broadcast: once around, or half around both ways.
+    """Return an originator's first hops: around the whole ring, or half of it in each direction.
 
-    The id opposite belongs to the positive side. [S002:fig.17]  Both sides take turns, so that the
-    widest range comes first.
+    The opposite id belongs to the ascending half [S002:fig.17]. The halves are interleaved so that
+    the widest ranges of both are sent first.
     """
     if not both_ways:
         return targets(ring, me, (me - 1) % size, size, UP, policy)
@@ -168,9 +169,9 @@ def own_targets(
 
 
 def successor_rows(members: Sequence[int], me: int, size: int) -> list[int]:
-    """Return row j = the first member other than `me` at or after `me` + 2^j, circular.
+    """Return the finger table: row j is the first other member at or after me + 2^j.
 
-    [S002:sec.3.1, S002:fig.3]
+    The paper calls it the successor list. [S002:sec.3.1, S002:fig.3]
     """
     ring = [each for each in members if each != me]
     rows = []
@@ -181,7 +182,7 @@ def successor_rows(members: Sequence[int], me: int, size: int) -> list[int]:
 
 
 class TreeEdge(NamedTuple):
-    """One copy of a broadcast over full knowledge, with its range."""
+    """One message of a broadcast, with the range that its receiver serves."""
 
     frm: int
     to: int
@@ -199,7 +200,7 @@ def broadcast_tree(
     both_ways: bool = False,
     policy: RangePolicy = RangePolicy.RANK,
 ) -> list[TreeEdge]:
-    """Return every copy of a broadcast when all members know all members. [S002:fig.4]"""
+    """Return all messages of a broadcast, assuming complete membership views. [S002:fig.4]"""
     ring = sorted(members)
     first = own_targets(
         [each for each in ring if each != source], source, size, both_ways=both_ways, policy=policy

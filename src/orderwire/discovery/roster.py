@@ -1,8 +1,8 @@
-"""What one participant knows of all others: entries, contacts and suspects, and how they merge.
+"""The membership table: peers' entries, contacts and suspicions, and the rules for merging them.
 
-Entries form a join-semilattice ordered by (incarnation, LEFT, heartbeat and version), so merging is
-commutative, associative and idempotent, and every copy ends equal to its owner's last value.
-[FDP/1 R11, P2]
+Entries form a join-semilattice ordered by (incarnation, LEFT, heartbeat and version). Merging is
+therefore commutative, associative and idempotent, and every replica of an entry converges to its
+owner's last value. [FDP/1 R11, P2]
 """
 
 from bisect import bisect_left
@@ -15,22 +15,23 @@ from orderwire.discovery.settings import MEMBERS_MAX, SMALL_ID_SPACE, DiscoveryS
 from orderwire.kernel import NS_PER_MS, Instant, probe
 
 RECORD_LIFE_FAILS = 4
-"""A record without evidence is forgotten after this many fail times, in a large id space."""
+"""In a large id space, a tombstone is deleted when its evidence is this many `fail_ns` old."""
 AGE_MS_MAX = 1 << 40
-"""Ages beyond 34 years are told as this: what a peer says of an age must not outgrow its field."""
+"""Cap on reported ages (34 years), so that adding to a peer's value cannot overflow the field."""
 
 
 class Merge(Enum):
-    """What a header changed."""
+    """The effect of merging a header or contact."""
 
     NOTHING = "nothing"
     EVIDENCE = "evidence"
-    """The participant lives, and nothing else is new."""
+    """Only the heartbeat counter advanced."""
     NEWS = "news"
+    """The membership or a MAP version changed."""
 
 
 class Entry:
-    """One participant, as far as known.  Times are of the local clock."""
+    """A peer's latest known incarnation. Unless LIVE, it is a tombstone that rejects old gossip."""
 
     __slots__ = ("addr", "fresh", "hb", "id", "inc", "map", "status", "turned_away", "ver")
 
@@ -38,28 +39,29 @@ class Entry:
         self.id = row.id
         self.inc = row.inc
         self.ver = row.ver
-        """Newest version known to exist."""
+        """Latest version known to exist. It never decreases, and `map` may lag behind it."""
         self.hb = row.hb
         self.addr = row.addr
         self.map: MapRecord | None = None
+        """None until received, and whenever the entry is not LIVE."""
         self.turned_away = 0
-        """Version for which there is no room now."""
+        """Version rejected for lack of space, or 0. It is not pulled until space is freed."""
         self.fresh = fresh
-        """When the newest evidence was made: its arrival minus its age."""
+        """Local time of the latest evidence: its arrival time minus its age."""
         self.status = status
 
     @property
     def is_live(self) -> bool:
-        """Whether the participant is there, as far as known."""
+        """Whether the peer has neither left nor expired. It may be suspected."""
         return self.status is Status.LIVE
 
     def held(self) -> Have:
-        """Return which version of its MAP is held; 0 is none."""
+        """Return the stored MAP version; 0 for none."""
         return Have(self.id, self.inc, 0 if self.map is None else self.map.ver)
 
     @property
     def lacks_map(self) -> bool:
-        """Whether its MAP is not held, or an old one."""
+        """Whether to pull: the latest version is neither stored nor rejected for space."""
         if self.map is not None and self.map.ver >= self.ver:
             return False
         newest = self.turned_away if self.map is None else max(self.map.ver, self.turned_away)
@@ -67,7 +69,7 @@ class Entry:
 
 
 class Roster:
-    """The table of one participant.  `ring` lists the ids that it sends to, ascending."""
+    """One participant's membership view. It has no entry or contact for its own id."""
 
     def __init__(self, settings: DiscoverySettings, address: Address) -> None:
         self._settings = settings
@@ -77,29 +79,31 @@ class Roster:
         self.inc = 0
         self.id_space = 1
         self.lost = False
-        """One's own id belongs to a newer incarnation. [FDP/1 R11.1]"""
+        """The local id has been lost; the node must request another. [FDP/1 R11.1]"""
         self.entries: dict[int, Entry] = {}
         self.contacts: dict[int, Contact] = {}
+        """Members with no header yet. Each is newer than any entry with the same id."""
         self._contact_since: dict[int, int] = {}
         self._suspects: dict[int, int] = {}
-        """Heartbeat counter at which each was suspected."""
+        """Suspected ids, with their heartbeat counters at the time of suspicion."""
         self._by_addr: dict[Address, int] = {}
-        """Whose address it is, of LIVE entries and contacts."""
+        """The id of the LIVE entry or contact at each address; the newest incarnation wins."""
         self.ring: list[int] = []
+        """Routable ids, ascending: LIVE entries and contacts that are not suspected."""
         self.ended: list[tuple[int, int, Status]] = []
-        """(id, inc, why) that ceased to be LIVE, until the node takes note."""
+        """(id, incarnation, new status) of entries that stopped being LIVE; the node drains it."""
         self.refused = 0
-        """Participants beyond the limit."""
+        """Headers and contacts dropped at `MEMBERS_MAX`."""
         self.maps_bytes = 0
-        """Of all MAPs that are held."""
+        """Total size of the entries' MAPs; at most `maps_bytes_max`."""
         self.maps_refused = 0
-        """MAPs for which there was no room."""
+        """MAPs dropped at that limit."""
         self._turned_away: set[int] = set()
 
-    # -- one's own id -----------------------------------------------------------------------
+    # -- local identity --------------------------------------------------------------------
 
     def adopt(self, identity: int, inc: int, id_space: int) -> None:
-        """Be this incarnation from now on; earlier ones of the id or the address have ended."""
+        """Set the local identity, and expire the previous holders of its id and address."""
         self.me, self.inc, self.id_space, self.lost = identity, inc, id_space, False
         self.drop_contact(identity)
         past = self.entries.pop(identity, None)
@@ -114,14 +118,14 @@ class Roster:
                     self._end(entry, Status.EXPIRED)
 
     def lose(self) -> None:
-        """Have no id until another is adopted."""
+        """Clear the local id, keeping what is known about peers."""
         self.me = None
         self.lost = False
 
-    # -- what others say --------------------------------------------------------------------
+    # -- merging ---------------------------------------------------------------------------
 
     def merge(self, row: Row, now: Instant) -> Merge:
-        """Take a header. [R11]"""
+        """Merge a header. Only a higher heartbeat counter refreshes a LIVE entry. [FDP/1 R11]"""
         if row.id == self.me:
             self.lost |= row.inc > self.inc and self._mechanisms.versions
             return Merge.NOTHING
@@ -156,7 +160,7 @@ class Roster:
         return change
 
     def telling_more(self, rows: Iterable[Row], now: Instant) -> Iterator[Row]:
-        """Take headers that tell nothing, or of life alone, as most do; yield the others."""
+        """Merge stale and heartbeat-only headers, the common case; yield the rest for `merge`."""
         entries, suspects = self.entries, self._suspects
         versions, ages = self._mechanisms.versions, self._mechanisms.ages
         for row in rows:
@@ -174,6 +178,7 @@ class Roster:
             yield row
 
     def _replace(self, old: Entry | None, row: Row, now: Instant, age_ns: int) -> Merge:
+        """Create the entry of a new incarnation. It starts as a tombstone if already dead."""
         contact = self.contacts.get(row.id)
         if contact is not None and contact.inc > row.inc and self._mechanisms.versions:
             return Merge.NOTHING
@@ -203,14 +208,13 @@ class Roster:
         elif held is not None:
             self._release(held)
         if contact is None or suspected is not None or status is not Status.LIVE:
-            self._relink(row.id)  # Else it is on the ring already.
+            self._relink(row.id)  # Otherwise the contact is already on the ring.
         return Merge.NEWS
 
     def _claim(self, addr: Address, identity: int, inc: int) -> bool:
-        """Give the address to this incarnation unless a newer one has it. [R11.2]
+        """Assign an address to an incarnation, unless a newer one holds it. [FDP/1 R11.2]
 
-        An expired one whose address has passed on is not revived: it would be the second there.
-        [decision 0024]
+        This prevents the revival of an expired entry whose address was reused. [decision 0024]
         """
         free = self._vacate(addr, identity, inc)
         if free:
@@ -218,7 +222,7 @@ class Roster:
         return free
 
     def _vacate(self, addr: Address, identity: int, inc: int) -> bool:
-        """End older ones at the address; return whether no newer one has it. [R11.2]"""
+        """Expire an older holder of the address; return False if it stays taken. [FDP/1 R11.2]"""
         if not self._mechanisms.versions:
             return True
         if addr == self._address:
@@ -238,7 +242,7 @@ class Roster:
         return True
 
     def learn_contact(self, contact: Contact, now: Instant) -> Merge:
-        """Take note of a participant whose MAP has not been seen."""
+        """Add a contact, unless this incarnation or a newer one is already known."""
         if contact.id == self.me:
             self.lost |= contact.inc > self.inc and self._mechanisms.versions
             return Merge.NOTHING
@@ -265,7 +269,7 @@ class Roster:
         return Merge.NEWS
 
     def put_map(self, row: Row, record: MapRecord) -> bool:
-        """Store a MAP if it is newer than the one held; its header has been merged. [R11.5]"""
+        """Store a MAP if it is newer and fits. Merge its header first. [FDP/1 R11.5]"""
         entry = self.entries.get(row.id)
         if entry is None or entry.status is not Status.LIVE:
             return False
@@ -292,17 +296,17 @@ class Roster:
         self._let_in()
 
     def _let_in(self) -> None:
-        """There is room again: whoever was turned away is wanted when next heard of."""
+        """Space was freed: let the next header of each rejected MAP trigger a pull again."""
         for identity in self._turned_away:
             entry = self.entries.get(identity)
             if entry is not None:
                 entry.turned_away = 0
         self._turned_away.clear()
 
-    # -- doubt and end ----------------------------------------------------------------------
+    # -- failure detection -----------------------------------------------------------------
 
     def suspect(self, identity: int) -> bool:
-        """Send nothing more to this id until there is new evidence. [R14]"""
+        """Take an id off the ring until new evidence arrives; return whether new. [FDP/1 R14]"""
         if identity in self._suspects or identity == self.me:
             return False
         entry = self.entries.get(identity)
@@ -313,21 +317,21 @@ class Roster:
         return True
 
     def heard(self, identity: int, source: Address) -> None:
-        """Clear suspicion: a message came from it directly. [R14]"""
+        """Clear the suspicion of a peer that sent a message directly. [FDP/1 R14]"""
         if identity in self._suspects and self.address_of(identity) == source:
             del self._suspects[identity]
             self._relink(identity)
 
     def suspects(self) -> Iterator[int]:
-        """Yield the ids that nothing is sent to."""
+        """Yield the suspected ids."""
         yield from self._suspects
 
     def suspected(self, identity: int) -> bool:
-        """Whether nothing is sent to this id."""
+        """Whether an id is suspected."""
         return identity in self._suspects
 
     def expire(self, now: Instant) -> None:
-        """End entries without evidence, forget old records and silent contacts. [R13]"""
+        """Expire timed-out entries, and delete old tombstones and contacts. [FDP/1 R13]"""
         settings = self._settings
         forgotten = []
         for entry in self.entries.values():
@@ -345,7 +349,7 @@ class Roster:
                 self.drop_contact(identity)
 
     def drop_contact(self, identity: int) -> None:
-        """Forget a contact, if it is one."""
+        """Remove the contact with this id, if any."""
         contact = self.contacts.get(identity)
         if contact is not None:
             self._forget_contact(contact)
@@ -373,15 +377,15 @@ class Roster:
         return self._mechanisms.detect and age_ns > self._settings.fail_ns
 
     def _forgettable(self, age_ns: int) -> bool:
-        """Whether evidence of this age need not be kept; what is refused then stays refused."""
+        """Whether a tombstone this old is deleted. Such headers are ignored, or it would recur."""
         if self.id_space <= SMALL_ID_SPACE or not self._mechanisms.detect:
             return False
         return age_ns > RECORD_LIFE_FAILS * self._settings.fail_ns
 
-    # -- what the node reads ----------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------
 
     def address_of(self, identity: int) -> Address | None:
-        """Where it listens, its newest incarnation."""
+        """Return the address of an id's newest known incarnation."""
         contact = self.contacts.get(identity)
         if contact is not None:
             return contact.addr
@@ -389,11 +393,11 @@ class Roster:
         return None if entry is None else entry.addr
 
     def holder(self, addr: Address) -> int | None:
-        """Whose address it is."""
+        """Return the id of the LIVE entry or contact at an address."""
         return self._by_addr.get(addr)
 
     def holds_other(self, identity: int, addr: Address) -> bool:
-        """Whether a participant that listens elsewhere has this id, as far as known."""
+        """Whether a LIVE entry or contact at a different address has this id."""
         entry = self.entries.get(identity)
         if entry is not None and entry.status is Status.LIVE and entry.addr != addr:
             return True
@@ -401,24 +405,24 @@ class Roster:
         return contact is not None and contact.addr != addr
 
     def all_contacts(self) -> Iterator[Contact]:
-        """Yield everybody that is sent to, and who is suspected."""
+        """Yield all contacts and LIVE entries, including suspected ones."""
         yield from self.contacts.values()
         for entry in self.entries.values():
             if entry.status is Status.LIVE:
                 yield Contact(entry.id, entry.addr, entry.inc)
 
     def live(self) -> Iterator[Entry]:
-        """Yield the participants that are there, with a MAP each."""
+        """Yield the LIVE entries that have a MAP: the peers visible to the application."""
         for entry in self.entries.values():
             if entry.is_live and entry.map is not None:
                 yield entry
 
     def expired(self) -> list[Entry]:
-        """Return the records of participants that have expired."""
+        """Return the tombstones of expired peers."""
         return [each for each in self.entries.values() if each.status is Status.EXPIRED]
 
     def has_expired(self, contact: Contact) -> bool:
-        """Whether this incarnation, at this address, is held to be there no more."""
+        """Whether exactly this incarnation, at this address, has expired."""
         entry = self.entries.get(contact.id)
         return (
             entry is not None
@@ -427,11 +431,11 @@ class Roster:
         )
 
     def row_of(self, entry: Entry, now: Instant) -> Row:
-        """Return its header as evidence for others."""
+        """Return an entry's header, with its age at `now`."""
         return self.rows((entry,), now)[0]
 
     def rows(self, entries: Iterable[Entry], now: Instant) -> list[Row]:
-        """Return their headers as evidence for others."""
+        """Return the entries' headers, with their ages at `now`."""
         ages = self._mechanisms.ages
         rows = []
         for entry in entries:
@@ -445,11 +449,11 @@ class Roster:
         return rows
 
     def holdings(self) -> tuple[Have, ...]:
-        """Return which MAPs are held."""
+        """Return the versions of all stored MAPs."""
         return tuple(each.held() for each in self.entries.values() if each.map is not None)
 
     def _relink(self, identity: int) -> None:
-        """Put the id into the ring, or take it out, as it should be."""
+        """Restore the invariant of `ring` for one id."""
         entry = self.entries.get(identity)
         usable = (
             identity in self.contacts or (entry is not None and entry.status is Status.LIVE)

@@ -1,4 +1,4 @@
-"""What a discovery participant and the bootstrap server can be told."""
+"""Settings and resource limits of discovery participants and the bootstrap server."""
 
 import msgspec
 
@@ -7,63 +7,63 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 ID_SPACE_MAX = 1 << 64
 EARLY_MESSAGES_MAX = 512
-"""Messages kept for a participant that has no id yet. [FDP/1 R4]"""
+"""Messages buffered until the participant has an id. [FDP/1 R4]"""
 EARLY_BYTES_MAX = 64 << 20
-"""Bytes of them, at most."""
+"""Total size of those messages."""
 SMALL_ID_SPACE = 4096
-"""Up to this size every id's last record is kept for ever. [FDP/1 R13]"""
+"""Id spaces up to this size keep tombstones indefinitely, one per id. [FDP/1 R13]"""
 DUPLICATES_MAX = 16_384
-"""Broadcasts whose range is remembered, the oldest forgotten first. [FDP/1 R10]"""
+"""Broadcasts remembered for duplicate suppression; the oldest is evicted. [FDP/1 R10]"""
 DELTAS_MAX = 16
-"""Longest chain of changes kept behind a full MAP. [FDP/1 5]"""
+"""Deltas kept after a MAP's snapshot before it is compacted. [FDP/1 5]"""
 MAP_BYTES_MAX = 9 << 20
-"""Longest MAP with the changes behind it, and longest change, of oneself and of others."""
+"""Largest MAP including its deltas, and largest delta, whether local or received."""
 CARRIED_BYTES_MAX = 8 << 20
-"""Most bytes of MAPs in one message, beside the first; the others are asked for again."""
+"""MAP bytes per message; the first MAP may exceed it. Omitted MAPs are pulled again."""
 LISTED_BYTES_MAX = 8 << 20
-"""Most bytes of headers or contacts in one message; anti-entropy tells of the others."""
+"""Header or contact bytes per message. Anti-entropy delivers the rest."""
 RANGE_BYTES_MAX = 4 << 20
-"""Most bytes of members in one copy of a JOIN: its MAP must fit the message, too. [FDP/1 R6]"""
+"""Member-list bytes per JOIN, which must also have space for the largest MAP. [FDP/1 R6]"""
 MEMBERS_MAX = 65_536
-"""Most participants in one domain; further ones are dropped and counted."""
+"""Participants per domain; further ones are dropped and counted."""
 PENDING_MAX = 16_384
-"""Most relayed copies whose acknowledgements are awaited."""
+"""Forwarded messages retained until they are acknowledged."""
 RECENT_MAX = 4_096
-"""Most copies without acknowledgement that can still be rerouted."""
+"""Sent UPDATEs retained for rerouting."""
 PATIENCE_NS_MAX = 60 * NS_PER_S
-"""Longest that a deadline for an acknowledgement grows by what is outstanding. [FDP/1 R18]"""
+"""Cap on the time that bytes in flight add to an acknowledgement timeout. [FDP/1 R18]"""
 
 
 class Mechanisms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What FDP/1 adds to the printed protocol; each can be switched off to show what it is for.
+    """Switches for FDP/1's additions to the published protocol, for ablation in the simulator.
 
-    Only the simulator does that: every one of them off is the literal protocol, whose views stay
-    wrong for ever when joins overlap. [S002:dec.1]
+    Without them, concurrent joins can leave membership views permanently incomplete. [S002:dec.1]
     """
 
     members: bool = True
-    """The server's full list, explicit members in JOIN, the gap, pulls by the joiner. [R2 R6 R9]"""
+    """Use full member lists, list range members in JOINs, and pull after joining.
+    [FDP/1 R2 R6 R9]"""
     early: bool = True
-    """Messages before the id are kept. [R4]"""
+    """Buffer messages that arrive before the id. [FDP/1 R4]"""
     versions: bool = True
-    """Incarnations, versions and heartbeat counters decide what is newer. [R11]"""
+    """Order headers by incarnation, version and heartbeat counter, not by arrival. [FDP/1 R11]"""
     arq: bool = True
-    """Unanswered JOINs and LEAVEs are sent again. [R14]"""
+    """Retransmit unacknowledged JOINs and LEAVEs. [FDP/1 R14]"""
     reroute: bool = True
-    """The range of a silent target goes to the next known member. [R14]"""
+    """Pass an unresponsive target's range to the next known member. [FDP/1 R14]"""
     heartbeats: bool = True
     detect: bool = True
-    """Entries without evidence expire. [R13]"""
+    """Expire entries that lack recent evidence. [FDP/1 R13]"""
     pull: bool = True
-    """A newer version seen in a header is fetched. [R12]"""
+    """Pull a MAP when a header shows a newer version. [FDP/1 R12]"""
     ae: bool = True
-    """Anti-entropy. [R15]"""
+    """Run anti-entropy. [FDP/1 R15]"""
     probe: bool = True
-    """Anti-entropy tries expired participants now and then. [R15]"""
+    """Occasionally SYNC with an expired peer, to heal network partitions. [FDP/1 R15]"""
     server_sync: bool = True
-    """Leases are renewed, and what the server lists is met. [R16]"""
+    """Renew leases, and SYNC with unknown members in the response. [FDP/1 R16]"""
     ages: bool = True
-    """Evidence carries its age. [D11]"""
+    """Honour the age of evidence, so that gossip cannot revive a dead peer. [FDP/1 D11]"""
 
 
 LITERAL = Mechanisms(
@@ -79,52 +79,52 @@ LITERAL = Mechanisms(
     server_sync=False,
     ages=False,
 )
-"""What the protocol has as printed: take `RangePolicy.SUCC` with it."""
+"""The protocol as published, when combined with `RangePolicy.SUCC`."""
 
 
 class DiscoverySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Times and choices of one participant.  All participants of a domain use the same.
+    """A participant's timeouts and limits, which must be the same throughout a domain.
 
-    Times are nanoseconds; defaults are those of FDP/1.
+    Times are in nanoseconds; the defaults are those of FDP/1.
     """
 
     heartbeat_min_ns: int = NS_PER_S
     heartbeat_max_ns: int = 1_500 * NS_PER_MS
-    """A heartbeat's period is drawn from these bounds; an UPDATE starts it anew."""
+    """Each heartbeat interval is random between these bounds. An UPDATE restarts it."""
     fail_ns: int = 6 * NS_PER_S
-    """An entry without newer evidence for this long expires."""
+    """Failure-detection timeout: an entry expires when its evidence is older."""
     sync_min_ns: int = 500 * NS_PER_MS
     sync_max_ns: int = NS_PER_S
-    """Period of anti-entropy; a tenth of it after joining and on news."""
+    """Bounds of the anti-entropy interval, which drops to a tenth after joining and on changes."""
     lease_ns: int = 9 * NS_PER_S
-    """An id is free again when its holder has not renewed it for this long."""
+    """Duration of an id's lease. Participants renew every third of it."""
     ack_ns: int = NS_PER_S
-    """Base of the deadline for an acknowledgement."""
+    """Base acknowledgement timeout; bytes in flight extend it."""
     rate_bytes_per_s: int = 1_250_000
-    """Rate assumed for what is outstanding, until acknowledgements have measured it."""
+    """Initial bandwidth estimate for that extension; acknowledgements refine it."""
     sends_max: int = 2
-    """Unanswered sends after which a target is suspected."""
+    """Unacknowledged transmissions after which a target is suspected."""
     pull_ns: int = 50 * NS_PER_MS
-    """How long the joiner waits for its contacts' MAPs before it asks them."""
+    """Delay before pulling a MAP that may already be in flight, as after joining."""
     ask_ns: int = NS_PER_S
-    """A MAP is not asked for again within this time."""
+    """Retry interval for pulls."""
     leave_ns: int = 2 * NS_PER_S
-    """A leaver waits this long for acknowledgements, at most."""
+    """Timeout for the acknowledgements of a LEAVE."""
     request_ns: int = NS_PER_S
-    """An unanswered request for an id is sent again after this long."""
+    """Initial retry interval for id requests."""
     gossip_heartbeats: bool = False
-    """Heartbeat counters travel with anti-entropy alone; take a `fail_ns` of 9 s."""
+    """Spread heartbeats only by anti-entropy. That is slower, so set `fail_ns` to 9 s."""
     sync_when_quiet: bool = False
-    """Fast anti-entropy waits until broadcasts pause, since they are still bringing the news."""
+    """Suspend fast anti-entropy while broadcasts are still delivering MAPs."""
     both_ways_bytes_max: int = 1_024
-    """BiFDP serves broadcasts up to this size, FDP larger ones; 0 is FDP, -1 is BiFDP always."""
+    """Broadcasts up to this size use BiFDP, larger ones FDP. 0: always FDP; -1: always BiFDP."""
     policy: RangePolicy = RangePolicy.RANK
     maps_bytes_max: int = 512 << 20
-    """Others' MAPs that are held together; further ones are asked for once there is room."""
+    """Total size of stored peer MAPs. A rejected MAP is pulled again when space is freed."""
     pending_bytes_max: int = 32 << 20
-    """Relayed JOINs and LEAVEs that are held to be sent again; others are sent once."""
+    """Size of forwarded JOINs and LEAVEs retained for retransmission; others are sent once."""
     recent_bytes_max: int = 8 << 20
-    """UPDATEs that are held to be rerouted; the oldest are forgotten first."""
+    """Size of UPDATEs retained for rerouting; the oldest are evicted first."""
     mechanisms: Mechanisms = Mechanisms()
 
     def __post_init__(self) -> None:
@@ -163,18 +163,18 @@ FEW_MESSAGES = DiscoverySettings(
     sync_min_ns=600 * NS_PER_MS,
     sync_max_ns=1_200 * NS_PER_MS,
 )
-"""At most 3 messages a second and participant when nothing happens, leases and their answers
-included, whatever the number: what live participants use.  Decision 0020."""
+"""The settings of `Participant`. An idle participant sends at most 3 messages per second, including
+leases and responses, whatever the domain's size. Decision 0020."""
 
 
 class BootstrapSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the bootstrap server issues and for how long."""
+    """The bootstrap server's id space and lease times."""
 
     id_space: int = 256
-    """Ids are 0 … id_space-1: so many participants, at most."""
+    """Ids are 0 … id_space-1, which limits the number of participants."""
     lease_ns: int = 9 * NS_PER_S
     recovery_ns: int | None = None
-    """How long a server that lost its table issues no ids; None is one lease. [FDP/1 R1]"""
+    """Time for which a server that lost its table issues no ids; None is one lease. [FDP/1 R1]"""
 
     def __post_init__(self) -> None:
         if not 1 <= self.id_space <= ID_SPACE_MAX:

@@ -1,4 +1,4 @@
-"""Named timers of one core, one heap."""
+"""Named timers in a heap with lazy deletion."""
 
 from collections.abc import Hashable, Iterator
 from heapq import heapify, heappop, heappush
@@ -6,11 +6,11 @@ from heapq import heapify, heappop, heappush
 from orderwire.kernel import Instant
 
 SLACK = 1_024
-"""Cancelled times that are kept beside as many as are due, at most."""
+"""The heap is rebuilt when its stale entries outnumber the active timers by more than this."""
 
 
 class Timers:
-    """At most one due time per name."""
+    """At most one deadline per name. A heap entry is stale unless it agrees with `_due`."""
 
     def __init__(self) -> None:
         self._due: dict[Hashable, Instant] = {}
@@ -18,7 +18,7 @@ class Timers:
         self._count = 0
 
     def set(self, name: Hashable, due: Instant) -> None:
-        """Let this timer be due then, and not when it was before."""
+        """Start a timer, replacing its earlier deadline."""
         if self._due.get(name) == due:
             return
         self._due[name] = due
@@ -29,27 +29,27 @@ class Timers:
             heapify(self._heap)
 
     def cancel(self, name: Hashable) -> None:
-        """Let this timer not be due."""
+        """Stop a timer if it is running."""
         self._due.pop(name, None)
 
     def is_set(self, name: Hashable) -> bool:
-        """Whether it will be due."""
+        """Whether a timer is running."""
         return name in self._due
 
     def clear(self) -> None:
-        """Cancel all."""
+        """Stop all timers."""
         self._due.clear()
         self._heap.clear()
 
     def next(self) -> Instant | None:
-        """When the next is due."""
+        """Return the earliest deadline, or None."""
         heap = self._heap
         while heap and self._due.get(heap[0][2]) != heap[0][0]:
             heappop(heap)
         return heap[0][0] if heap else None
 
     def pop_due(self, now: Instant) -> Iterator[Hashable]:
-        """Yield the names that are due, in the order of their times, each cancelled first."""
+        """Yield expired timers in deadline order, removing each first so that it can be reset."""
         while (due := self.next()) is not None and due <= now:
             _, _, name = heappop(self._heap)
             del self._due[name]
@@ -57,7 +57,7 @@ class Timers:
 
 
 def soonest(first: Instant | None, second: Instant | None) -> Instant | None:
-    """Return the earlier of these instants, or None if there is none."""
+    """Return the earlier of two optional deadlines."""
     if first is None:
         return second
     return first if second is None or first <= second else second
