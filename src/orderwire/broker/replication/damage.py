@@ -1,8 +1,8 @@
-"""A log that cannot be repaired by range: set aside, and copied again from a peer.  [S004:9.10]
+"""Quarantine a log that cannot be repaired by range, so that it is copied again. [9.10]
 
-The replica is blank then: it does not contend, its original removes it from the in-sync set, and it
-comes back with everything that is committed.  Its journal, its orphans and its lane stay: they have
-checksums of their own, and may hold what nobody else has.  [I4]
+The replica becomes blank: it does not stand for election, the leader removes it from the ISR, and
+it rejoins once it has all committed records. Its journal, orphans and own lane stay, because they
+have their own checksums and may hold the only copy of a record. [S004:I4]
 """
 
 import contextlib
@@ -28,10 +28,11 @@ def open_or_set_aside(
     check_bytes: int,
     found: str | None = None,
 ) -> tuple[Replica, str | None]:
-    """Open a replica; should its log be damaged, without it, and say why.
+    """Open a replica, quarantining its log if it is corrupt. Return it and the reason, if any.
 
-    So much of the log's newest part is checked; `found` is what was found before.  Raises
-    StorageError, and LogDamaged for what cannot be done without.
+    The newest `check_bytes` of the log are verified. `found` describes corruption that the caller
+    has already detected. Raises StorageError, and LogDamaged if a file that cannot be quarantined
+    is corrupt.
     """
     told = storage.read_file(DAMAGED)
     reason = None if told is None else told.decode(errors="replace")
@@ -52,7 +53,7 @@ def open_or_set_aside(
 
 
 def _set_aside(storage: Storage) -> None:
-    """Durable on return; a crash on the way is made up for at the next start."""
+    """Durably quarantine the log. The marker goes last, so a restart resumes after a crash."""
     names = storage.names()
     with contextlib.suppress(LogDamaged):
         if not Kept(storage).is_blank:  # Otherwise they may be from an interrupted attempt.

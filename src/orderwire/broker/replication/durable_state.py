@@ -1,4 +1,4 @@
-"""What a replica must not forget: the highest epoch it has seen, and how far S had come."""
+"""A replica's state that survives a restart: epoch, high watermark and whether it is blank."""
 
 import msgspec
 
@@ -10,8 +10,10 @@ _NOTES = "replica-notes"
 
 
 def behind_batch(log: PartitionLog, offset: int) -> int:
-    """Where the next batch begins from this offset on: a log's start may lie inside of one, S does
-    not."""
+    """Round an offset up to a batch boundary.
+
+    A log may start inside a batch, but the high watermark never lies inside one.
+    """
     first = next(log.batches(offset, offset + 1), None)
     return offset if first is None or first.base_offset == offset else first.last_offset + 1
 
@@ -28,31 +30,31 @@ class _NotedFile(msgspec.Struct, array_like=True):
 
 
 class Kept:
-    """Two small files of a partition's directory.
+    """The checkpoint and the blank flag: two small files in a partition's directory.
 
-    S and the epoch are notes, written without waiting for the disk: they may be older than true,
-    never newer.  The epoch is a promise all the same [R2]: after a start nothing is done before the
-    first view, and whoever registers with ZooKeeper and then reads hears of every epoch that a
-    process before it heard of.  That a replica has lost what it had is durable.
+    The checkpoint (epoch and high watermark) is written without fsync, so it may be stale. The
+    epoch still fences [S004:R2]: a restarted replica does nothing before its first view, and a view
+    read after registering with ZooKeeper has every epoch that an earlier process saw. The blank
+    flag is synced, because only it stops a replica that has lost data from being elected.
     """
 
     NAME = REPLICA
 
     @staticmethod
     def make_blank(storage: Storage) -> None:
-        """The log is lost: promise no more than the epoch, should it read.  Durable on return."""
+        """Durably mark a closed replica as blank, keeping its epoch if that is readable."""
         file = unseal(storage.read_file(REPLICA), _ReplicaFile) or _ReplicaFile(-1)
         notes = unseal(storage.read_file(_NOTES), _NotedFile) or _NotedFile(0)
-        epoch = max(file.known_epoch, notes.known_epoch)  # ZooKeeper knows it, too
+        epoch = max(file.known_epoch, notes.known_epoch)  # ZooKeeper has it, too.
         storage.replace_file(REPLICA, seal(_ReplicaFile(epoch, True)))
 
     def lose_log(self) -> None:
-        """Our log lacks something that is committed; durable on return.  Raises StorageError."""
+        """Durably mark this replica as blank. Raises StorageError."""
         self._storage.replace_file(REPLICA, seal(_ReplicaFile(self.known_epoch, True)))
         self.is_blank = True
 
     def __init__(self, storage: Storage) -> None:
-        """Read them.  Raises LogDamaged when the promise does not read."""
+        """Read both files. Raises LogDamaged if the blank flag's file is corrupt."""
         self._storage = storage
         data = storage.read_file(REPLICA)
         file = unseal(data, _ReplicaFile)
@@ -60,25 +62,25 @@ class Kept:
             raise LogDamaged(f"{REPLICA} fails its checksum: restore the partition from a backup")
         hint = unseal(storage.read_file(_NOTES), _NotedFile) or _NotedFile(0)
         self.known_epoch = max(-1 if file is None else file.known_epoch, hint.known_epoch)
-        """The highest epoch this replica has acted in, as last noted."""
+        """The highest epoch that this replica has acted in. Messages of lower ones are fenced."""
         self.is_blank = file is None or file.is_blank
-        """We do not know that we ever had what was committed: the replica is new, or has lost its
-        disk."""
+        """Whether the log may lack committed records, because the replica is new or has lost data.
+        A blank replica does not stand for election, even if the ISR lists it."""
         self.high_watermark = hint.high_watermark
-        """S + 1 as last noted."""
+        """The checkpointed high watermark."""
         self.lost_epoch = hint.lost_epoch
-        """The newest loss that `high_watermark` takes account of."""
+        """The epoch of the newest loss that `high_watermark` reflects."""
         self.moved_epoch = -1
-        """In which epoch S last moved on, as an original said."""
+        """The epoch in which the high watermark last advanced. Not persisted."""
 
     def raise_epoch(self, epoch: int) -> None:
-        """Promise to refuse lower epochs, without waiting for the disk.  Raises StorageError."""
+        """Checkpoint a higher epoch, which fences all lower ones. Raises StorageError."""
         assert epoch > self.known_epoch, f"epoch {epoch} is not above {self.known_epoch}"
         self.known_epoch = epoch
         self._note()
 
     def settle(self) -> None:
-        """We have all that was ever committed, or need not have it; durable on return.
+        """Durably clear the blank flag: the log has all committed records, or need not have them.
 
         Raises StorageError.
         """
@@ -87,18 +89,18 @@ class Kept:
             self.is_blank = False
 
     def note_high_watermark(self, offset: int) -> None:
-        """Write S + 1, without waiting for the disk.  Raises StorageError."""
+        """Checkpoint the high watermark, without fsync. Raises StorageError."""
         if offset == self.high_watermark:
             return
         self.high_watermark = offset
         self._note()
 
     def moved(self) -> None:
-        """S has moved on in the epoch that we know: losses to then are behind us."""
+        """Record that the high watermark advanced, so losses up to `known_epoch` are obsolete."""
         self.moved_epoch = self.known_epoch
 
     def lose(self, epoch: int, high_watermark: int) -> None:
-        """S goes back, as the losses to this epoch say.  Raises StorageError."""
+        """Checkpoint the high watermark after the losses up to `epoch`. Raises StorageError."""
         self.lost_epoch, self.high_watermark = epoch, high_watermark
         self._note()
 

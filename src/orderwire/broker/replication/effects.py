@@ -1,4 +1,4 @@
-"""What a replica asks its runtime to do, in order."""
+"""Effects, which the runtime executes in order for a replica, and the events that it reports."""
 
 from typing import TypeAlias
 
@@ -11,8 +11,8 @@ from orderwire.broker.replication.view import BrokerId
 class Tell(msgspec.Struct, frozen=True, gc=False):
     """Send a message to another replica of the partition.
 
-    Messages between two brokers arrive in order or, when the connection breaks, not at all from
-    some message on; then both replicas are told (`disconnected`), and later of the next connection.
+    Messages between two brokers arrive in order. A broken connection loses a suffix of them; both
+    replicas then get `disconnected`, and `connected` for the next connection.
     """
 
     to: BrokerId
@@ -20,48 +20,48 @@ class Tell(msgspec.Struct, frozen=True, gc=False):
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
-    """Answer a produce request that was taken under this token."""
+    """Respond to the produce request with this token."""
 
     token: int
     result: Appended | Refused
 
 
 class Advance(msgspec.Struct, frozen=True, gc=False):
-    """Consumers at this replica may read below this offset.  It never decreases."""
+    """Let consumers at this replica read below this offset. Only a recorded loss lowers it."""
 
     high_watermark: int
 
 
 class Sync(msgspec.Struct, frozen=True, gc=False):
-    """Something has to be durable: call `begin_sync`, run the job aside, and call `end_sync`."""
+    """Request an fsync: call `begin_sync`, run the job in a worker thread, and call `end_sync`."""
 
 
 class Elect(msgspec.Struct, frozen=True, gc=False):
-    """Contend for the partition, as a member of the in-sync set, in one step: the epoch is still
-    this one, nobody is original, and we are in the set → we are original with epoch + 1.  [R7]
+    """Stand for election. [S004:R7]
 
-    Win or lose, `viewed` follows.
+    In one transaction: if the epoch is still `epoch`, there is no leader and this replica is in the
+    ISR, it becomes leader of `epoch + 1`. `viewed` follows, whatever the outcome.
     """
 
     epoch: int
 
 
 class Resign(msgspec.Struct, frozen=True, gc=False):
-    """Give the partition up: delete our `original` znode of this epoch, should it be there."""
+    """Delete this replica's leader znode of this epoch, if it exists."""
 
     epoch: int
 
 
 class Evict(msgspec.Struct, frozen=True, gc=False):
-    """Delete the `original` znode of a leader whose disk hangs, as its session's expiry would."""
+    """Delete the znode of a leader whose disk hangs, as the expiry of its session would."""
 
     leader: BrokerId
 
 
 class ChangeIsr(msgspec.Struct, frozen=True, gc=False):
-    """Replace the in-sync set if it still has this version and we are original of this epoch.
+    """Replace the ISR if it still has this version and this replica leads this epoch.
 
-    Done or refused, `viewed` follows.
+    `viewed` follows, whatever the outcome.
     """
 
     isr: tuple[BrokerId, ...]
@@ -70,20 +70,20 @@ class ChangeIsr(msgspec.Struct, frozen=True, gc=False):
 
 
 class Switch(msgspec.Struct, frozen=True, gc=False):
-    """Like `ChangeIsr`, and record that the ISR now follows a move's target.  [S004:4.9]"""
+    """Like `ChangeIsr`, and record that the ISR now follows a reassignment's target. [S004:4.9]"""
 
     isr: tuple[BrokerId, ...]
     version: int
     epoch: int
     move: int
     resigns: bool
-    """Give up leadership in the same transaction. The new ISR may then exclude the leader."""
+    """Resign in the same transaction. The new ISR may then exclude the leader."""
 
 
 class SetSync(msgspec.Struct, frozen=True, gc=False):
-    """Write `syncStart` or `syncEnd`: offset, epoch and round; None is left as it is.
+    """Write `syncStart` or `syncEnd` with its epoch and round. None leaves a znode unchanged.
 
-    Lazily (the last of several may be the only one) but for `Coordination.ZOOKEEPER`.
+    Writes are lazy and may be coalesced, except with `Coordination.ZOOKEEPER`.
     """
 
     start: int | None
@@ -93,22 +93,23 @@ class SetSync(msgspec.Struct, frozen=True, gc=False):
 
 
 class Lose(msgspec.Struct, frozen=True, gc=False):
-    """Write down that S goes back: nobody in sync has [start, end).  `syncStart` becomes `start`.
-    As original of this epoch; `viewed` follows.  [S004:4.8]
+    """As leader of `epoch`, record that no ISR member has the committed offsets [start, end).
+
+    `syncStart` becomes `start`, and `viewed` follows. [S004:4.8]
     """
 
     epoch: int
     start: int
     end: int
     unclean: bool = False
-    """Whether we were put in the place of an in-sync set that is gone."""
+    """Whether an unclean election caused the loss."""
 
 
 class Replace(msgspec.Struct, frozen=True, gc=False):
-    """Put one replica in the place of an in-sync set that is gone for ever: it is elected with what
-    it has.  Only if the epoch and the set's version are these, and nobody is original.  [S004:4.8]
+    """Start an unclean election: replace a permanently failed ISR with one replica. [S004:4.8]
 
-    No replica asks for this: an operator does, or a topic that allows it.
+    Applies only if the epoch and the ISR's version match and there is no leader. An operator or the
+    topic's configuration requests this, never a replica.
     """
 
     member: BrokerId
@@ -117,41 +118,41 @@ class Replace(msgspec.Struct, frozen=True, gc=False):
 
 
 class Lock(msgspec.Struct, frozen=True, gc=False):
-    """Ask for a round: make `lock/<our id>`, which the original sees as `locked`.  [S004:3b]"""
+    """Request a round by creating `lock/<broker id>`; the leader gets `locked`. [S004:3b]"""
 
 
 class Unlock(msgspec.Struct, frozen=True, gc=False):
-    """Delete every child of `lock`: the round is over.  [S004:3d]"""
+    """End a round by deleting every child of `lock`. [S004:3d]"""
 
 
 class Note(msgspec.Struct, frozen=True, gc=False):
-    """Something that the status, the log and the trace tell of."""
+    """Report an event to the status, the log and the trace."""
 
     event: "Event"
 
 
 class Elected(msgspec.Struct, frozen=True, tag=True):
-    """We are original; requests are taken once recovered."""
+    """This replica became leader. It accepts writes only after `Recovered`."""
 
     epoch: int
 
 
 class Recovered(msgspec.Struct, frozen=True, tag=True):
-    """The recovery round is over: produce requests are taken from this offset on.  [R7]"""
+    """The new leader finished recovery and accepts writes from this offset on. [S004:R7]"""
 
     epoch: int
     end_offset: int
 
 
 class Deposed(msgspec.Struct, frozen=True, tag=True):
-    """We are original no longer."""
+    """This replica stopped being leader."""
 
     epoch: int
     reason: str
 
 
 class RoundOpened(msgspec.Struct, frozen=True, tag=True):
-    """A round over (start, end] began, or begins again with another attempt.  [R3]"""
+    """A round over (start, end] began, or restarted with a new attempt number. [S004:R3]"""
 
     epoch: int
     round: int
@@ -161,7 +162,7 @@ class RoundOpened(msgspec.Struct, frozen=True, tag=True):
 
 
 class Committed(msgspec.Struct, frozen=True, tag=True):
-    """Every offset below this one is on every in-sync replica.  [R6]"""
+    """Every offset below this one is on every in-sync replica. [S004:R6]"""
 
     epoch: int
     round: int
@@ -169,7 +170,7 @@ class Committed(msgspec.Struct, frozen=True, tag=True):
 
 
 class Sealed(msgspec.Struct, frozen=True, tag=True):
-    """Nobody in sync has these offsets: a control batch stands there.  [R4]"""
+    """No ISR member had these offsets, so a control batch fills them. [S004:R4]"""
 
     epoch: int
     first: int
@@ -177,7 +178,7 @@ class Sealed(msgspec.Struct, frozen=True, tag=True):
 
 
 class MemberRemoved(msgspec.Struct, frozen=True, tag=True):
-    """A replica left the in-sync set.  [R5]"""
+    """A replica left the ISR. [S004:R5]"""
 
     epoch: int
     member: BrokerId
@@ -185,14 +186,14 @@ class MemberRemoved(msgspec.Struct, frozen=True, tag=True):
 
 
 class MemberJoined(msgspec.Struct, frozen=True, tag=True):
-    """A replica has all that is committed and is in sync again.  [R8]"""
+    """A replica caught up and joined the ISR. [S004:R8]"""
 
     epoch: int
     member: BrokerId
 
 
 class Orphaned(msgspec.Struct, frozen=True, tag=True):
-    """A batch of ours was committed without: it is an orphan now.  [R8]"""
+    """A batch that this replica holds was left out of the committed log. [S004:R8]"""
 
     base_offset: int
     epoch: int
@@ -200,7 +201,7 @@ class Orphaned(msgspec.Struct, frozen=True, tag=True):
 
 
 class Republished(msgspec.Struct, frozen=True, tag=True):
-    """An orphan has new offsets, or was there already (`duplicate`).  [R8]"""
+    """An orphan was written at new offsets, or was already committed (`duplicate`). [S004:R8]"""
 
     base_offset: int
     new_offset: int
@@ -208,21 +209,23 @@ class Republished(msgspec.Struct, frozen=True, tag=True):
 
 
 class Truncated(msgspec.Struct, frozen=True, tag=True):
-    """A follower cut its log back to what the original's epochs say.  [S004:AS]"""
+    """A follower truncated its log where it diverged from the leader's. [S004:AS]"""
 
     from_offset: int
     to_offset: int
 
 
 class LostRange(msgspec.Struct, frozen=True, tag=True):
-    """Power failures took what was committed from every in-sync replica: S goes back to `start`.
-    Before it was `end`, as far as anybody knows; not above `start`: nothing is known to be lost."""
+    """No ISR member has the committed offsets [start, end), for example after a power failure.
+
+    The high watermark falls to `start`. If `end <= start`, no record is known to be lost.
+    """
 
     epoch: int
     start: int
     end: int
     unclean: bool = False
-    """Or those are gone for ever, and we were put in their place."""
+    """Whether an unclean election caused the loss."""
 
 
 Event: TypeAlias = (

@@ -1,10 +1,9 @@
-"""A batch of an idempotent producer whose predecessor is not here: it may come yet.
+"""Make a gap in an idempotent producer's sequence numbers a retriable error.
 
-Clients send several requests at once.  One is refused because nobody is original yet, the next
-comes a moment later.  To OUT_OF_ORDER_SEQUENCE_NUMBER librdkafka answers with a new epoch for all
-partitions, and numbers anew what it still waits for: what of that is stored already is stored a
-second time.  After NOT_ENOUGH_REPLICAS it sends both again, in order.  Who has really given a batch
-up begins a new epoch by itself.  [I5, I9]
+Clients pipeline requests, so one may be refused during an election and the next accepted. On
+OUT_OF_ORDER_SEQUENCE_NUMBER, librdkafka bumps its epoch for all partitions and renumbers its
+unacknowledged batches, which duplicates those already stored. On NOT_ENOUGH_REPLICAS it resends
+both requests in order. A producer that really dropped a batch bumps its epoch itself. [S004:I5, I9]
 """
 
 from orderwire.broker.error_codes import ErrorCode
@@ -12,7 +11,7 @@ from orderwire.broker.log import Refused
 
 
 def retriable(refused: Refused) -> Refused:
-    """Refuse a gap so that its producer fills it; anything else stays as it is."""
+    """Map a sequence gap to NOT_ENOUGH_REPLICAS; return any other refusal unchanged."""
     if refused.error is not ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER:
         return refused
     return Refused(ErrorCode.NOT_ENOUGH_REPLICAS, refused.message)

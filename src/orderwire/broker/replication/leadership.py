@@ -1,7 +1,7 @@
-"""Who is original, and who is in sync, as one replica knows it: election, fencing, changes.
+"""Leader election, ISR changes and leadership transfer, as one replica sees them.
 
-What ZooKeeper says comes in as views; what we want of it goes out as effects.  Every protocol of a
-replicated partition uses it.  [R2, R5, R7, S004:4.6]
+ZooKeeper decides. Its state arrives as a `PartitionView`, and requests to change it leave as
+effects. All replication modes share this module. [S004:R2, R5, R7, 4.6]
 """
 
 from collections.abc import Callable
@@ -25,25 +25,25 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.time import earliest
 
 PRECEDENCE_NS = 250 * NS_PER_MS
-"""So long the others leave an election to the preferred original, where they reach it."""
+"""How long replicas leave an election to the preferred leader, if it is connected and in sync."""
 FIRST_PRECEDENCE_NS = 15 * NS_PER_S
 """The same for a partition's first election: a broker may have thousands of new logs to create."""
 CONGESTION_MAX_NS = 30 * NS_PER_S
 """Congested links postpone a member's deadline by at most this long."""
 _SWITCH_CHECKS = 8
-"""How often per `retry_ns` a leader checks a move whose new replicas are in the ISR."""
+"""How often per `retry_ns` a leader checks a reassignment whose new replicas are in the ISR."""
 
 
 class Leaving(msgspec.Struct, frozen=True):
-    """An original gives its office to another once nothing of its own is open."""
+    """A leadership transfer: the leader refuses writes, and resigns once its log is committed."""
 
     to: BrokerId
     until: Instant
-    """Then it stays."""
+    """When the transfer is abandoned and the leader accepts writes again."""
 
 
 class Office:
-    """One replica's view of a partition's offices."""
+    """One replica's election state for a partition and, while it leads, its ISR changes."""
 
     def __init__(
         self,
@@ -54,43 +54,47 @@ class Office:
         confirms: Callable[[BrokerId], bool] = lambda _: False,
         min_insync: Callable[[], int] = lambda: 1,
     ) -> None:
-        """`confirms` returns whether a recovered leader knows that an ISR member, possibly itself,
-        is running and has the committed records."""
+        """`reaches` returns whether a broker is connected. `confirms` returns whether a recovered
+        leader knows that an ISR member, possibly itself, is running and has the committed records.
+        """
         self.me = me
         self._confirms = confirms
         self._min_insync = min_insync
         self._switch_at: Instant | None = None
-        """When to check whether the ISR can switch to the target of a move."""
+        """When to check whether the ISR can switch to the target of a reassignment."""
         self._drained_for = 0
-        """Id of the last move for which we paused writes."""
+        """Id of the last reassignment for which this leader paused writes."""
         self._reaches = reaches
         self._kept = kept
         self.view: PartitionView | None = None
-        """The newest that we were told."""
+        """The newest view received. It is never replaced by an older one."""
         self.epoch: int | None = None
-        """We are original of this epoch; None while we are not."""
+        """The epoch that this replica leads, or None. It is set only by a view that confirms an
+        election that this instance requested, and then equals `view.epoch`."""
         self.retry_ns = retry_ns
-        """After so long a change is asked for again."""
+        """Interval at which an unanswered ZooKeeper request is repeated."""
         self._electing: int | None = None
         self._changing: ChangeIsr | Switch | None = None
         self._asked_at: Instant = Instant(0)
         self._wait_until: Instant | None = None
-        """Until then the preferred original goes first."""
+        """When this replica stops deferring to the preferred leader; None if it is not deferring.
+        """
         self._first_until: Instant | None = None
         """When the preferred leader's precedence in the first election ends."""
         self._waited = -2
-        """In this epoch it has had its time, or has just gone."""
+        """The latest epoch after which the preferred leader gets no precedence, because it has used
+        up its time or has just failed. Starts below -1, the epoch before the first election."""
         self._losing: tuple[Lose, Instant] | None = None
-        """A loss that we want written down, and when we asked."""
+        """The loss record that ZooKeeper has yet to confirm, and when it was last requested."""
         self.unclean = False
-        """As original: we were put in the place of an in-sync set that is gone, so that what was
-        committed behind our S is lost.  [S004:4.8]"""
+        """Whether this leader won an unclean election, so that any records committed above its high
+        watermark are lost. [S004:4.8]"""
         self.leaving: Leaving | None = None
-        """To whom we give our epoch up."""
+        """The leadership transfer in progress. Always None unless this replica leads."""
         self._congested_until = Instant(0)
 
     def congested(self, now: Instant) -> None:
-        """Record that messages between the replicas are queued behind data.  [R5]"""
+        """Record that messages between the replicas are queued behind data. [S004:R5]"""
         self._congested_until = max(self._congested_until, Instant(now + self.retry_ns))
 
     def postponed(self, due: Instant) -> Instant:
@@ -101,31 +105,31 @@ class Office:
 
     @property
     def isr(self) -> tuple[BrokerId, ...]:
-        """The in-sync set; empty while nobody has told us."""
+        """The ISR of the newest view; empty before the first view."""
         return self.view.isr if self.view is not None else ()
 
     @property
     def in_sync(self) -> bool:
-        """Whether we are in the in-sync set, as far as we know."""
+        """Whether the newest view has this replica in the ISR."""
         return self.view is not None and self.me in self.view.isr
 
     @property
     def original(self) -> BrokerId | None:
-        """Who is, as far as we know."""
+        """The leader in the newest view, if any."""
         return self.view.original if self.view is not None else None
 
     @property
     def changing(self) -> bool:
-        """Whether a change of the in-sync set may still come true."""
+        """Whether an ISR change is in flight. ZooKeeper may have applied it already."""
         return self._changing is not None
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects | None:
-        """Take a view; None when it is older than what we know.  `epoch` says what we are now.
+        """Apply a view and update `epoch`. Return None if the view is stale.
 
-        A member that has lost its disk does not contend: what is committed would be gone with it.
-        Whoever lets one in again has seen that it has everything; and before the first election
-        there is nothing to have.  Nor is there when it was put in the place of those that had.
-        [R7, S004:4.8, S004:9.10]  Raises StorageError.
+        A blank replica does not stand for election, because as leader it would erase committed
+        records. It stops being blank once it is outside the ISR (a leader readmits it only after it
+        has caught up), before the first election (nothing is committed), or when it is chosen for
+        an unclean election. [S004:R7, 4.8, 9.10] Raises StorageError.
         """
         old = self.view
         if old is not None and _age(view) < _age(old):
@@ -134,8 +138,8 @@ class Office:
         effects: Effects = []
         changing = self._changing
         if changing is not None and (
-            # A refusal shows as another version, or as another original: a view that was read
-            # before the request came through says neither.
+            # Only a new version, epoch or leader decides the request. An unchanged view may have
+            # been read before ZooKeeper received it.
             view.version != changing.version
             or view.epoch != changing.epoch
             or view.original != self.me
@@ -147,7 +151,7 @@ class Office:
         if view.original == self.me and self.epoch is None:
             if electing is not None and view.epoch == electing + 1:
                 self.epoch, self.unclean = view.epoch, view.unclean
-            else:  # of a session or a process that is gone
+            else:  # The znode is left over from an earlier session or process.
                 effects.append(Resign(view.epoch))
         if view.epoch < 0 or self.me not in view.isr or view.unclean:
             self._kept.settle()
@@ -163,7 +167,7 @@ class Office:
             old is not None
             and old.original not in (None, view.original)
             and (old.original, old.switched) == (view.preferred, view.switched)
-        ):  # The preferred leader has failed, rather than resigned for a move.
+        ):  # The preferred leader has failed, rather than resigned for a reassignment.
             self._waited = max(self._waited, old.epoch)
         self._electing = None
         if not self._may_contend(view):
@@ -181,8 +185,10 @@ class Office:
         return [Elect(view.epoch)]
 
     def _gives_precedence(self, view: PartitionView, now: Instant) -> bool:
-        """Whether another should be elected who can be: so originals go back to where they should
-        be when somebody gives one up, or ends.  It costs at most this time."""
+        """Return whether to leave this election to the preferred leader for now.
+
+        This restores the planned placement of leaders, at the cost of a bounded delay.
+        """
         preferred = view.preferred
         if (
             preferred is None
@@ -200,11 +206,11 @@ class Office:
     # Losses.  [S004:4.8]
 
     def floor(self, high_watermark: int, log: PartitionLog) -> int | None:
-        """S + 1 after losses that are news to us; None: it stays.  Raises StorageError.
+        """Apply newly recorded losses; return the lowered high watermark, or None if unchanged.
 
-        A log that has batches of an epoch follows an original of then, whatever we have noted: a
-        power failure may have taken the note.  Raises LogOutdated if compaction has removed records
-        in favour of lost ones.
+        A loss is not new if the log has batches of its epoch or a later one: the replica has
+        followed that leader, even if a power failure erased the checkpoint. Raises StorageError,
+        and LogOutdated if compaction has removed records in favour of lost ones.
         """
         losses = () if self.view is None else self.view.losses
         kept = self._kept
@@ -227,12 +233,15 @@ class Office:
 
     @property
     def loss_due(self) -> Instant | None:
-        """When a loss is to be told again: the request may be lost."""
+        """When to repeat the request to record a loss, which may itself have been lost."""
         return None if self._losing is None else Instant(self._losing[1] + self.retry_ns)
 
     def tell_loss(self, start: int, end: int, now: Instant) -> tuple[bool, Effects]:
-        """As original, have it written that S goes back to `start`; whether it is, and what to ask
-        for, or to note."""
+        """As leader, request a durable record that the offsets [start, end) are lost.
+
+        Return whether the view has the record, and the effects: then the `LostRange` event,
+        otherwise the request, at most once per `retry_ns`.
+        """
         assert self.epoch is not None
         for loss in () if self.view is None else self.view.losses:
             if loss.epoch == self.epoch and loss.start <= start and loss.end >= end:
@@ -246,20 +255,22 @@ class Office:
         return False, [wish]
 
     def lose(self) -> None:
-        """The session has ended, or may have: we are nothing any more."""
+        """Stop leading or standing for election, and drop pending requests. Writes no znode."""
         self.epoch = self._electing = self._changing = self._wait_until = self.leaving = None
         self._losing = self._switch_at = None
 
     def leave(self, to: BrokerId, now: Instant) -> bool:
-        """As original, begin to give the epoch up to a member that is reached; False: it cannot be
-        now.  Who asks ends it by `left`."""
+        """Start a transfer to a connected ISR member; return False if that is not possible.
+
+        The caller completes it with `hand_over` once everything is committed.
+        """
         if self.epoch is None or to == self.me or to not in self.isr or not self._reaches(to):
             return False
         self.leaving = Leaving(to, Instant(now + self.retry_ns // 2))
         return True
 
     def leaves(self, now: Instant) -> bool:
-        """Whether we still want to go, and somebody is there to take over."""
+        """Return whether a transfer is pending. Abandon it if it timed out or lost its target."""
         leaving = self.leaving
         if leaving is None:
             return False
@@ -269,7 +280,7 @@ class Office:
         return self.leaving is not None
 
     def resign(self) -> Effects:
-        """Give up being original."""
+        """Step down and delete the leader znode, so that the ISR elects a new leader."""
         epoch = self.epoch
         if epoch is None:
             return []
@@ -277,7 +288,7 @@ class Office:
         return [Resign(epoch)]
 
     def hand_over(self) -> Effects:
-        """Resign with everything committed, and switch to a move's target if that is possible."""
+        """Resign with everything committed, and switch to a reassignment's target if possible."""
         switch = self._switch(resigns=True)
         resigned = self.resign()
         return resigned if switch is None else [switch, *resigned]
@@ -285,7 +296,7 @@ class Office:
     # Reassignment.  [S004:4.9]
 
     def _switch(self, *, resigns: bool) -> Switch | None:
-        """Return the switch to the move's target, if it is safe now.
+        """Return the switch to the reassignment's target, if it is safe now.
 
         The target may include a failed old replica, but only if that costs no redundancy and stops
         no write that the ISR accepts now.
@@ -306,7 +317,7 @@ class Office:
         return Switch(isr, view.version, self.epoch, view.move.id, resigns)
 
     def _advance_move(self, now: Instant) -> Effects:
-        """Switch at once, or first pause writes so that no leaving replica holds one alone."""
+        """Switch at once, or first pause writes so that no record is only on a leaving replica."""
         self._switch_at = Instant(now + self.retry_ns // _SWITCH_CHECKS)
         view, switch = self.view, self._switch(resigns=False)
         if view is None or switch is None or self.leaving is not None:
@@ -323,7 +334,7 @@ class Office:
         return []
 
     def change(self, isr: tuple[BrokerId, ...], now: Instant) -> Effects:
-        """Ask for another in-sync set; nothing while another request is under way."""
+        """Request a new ISR. Do nothing while another change is in flight."""
         view = self.view
         if self.epoch is None or view is None or self._changing is not None or isr == view.isr:
             return []
@@ -333,8 +344,8 @@ class Office:
         return [self._changing]
 
     def wake(self, now: Instant) -> Effects:
-        """Contend, when who is preferred has had its time; ask again for what nobody has answered:
-        the request may be lost."""
+        """Stand for election once the precedence ends, advance a reassignment, and repeat an
+        unanswered ISR change."""
         view = self.view
         if self._wait_until is not None and now >= self._wait_until and view is not None:
             if view.epoch < 0 and view.preferred is not None:
@@ -359,7 +370,7 @@ class Office:
         return [changing]
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` is next due."""
         return earliest(
             self._wait_until,
             self._switch_at,
@@ -369,5 +380,5 @@ class Office:
 
 
 def _age(view: PartitionView) -> tuple[int, int, bool]:
-    """Within an epoch an original only goes."""
+    """Order views by age. Within an epoch, the leader can only disappear."""
     return view.epoch, view.version, view.original is None

@@ -1,4 +1,4 @@
-"""Which peers a replica can talk to."""
+"""Track which peers of a replica are reachable."""
 
 import msgspec
 
@@ -8,19 +8,20 @@ from orderwire.kernel import Instant
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello", gc=False):
-    """The first word over a connection: my replica of the partition is open."""
+    """The handshake on a new connection: the sender's replica of the partition is open."""
 
     epoch: int
-    """The highest that I know."""
+    """The sender's highest known epoch."""
     answer: bool
-    """Whether I have not heard you yet."""
+    """Whether the sender has received nothing from the peer yet and needs a `Hello` back."""
 
 
 class Links:
-    """Connections, and who was heard over them.
+    """The connection state of each peer replica.
 
-    A connection between brokers says nothing of one partition: what is sent before the peer has
-    opened its replica is dropped there.  So a peer is up once it was heard.
+    A connection between brokers is not enough, because a broker drops messages for a replica that
+    it has not opened yet. A peer is *up* once one of its messages arrives on the current
+    connection, so every peer that is up is also connected.
     """
 
     def __init__(self) -> None:
@@ -28,23 +29,23 @@ class Links:
         self._heard: set[BrokerId] = set()
         self._silent_since: dict[BrokerId, Instant] = {}
         self._ended: set[BrokerId] = set()
-        """Whose process is known to have ended."""
+        """Peers whose process is known to have exited. None of them is connected."""
 
     def up(self, broker: BrokerId) -> bool:
-        """Whether what is sent arrives, as far as we know."""
+        """Return whether the peer's replica is reachable."""
         return broker in self._heard
 
     def is_connected(self, broker: BrokerId) -> bool:
-        """Whether there is a connection to its broker, heard or not."""
+        """Return whether the peer's broker is connected, even if its replica is not up."""
         return broker in self._connected
 
     def connected(self, broker: BrokerId) -> None:
-        """There is a connection; nothing was heard over it."""
+        """Record a new connection. The peer is not up until `heard`."""
         self._connected.add(broker)
         self._ended.discard(broker)
 
     def heard(self, broker: BrokerId) -> bool:
-        """Something has come; returns whether it is the first of this connection."""
+        """Record a message from the peer; return whether it brought the peer up."""
         if broker in self._heard or broker not in self._connected:
             return False
         self._heard.add(broker)
@@ -52,7 +53,7 @@ class Links:
         return True
 
     def disconnected(self, broker: BrokerId, now: Instant) -> bool:
-        """The connection is gone; returns whether the peer was up."""
+        """Record a closed connection; return whether the peer was up."""
         self._connected.discard(broker)
         up = broker in self._heard
         self._heard.discard(broker)
@@ -60,24 +61,26 @@ class Links:
         return up
 
     def ended(self, broker: BrokerId) -> None:
-        """Its process has ended: it will not be heard before there is another connection."""
+        """Record that the peer's process has exited, which cancels its grace period."""
         if broker not in self._connected:
             self._ended.add(broker)
 
     def silent_since(self, broker: BrokerId, now: Instant) -> Instant:
-        """Since when a peer that is not up is not; from now on, if nobody has looked before."""
+        """Return since when a peer has been down. If that is unknown, start counting now."""
         return self._silent_since.setdefault(broker, now)
 
     def silent_until(
         self, broker: BrokerId, now: Instant, settings: ReplicationSettings
     ) -> Instant:
-        """How long a member that is not up may be silent.  Where its broker is connected, its
-        replica is being opened, one after the other with all the rest there."""
+        """Return when a member that is down counts as failed.
+
+        A connected broker gets a round timeout, because it opens its replicas one by one.
+        """
         patience = 0 if broker in self._ended else settings.link_grace_ns
         if broker in self._connected:
             patience = max(patience, settings.round_timeout_ns)
         return Instant(self.silent_since(broker, now) + patience)
 
     def look_anew(self) -> None:
-        """Who is not up has from now on the time to come."""
+        """Restart the grace period of every peer that is down."""
         self._silent_since.clear()

@@ -1,4 +1,4 @@
-"""Collects what one call of a replica asks for."""
+"""Collect the effects of one call into a replica."""
 
 from collections import deque
 
@@ -9,35 +9,35 @@ from orderwire.broker.replication.view import BrokerId
 
 
 class Outbox:
-    """Effects in order; what a replica tells itself it handles in the same call."""
+    """Effects in order. The replica handles messages to itself within the same call."""
 
     def __init__(self, me: BrokerId) -> None:
         self.me = me
         self.mine: deque[msgspec.Struct] = deque()
-        """Messages to ourselves."""
+        """Messages to this replica. Must be drained before `take`."""
         self._effects: Effects = []
 
     def tell(self, to: BrokerId, message: msgspec.Struct) -> None:
-        """Send a message, be it to ourselves."""
+        """Send a message, possibly to this replica."""
         if to == self.me:
             self.mine.append(message)
         else:
             self._effects.append(Tell(to, message))
 
     def add(self, effect: Effect) -> None:
-        """Ask for something else."""
+        """Append an effect."""
         self._effects.append(effect)
 
     def note(self, event: Event) -> None:
-        """Tell of an event."""
+        """Report an event."""
         self._effects.append(Note(event))
 
     def extend(self, effects: Effects) -> None:
-        """Ask for more."""
+        """Append several effects."""
         self._effects += effects
 
     def take(self) -> Effects:
-        """What was collected since the last time."""
+        """Return and clear the collected effects."""
         assert not self.mine, "messages to ourselves are handled first"
         effects, self._effects = self._effects, []
         return effects

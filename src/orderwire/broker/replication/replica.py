@@ -1,4 +1,4 @@
-"""The contract of a replica: one partition at one broker, whatever the protocol."""
+"""The interface of a replica: one partition at one broker, in any replication mode."""
 
 from typing import Any, Protocol
 
@@ -14,7 +14,7 @@ MARKER_CONNECTION = -1
 
 
 class SyncWork(Protocol):
-    """What has to be put on disk; may run in another thread."""
+    """Pending disk writes, which may run in a worker thread."""
 
     def run(self) -> None:
         """Write and sync.  Raises StorageError."""
@@ -22,122 +22,121 @@ class SyncWork(Protocol):
 
 
 class Replica(Protocol):
-    """A state machine over a partition's files: no network, no ZooKeeper, no clock.
+    """A state machine over a partition's files, without network, ZooKeeper or clock.
 
-    Calls come from one thread.  Files are ports: `log` and the partition's directory.  A replica is
-    made anew at every start of its broker from what the files say, and told the view before
-    anything else: that is at least as new as what a process before it had heard.
+    All calls come from one thread. At each start, the broker rebuilds the replica from its files
+    and first calls `viewed`, with a view at least as new as any that an earlier process saw.
     """
 
     log: PartitionLog
-    """The main log: contiguous; what is below `high_watermark` is committed."""
+    """The main log. It has no gaps, and is committed below `high_watermark`."""
 
     @property
     def high_watermark(self) -> int:
-        """S + 1: consumers read below this offset only.  [R6]"""
+        """The offset after the last committed record. Consumers read only below it. [S004:R6]"""
         ...
 
     @property
     def view(self) -> PartitionView | None:
-        """The newest view it was told."""
+        """The newest view received."""
         ...
 
     @property
     def takes_produce(self) -> bool:
-        """Whether `produce` would take a batch now."""
+        """Whether `produce` would accept a batch now."""
         ...
 
     @property
     def is_blank(self) -> bool:
-        """Whether it may lack what is committed and so is not elected, in sync or not."""
+        """Whether the log may lack committed records, which bars election even from the ISR."""
         ...
 
     @property
     def serves_fetch(self) -> bool:
-        """Whether consumers may read here: we are in the in-sync set, as far as we know.  [4.7]"""
+        """Whether consumers may read here, which requires ISR membership. [S004:4.7]"""
         ...
 
     @property
     def assigned_end(self) -> int:
-        """One behind the last offset known to be assigned, committed or not: where a fetch that is
-        out of range begins."""
+        """The offset after the last one known to be assigned, committed or not. A fetch beyond it
+        is out of range."""
         ...
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
-        """Take what ZooKeeper says: at the start, at every change, and after each attempt of ours
-        to change it.  Older views than the one known (by epoch, version) are ignored."""
+        """Apply ZooKeeper's state: at the start, on every change, and after each attempt by this
+        replica to change it. Stale views are ignored."""
         ...
 
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
-        """Go on with other settings, as far as `ReplicationSettings.changed_to` lets them."""
+        """Apply new settings, as far as `ReplicationSettings.changed_to` allows."""
         ...
 
     def session_lost(self, now: Instant) -> Effects:
-        """The ZooKeeper session has ended: stop being original at once.  [4.6]"""
+        """Step down at once, because the ZooKeeper session has ended or may have. [S004:4.6]"""
         ...
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
-        """A connection to this replica's broker is there; nothing was sent over it yet."""
+        """Handle a new connection to a peer's broker. Nothing has been sent over it yet."""
         ...
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
-        """It broke: what was on its way is lost.  Also told when the broker's znode is gone."""
+        """Handle the loss of a broker's znode, or of a connection and its messages in flight."""
         ...
 
     def congested(self, now: Instant) -> Effects:
-        """A link between replicas is transferring a backlog, so responses may be late."""
+        """Extend the members' deadlines, because a link between replicas has a backlog."""
         ...
 
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
-        """Its process is known to have ended: until it is connected, nobody need wait for it."""
+        """Stop waiting for a broker whose process has exited, until it reconnects."""
         ...
 
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
-        """Take a request's batches for this partition (acks 1 or −1; for acks=0 the runtime says 1
-        and drops the answer).  An `Answer` follows, at once or later, exactly one.
+        """Accept a request's batches for this partition. Exactly one `Answer` follows, now or
+        later.
 
-        `records` is only lent for the call.  `connection` tells sessions without a producer id
-        apart.
+        `acks` is 1 or −1; for acks=0 the runtime passes 1 and drops the response. `records` is
+        valid only during the call. `connection` identifies the session of a producer without an id.
         """
         ...
 
     def forget(self, token: int) -> None:
-        """Nobody waits for this answer any more."""
+        """Drop the response to a request whose client no longer waits."""
         ...
 
     def wanted(self, now: Instant) -> Effects:
-        """A consumer's fetch waits at S.  [R9]"""
+        """Handle a consumer's fetch that waits at the high watermark. [S004:R9]"""
         ...
 
     def start_moved(self, now: Instant) -> Effects:
-        """The log begins later than before: as original, tell the others at once."""
+        """As leader, notify the followers at once that the log start offset has advanced."""
         ...
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
-        """As original, give the partition up to this member: take no more requests, answer those
-        that were taken, and resign once all is committed.  If that takes too long, stay."""
+        """Transfer leadership to a member: refuse new writes, answer the accepted ones, and resign
+        once all are committed. On a timeout, remain leader."""
         ...
 
     def locked(self, now: Instant) -> Effects:
-        """Somebody made a child of `lock`: a request for a round.  [R9]"""
+        """Handle a new child of the `lock` znode, which requests a round. [S004:R9]"""
         ...
 
     def sync_end_seen(self, end: int, epoch: int, round_number: int, now: Instant) -> Effects:
-        """`syncEnd` was written (`Coordination.ZOOKEEPER`)."""
+        """Handle a write to the `syncEnd` znode (`Coordination.ZOOKEEPER`)."""
         ...
 
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
-        """Take a message of another replica.  Raises RemoteProtocolError."""
+        """Handle a message from another replica. Raises RemoteProtocolError."""
         ...
 
     def begin_sync(self, now: Instant) -> SyncWork | None:
-        """Collect what is not durable yet; None when all is."""
+        """Return the writes that are not durable yet, or None if there are none."""
         ...
 
     def end_sync(self, work: SyncWork, now: Instant, error: StorageError | None = None) -> Effects:
-        """Take note of work that has run; after an error the broker stops."""
+        """Complete the work of `begin_sync`. After an error, the broker stops."""
         ...
 
     def wake(self, now: Instant) -> Effects:
@@ -145,14 +144,14 @@ class Replica(Protocol):
         ...
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` is next due."""
         ...
 
     def status(self) -> dict[str, Any]:
-        """What `orderwire cluster status` shows: role, epoch, isr, sync_start (S), sync_end (E, S
-        where no round is open), rounds, sealed, orphans, pending_bytes, and each member's lag."""
+        """Return the fields of `orderwire cluster status`: role, epoch, isr, sync_start (S),
+        sync_end (E, or S if no round is open), rounds, sealed, orphans, pending_bytes and lag."""
         ...
 
     def close(self) -> None:
-        """Close the files properly."""
+        """Shut down cleanly and close the files."""
         ...

@@ -1,4 +1,4 @@
-"""How a partition is replicated."""
+"""The replication settings of a partition."""
 
 from enum import Enum
 
@@ -16,45 +16,45 @@ this, which is below their usual linger time, so that several requests share its
 
 
 class Mode(Enum):
-    """Which protocol keeps the replicas of a partition together."""
+    """The replication protocol of a partition."""
 
     ACTIVE_STANDBY = "active-standby"
-    """The original appends, the others follow.  [S004:AS]"""
+    """The leader appends, and the followers copy its log. [S004:AS]"""
     ACTIVE_ACTIVE = "active-active"
-    """The original assigns offsets and hands batches to all in turn.  [S004:AA-seq]"""
+    """The leader assigns offsets and spreads the batches over the replicas. [S004:AA-seq]"""
     ACTIVE_ACTIVE_LANES = "active-active-lanes"
-    """Every replica takes batches into a lane of its own; a round orders them.  [S004:AA-lane]"""
+    """Every replica accepts batches into its own lane, and rounds order them. [S004:AA-lane]"""
 
 
 class Coordination(Enum):
     """How the replicas of an active-active partition agree on a round."""
 
     RPC = "rpc"
-    """The original calls the members."""
+    """The leader sends messages to the members."""
     ZOOKEEPER = "zookeeper"
-    """By `syncStart`, `syncEnd` and `lock/<id>`, as the paper does."""
+    """Through the znodes `syncStart`, `syncEnd` and `lock/<id>`, as in the paper."""
 
 
 class Distribution(Enum):
-    """To whom the original hands a batch.  [R1, G16]"""
+    """How the leader chooses the replica that first stores a batch. [S004:R1, G16]"""
 
     SESSION = "session"
-    """Every producer session has one replica."""
+    """One replica per producer session."""
     REQUEST = "request"
-    """Every request the next replica: the paper's; for acks=1 without idempotence only."""
+    """Round-robin per request, as in the paper. Only for acks=1 without idempotence."""
 
 
 class HolePolicy(Enum):
-    """What becomes of offsets that no in-sync replica has.  [R4]"""
+    """How a round treats offsets that no ISR member has. [S004:R4]"""
 
     SEAL = "seal"
-    """A control batch takes their place."""
+    """Fill them with a control batch."""
     WAIT = "wait"
-    """The round waits for the replica that may have them."""
+    """Wait for the replica that may have them."""
 
 
 class OrphanPolicy(Enum):
-    """What becomes of batches that a replica had and the others committed without.  [R8]"""
+    """How a replica treats its batches that the committed log left out. [S004:R8]"""
 
     REPUBLISH = "republish"
     QUARANTINE = "quarantine"
@@ -62,13 +62,13 @@ class OrphanPolicy(Enum):
 
 
 class ReplicationSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Times, sizes and policies of one partition's replication."""
+    """Timeouts, limits and policies of one partition's replication."""
 
     min_insync_replicas: int = 2
-    """S does not advance while fewer are in sync.  [S004:4.4]"""
+    """The high watermark does not advance with fewer replicas in the ISR. [S004:4.4]"""
     flush: Flush = Flush.GROUP
-    """When a replica has a batch, or a round: with NONE once it is written, else on its disk.  With
-    MESSAGE the active-active modes sync before acks=1, too."""
+    """When a replica acknowledges a batch or a round: with NONE once it is written, otherwise after
+    fsync. With MESSAGE, the active-active modes also sync before answering acks=1."""
     sync_interval_ns: int = 1 * NS_PER_S
     sync_max_bytes: int = 4 << 20
     """Pending bytes that start a round."""
@@ -76,13 +76,13 @@ class ReplicationSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     """Least time between the starts of two rounds. Writes that arrive during a round share the
     next one even without a gap."""
     sync_on_fetch: bool = True
-    """Whether a fetch parked at S starts a round.  [R9]"""
+    """Whether a fetch that waits at the high watermark starts a round. [S004:R9]"""
     eager_copy: bool = True
-    """Whether a stored batch goes to the peers before a round asks for it.  [R10]"""
+    """Whether a stored batch is sent to the peers before a round requests it. [S004:R10]"""
     round_timeout_ns: int = 2 * NS_PER_S
-    """A member that takes longer leaves the in-sync set.  [R5]"""
+    """A member that takes longer to respond is removed from the ISR. [S004:R5]"""
     link_grace_ns: int = 200 * NS_PER_MS
-    """A member without a connection for so long leaves the in-sync set.  [R5]"""
+    """A member that is disconnected for this long is removed from the ISR. [S004:R5]"""
     hole_timeout_ns: int = 0
     """How long a hole waits for its owner before it is sealed."""
     hole_policy: HolePolicy = HolePolicy.SEAL
@@ -90,11 +90,11 @@ class ReplicationSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     distribution: Distribution = Distribution.SESSION
     coordination: Coordination = Coordination.RPC
     pending_bytes_max: int = 256 << 20
-    """Bytes that wait for a round; beyond this a produce is refused."""
+    """Most bytes that may wait for a round. Further produce requests are refused."""
     waiting_requests_max: int = 100_000
-    """Produce requests that wait for a round or for a replica."""
+    """Most produce requests that may wait for a round or for a replica."""
     message_bytes_max: int = 8 << 20
-    """Record bytes in one message to another replica, but for a single larger batch."""
+    """Most record bytes in one message to another replica, unless a single batch is larger."""
     throttled: bool = False
     """Whether the rate at which replicas catch up may be limited."""
     relays: bool = True
@@ -110,13 +110,12 @@ class ReplicationSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
         )
 
     def gap_after(self, records: int) -> int:
-        """Return the least time from the start of a round of this size to the next.  [R9]"""
+        """Return the least time from the start of a round of this size to the next. [S004:R9]"""
         return max(self.sync_min_gap_ns, BULK_GAP_NS if records >= BULK_RECORDS else 0)
 
     def changed_to(self, wanted: "ReplicationSettings") -> "ReplicationSettings":
-        """What a running replica makes of other settings: `flush`, `coordination` and the limits
-        in bytes and requests stay as they were when it was opened.
-        """
+        """Return the settings that a running replica adopts from `wanted`. `flush`, `coordination`
+        and the limits on buffers and messages stay as they were when it was opened."""
         return msgspec.structs.replace(
             wanted,
             flush=self.flush,

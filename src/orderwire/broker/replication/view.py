@@ -1,32 +1,32 @@
-"""What ZooKeeper says of one partition."""
+"""A partition's replication state in ZooKeeper."""
 
 from typing import NewType
 
 import msgspec
 
 BrokerId = NewType("BrokerId", int)
-"""A broker's number in the cluster, from 0."""
+"""A broker's id in the cluster, from 0."""
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An original found that nobody in sync has what was committed: S went back.  [S004:4.8]"""
+    """A leader's record that no ISR member has the committed offsets [start, end). [S004:4.8]"""
 
     epoch: int
-    """Of that original."""
+    """The epoch of the leader that recorded the loss."""
     start: int
-    """S + 1 since."""
+    """The high watermark after the loss."""
     end: int
-    """S + 1 before, as far as anybody knew; not above `start` where that tells of no loss."""
+    """The highest known high watermark before it. At most `start` if no record is known lost."""
     unclean: bool = False
-    """Whether somebody wanted it: who was in sync is gone, and another went on with what it had."""
+    """Whether an unclean election caused the loss."""
 
 
 LOSSES_MAX = 32
-"""So many are remembered; of older ones the least start."""
+"""Most losses kept per partition. Beyond this, the two oldest merge into one that covers both."""
 
 
 def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
-    """Add one; of the same epoch both become one."""
+    """Return `losses` with `new` appended. Losses of the same epoch are merged."""
     found = list(losses)
     if found and found[-1].epoch == new.epoch:
         last = found.pop()
@@ -53,28 +53,28 @@ class Move(msgspec.Struct, frozen=True):
 
 
 class PartitionView(msgspec.Struct, frozen=True, gc=False):
-    """Epoch, original and in-sync set as they were at one moment.  [S004:4.6]"""
+    """A consistent snapshot of a partition's epoch, leader and ISR. [S004:4.6]"""
 
     epoch: int
-    """+1 at each election; −1 before the first."""
+    """The leader epoch: −1 before the first election, and one higher after each."""
     original: BrokerId | None
-    """Whose ephemeral znode is there; None while nobody is elected."""
+    """The leader, which owns the ephemeral znode `original`; None if there is none."""
     isr: tuple[BrokerId, ...]
-    """The in-sync set, ascending; never empty."""
+    """The in-sync replicas, ascending; never empty."""
     version: int
-    """Of the in-sync set: what a compare-and-set compares."""
+    """The version of the ISR znode, for compare-and-set."""
     replicas: tuple[BrokerId, ...]
     """Every replica that the partition should have, ascending."""
     preferred: BrokerId | None = None
-    """Who should be original where it can; None: whoever is elected."""
+    """The preferred leader, if any."""
     sync_start: int = 0
-    """S + 1 as last written; it may be older than true."""
+    """The high watermark as last written to ZooKeeper. It may lag behind the true one."""
     losses: tuple[Loss, ...] = ()
-    """When S has gone back, oldest first."""
+    """The recorded losses, oldest first. Nothing else may lower the high watermark."""
     unclean: bool = False
-    """Whether the in-sync set was put in the place of one that is gone: who is in it becomes
-    original with what it has, and tells that the rest is lost; then no more.  [S004:4.8]"""
+    """Whether the ISR was replaced for an unclean election. Its member leads with the log that it
+    has and records the rest as lost, which clears this flag. [S004:4.8]"""
     move: Move | None = None
     """The reassignment whose target the ISR has yet to switch to."""
     switched: int = 0
-    """Id of the last move that the ISR has switched to."""
+    """Id of the last reassignment that the ISR has switched to."""

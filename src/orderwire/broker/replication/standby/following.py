@@ -1,4 +1,4 @@
-"""A follower's part of active-standby, and what every replica knows of its own log.  [S004:4.8]"""
+"""The follower's side of active-standby, and the local log state of either role. [S004:4.8]"""
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Refused
@@ -17,11 +17,11 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 
 _NOTE_NS = 5 * NS_PER_S
-"""S is noted after so long: a replica that starts serves consumers from there on."""
+"""Least interval between checkpoints of the high watermark, from which a restart serves reads."""
 
 
 class Own:
-    """How far our log counts, and how far it is committed."""
+    """How far the local log is durable, and how far it is committed."""
 
     def __init__(self, log: PartitionLog, kept: Kept, flush: Flush, now: Instant) -> None:
         self.log = log
@@ -30,25 +30,25 @@ class Own:
         self.waits_for_disk = flush is not Flush.NONE
         noted = min(kept.high_watermark, log.end_offset)
         self.high_watermark = behind_batch(log, max(noted, log.start_offset))
-        """S + 1."""
+        """The offset after the last committed record; on a batch boundary."""
         self.doubtful = flush is Flush.NONE and not log.recovery.clean
-        """Where nobody waits for the disk, a log that was not closed may have lost its end: others
-        contend first."""
+        """Whether the log may have lost acknowledged records: it is not synced and was not closed
+        cleanly. A doubtful replica delays its candidacy, and runs `Recovery` if it is elected."""
         self._noted_at = now
 
     @property
     def durable_end(self) -> int:
-        """All below counts as ours."""
+        """The offset below which this replica may acknowledge records, given `flush`."""
         return self.log.synced_offset if self.waits_for_disk else self.log.end_offset
 
     def go_back(self, high_watermark: int, now: Instant) -> None:
-        """What is committed behind this is lost.  [S004:4.8]"""
+        """Lower the high watermark after a recorded loss. [S004:4.8]"""
         self.high_watermark = high_watermark
-        if high_watermark < self.log.start_offset:  # all of our log is
+        if high_watermark < self.log.start_offset:  # The whole log is lost.
             self.log.reset(high_watermark, now // NS_PER_MS)
 
     def advance(self, high_watermark: int, now: Instant) -> Effects:
-        """S moves, or does not.  [R6]"""
+        """Raise the high watermark; a lower value is ignored. [S004:R6]"""
         if high_watermark <= self.high_watermark:
             return []
         self.high_watermark = high_watermark
@@ -60,23 +60,23 @@ class Own:
 
 
 class Following:
-    """What a replica does that an original leads."""
+    """A follower's session with its leader: report the position, truncate, then append."""
 
     def __init__(self, own: Own) -> None:
         self._own = own
         self.leader: BrokerId | None = None
-        """Who leads us in the epoch that we know, while we are connected."""
+        """The leader of the known epoch, from its `Lead` until the connection or epoch ends."""
         self.assigned_end = own.log.end_offset
-        """Where the original's log ended when we last heard."""
+        """The leader's log end in its latest `Records`."""
         self.attempt = 0
         self._follows = False
 
     def end(self) -> None:
-        """Nobody leads us."""
+        """End the session. Records are ignored until the next `Lead` and `Follow`."""
         self.leader, self._follows = None, False
 
     def led(self, source: BrokerId, message: ToFollower, now: Instant) -> Effects:
-        """Take what the original of the epoch that we know says.
+        """Handle a message from the leader. The caller has checked its epoch.
 
         Raises RemoteProtocolError, StorageError.
         """
@@ -96,13 +96,13 @@ class Following:
             )
             return [Tell(source, position)]
         if source != self.leader or message.attempt != self.attempt:
-            return []  # of an earlier question
+            return []  # From an earlier attempt.
         if isinstance(message, Follow):
             return self.begin(source, message, now)
         return self._take(source, message, now) if self._follows else []
 
     def begin(self, source: BrokerId, message: Follow, now: Instant) -> Effects:
-        """Cut off what the original has not got; what follows is its.  [KIP-101]"""
+        """Truncate the log where it diverges from the leader's, and acknowledge. [KIP-101]"""
         own, log = self._own, self._own.log
         effects: Effects = []
         before = log.end_offset
@@ -114,7 +114,7 @@ class Following:
         if log.end_offset < before or emptied:
             effects.append(Note(Truncated(before, log.end_offset)))
         self._follows = True
-        own.high_watermark = min(own.high_watermark, log.end_offset)  # what is lost was told
+        own.high_watermark = min(own.high_watermark, log.end_offset)  # Any loss is on record.
         effects += own.advance(max(log.start_offset, own.high_watermark), now)
         effects.append(Tell(source, self._stored()))
         if own.waits_for_disk and log.synced_offset < log.end_offset:
@@ -130,7 +130,7 @@ class Following:
                 raise RemoteProtocolError(f"rejected records from broker {source}: {done.message}")
         self.assigned_end = message.end
         if message.end <= log.end_offset:
-            own.doubtful = False  # nothing that is committed is missing
+            own.doubtful = False  # The log now has every committed record.
             own.kept.settle()
         effects = own.advance(min(message.high_watermark, log.end_offset), now)
         if message.log_start > log.start_offset:
@@ -144,7 +144,7 @@ class Following:
         return [*effects, Tell(source, self._stored())]
 
     def synced(self) -> Effects:
-        """More of our log is on disk."""
+        """Acknowledge the records that an fsync has made durable."""
         if self.leader is None or not self._follows:
             return []
         return [Tell(self.leader, self._stored())]

@@ -1,7 +1,7 @@
-"""What the replicas of an active-standby partition say to each other.  [S004:4.8]
+"""The messages of the active-standby protocol. [S004:4.8]
 
-Every message names an epoch: a lower one than the receiver knows is refused, a higher one is noted
-durably before anything else.  [R2]  Offsets that end something stand behind its last one.
+Every message has an epoch. A follower rejects a leader of a lower epoch than it knows, and
+checkpoints a higher one before acting on it [S004:R2]. End offsets are exclusive.
 """
 
 from typing import TypeAlias
@@ -14,63 +14,63 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False)
 
 
 class Here(_Message, frozen=True, tag="here"):
-    """Anybody → everybody, over a new connection: my replica is open; I know this epoch."""
+    """Any replica → peer, on a new connection: the replica is open and knows this epoch."""
 
 
 class Lead(_Message, frozen=True, tag="lead"):
-    """Original → other: I am original of this epoch; where are you?"""
+    """Leader → follower: announce the epoch and request a `Position`."""
 
     attempt: int
-    """Counts the times that the original asked anybody; what follows repeats it."""
+    """Unique per `Lead` in an epoch. Later messages repeat it, so stale ones can be dropped."""
 
 
 class Position(_Message, frozen=True, tag="position"):
-    """Other → original: this is my log."""
+    """Follower → leader: the bounds and epochs of the follower's log."""
 
     attempt: int
     start: int
     end: int
     high_watermark: int
     history: list[tuple[int, int]]
-    """My epochs and the offset at which each begins."""
+    """(epoch, first offset) for each leader epoch in the log."""
     known: int = 0
-    """S + 1 as I noted it: a power failure may have taken what lies below from my log."""
+    """The highest high watermark that the follower knows. Above `end` if its log lost its tail."""
     doubtful: bool = False
-    """Whether I cannot know that one has not.  [S004:4.8]"""
+    """Whether a power failure may have cut the log's tail unnoticed. [S004:4.8]"""
 
     @property
     def latest(self) -> tuple[int, int]:
-        """Epoch of the last batch (−1: none) and the offset behind it: what makes a log newer."""
+        """(epoch of the last batch or −1, end offset). As in Raft, the greater log is newer."""
         has = self.end > self.start and self.history
         return (self.history[-1][0] if has else -1), self.end
 
 
 class Follow(_Message, frozen=True, tag="follow"):
-    """Original → other: up to here your log is mine; cut off the rest.  [KIP-101]"""
+    """Leader → follower: the logs agree below `offset`; truncate the rest. [KIP-101]"""
 
     attempt: int
     offset: int
     anew: bool
-    """Your log is of no use to me: begin at this offset."""
+    """Whether to discard the whole log and restart it at `offset`."""
 
 
 class Records(_Message, frozen=True, tag="records"):
-    """Original → follower: batches that follow your end; or only how far all have come."""
+    """Leader → follower: the next batches, or none if only a watermark has moved."""
 
     attempt: int
     offset: int
     high_watermark: int
     log_start: int
     end: int
-    """Of the original's log."""
+    """The end offset of the leader's log."""
     records: bytes
     compacted: int = 0
-    """With `purged`, the marks of the leader's log."""
+    """With `purged`, the compaction marks of the leader's log."""
     purged: int = 0
 
 
 class Stored(_Message, frozen=True, tag="stored"):
-    """Follower → original: my log ends here, and all below `counts` I shall not forget."""
+    """Follower → leader: the log ends at `end`, and is acknowledged below `counts`."""
 
     attempt: int
     end: int
@@ -78,13 +78,11 @@ class Stored(_Message, frozen=True, tag="stored"):
 
 
 class Contend(_Message, frozen=True, tag="contend"):
-    """Original → other: I do not know what I have lost, and you have more: I resign, be elected.
-
-    [S004:4.8]"""
+    """Resigning leader → member with a newer log: stand for election without delay. [S004:4.8]"""
 
 
 class Fenced(_Message, frozen=True, tag="fenced"):
-    """You are of an epoch that is over; this one I know.  [R2]"""
+    """Replica → stale leader: a later epoch, this one, has begun. [S004:R2]"""
 
 
 Message: TypeAlias = Here | Lead | Position | Follow | Records | Stored | Contend | Fenced

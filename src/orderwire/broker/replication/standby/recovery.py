@@ -1,8 +1,8 @@
-"""What an active-standby original that may have lost something does first.  [S004:4.8]
+"""Recovery of a new active-standby leader whose log may lack committed records. [S004:4.8]
 
-Its log is what counts, so it asks the whole in-sync set what they have.  Who has more is to be
-elected instead.  When nobody has, and something that was committed is missing, it has written down
-that S goes back, before anybody follows.
+Followers truncate to the leader's log, so the leader first collects the ISR's positions. If a
+member has a newer log, the leader resigns in its favour. Otherwise it records any possible loss in
+ZooKeeper before a follower truncates.
 """
 
 from orderwire.broker.flush import Flush
@@ -14,16 +14,16 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import Instant
 
 _PATIENCE = 4
-"""Without `flush` whoever does not answer in so many times `round_timeout_ns` is left out."""
+"""With `flush=none`, a member is removed after this many round timeouts without a response."""
 
 
 class Recovery:
-    """One term's, until it is over."""
+    """The recovery phase at the start of one term."""
 
     def __init__(self, epoch: int, own: Own, office: Office, timeout_ns: int, now: Instant) -> None:
         self.epoch = epoch
         self.positions: dict[BrokerId, Position] = {}
-        """Whoever has answered, in sync or not."""
+        """The responses so far, including those of replicas outside the ISR."""
         self._own = own
         self._office = office
         self._timeout_ns = timeout_ns
@@ -32,12 +32,12 @@ class Recovery:
 
     @staticmethod
     def is_needed(own: Own, view: PartitionView) -> bool:
-        """Whether a replica that is elected may lack what is committed."""
+        """Return whether a newly elected replica may lack committed records."""
         known = max(view.sync_start, own.kept.high_watermark)
         return view.epoch > 0 and (own.doubtful or known > own.log.end_offset)
 
     def go_on(self, now: Instant) -> tuple[bool, Effects]:
-        """Whether it is over, and what to do; the office may be given up then."""
+        """Advance recovery; return whether it is over, and the effects. It may end by resigning."""
         own, office = self._own, self._office
         members = [each for each in office.isr if each != office.me]
         found = {each: self.positions[each] for each in members if each in self.positions}
@@ -55,7 +55,7 @@ class Recovery:
                 return False, []
             self._until = Instant(now + self._timeout_ns)
             return False, office.change(tuple(sorted({office.me, *found})), now)
-        if office.unclean:  # our log behind S may be what others never had
+        if office.unclean:  # Records above the high watermark may differ from the committed ones.
             end = own.high_watermark
         doubtful = own.doubtful and all(each.doubtful for each in found.values())
         if highest <= end and not doubtful and not office.unclean:
@@ -65,7 +65,7 @@ class Recovery:
         return told, effects
 
     def next_deadline(self) -> Instant | None:
-        """When to go on at the latest."""
+        """Return when `go_on` is next due, even without a message."""
         if self._losing:
             return self._office.loss_due
         if self._office.changing:

@@ -1,8 +1,8 @@
-"""Active-standby: the original appends, the others follow.  [S004:4.8]
+"""An active-standby replica: the leader appends, and pushes its log to the followers. [S004:4.8]
 
-S is the least end over the in-sync set; it moves when followers say what they have.  Who is elected
-tells the others where their logs part from its own, and they cut off the rest.  [KIP-101]  With
-`flush=none` a replica has what is in its page cache; otherwise what is on its disk.
+The high watermark is the lowest acknowledged log end in the ISR. After an election, each follower
+truncates its log where it diverges from the leader's [KIP-101]. A replica acknowledges records once
+they are in the page cache with `flush=none`, and otherwise after fsync.
 """
 
 from typing import Any, cast
@@ -59,7 +59,7 @@ from orderwire.kernel.time import earliest
 
 
 class ActiveStandby:
-    """One partition's replica at one broker."""
+    """The active-standby implementation of `Replica`."""
 
     def __init__(
         self,
@@ -69,14 +69,14 @@ class ActiveStandby:
         settings: ReplicationSettings,
         now: Instant,
     ) -> None:
-        """Open the files, or make them.  Raises StorageError."""
+        """Open or create the files. Raises StorageError."""
         self.me = me
         self.log = PartitionLog.open(storage, log, now // NS_PER_MS, cuts_damage=False)
         self.settings = settings
         self._kept = Kept(storage)
         self._connected: set[BrokerId] = set()
         self._ended: set[BrokerId] = set()
-        """Whose process is known to have ended."""
+        """Brokers whose process is known to have exited. Shared with `Term`."""
         self._office = Office(
             me,
             settings.round_timeout_ns,
@@ -87,39 +87,40 @@ class ActiveStandby:
         )
         self._own = Own(self.log, self._kept, settings.flush, now)
         self._waiting = Waiting()
-        # As original.
+        # Leader state. `_term` is set exactly while this replica leads.
         self._term: Term | None = None
         self._recovery: Recovery | None = None
-        """While it is not known whether our log lacks what is committed."""
+        """Set while a new leader checks for missing committed records. It refuses writes then."""
         self._called = False
-        """An original has found that we have more than it has: contend at once."""
+        """Whether a leader resigned because this log is newer, so that no election delay applies.
+        """
         self._yield_until = now
-        """And in the other case, not before."""
+        """After resigning for a newer log, a doubtful replica delays its candidacy until then."""
         self._asked_isr: tuple[BrokerId, ...] = ()
-        """What we last wanted the in-sync set to be; ZooKeeper may have done it already."""
+        """The ISR last requested. ZooKeeper may have applied it before a view shows it."""
         self._following = Following(self._own)
         self._contend_at: Instant | None = None
 
-    # What it is.
+    # State.
 
     @property
     def high_watermark(self) -> int:
-        """S + 1.  [R6]"""
+        """The offset after the last committed record. [S004:R6]"""
         return self._own.high_watermark
 
     @property
     def view(self) -> PartitionView | None:
-        """The newest view it was told."""
+        """The newest view received."""
         return self._office.view
 
     @property
     def takes_produce(self) -> bool:
-        """Whether `produce` would take a batch now."""
+        """Whether this replica is a recovered leader."""
         return self._term is not None and self._recovery is None
 
     @property
     def is_blank(self) -> bool:
-        """Whether we do not know that we ever had what was committed."""
+        """Whether the log may lack committed records."""
         return self._kept.is_blank
 
     @property
@@ -129,11 +130,11 @@ class ActiveStandby:
 
     @property
     def assigned_end(self) -> int:
-        """One behind the last offset known to be assigned."""
+        """The offset after the last one known to be assigned."""
         return max(self._following.assigned_end, self.log.end_offset)
 
     def status(self) -> dict[str, Any]:
-        """What `orderwire cluster status` shows."""
+        """Return the fields of `orderwire cluster status`."""
         term = self._term
         end = self.log.end_offset
         lag: dict[int, int | None] = {}
@@ -161,7 +162,7 @@ class ActiveStandby:
     # ZooKeeper.
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
-        """Take what ZooKeeper says.  [R5, R7]"""
+        """Apply a view: begin or end a term, and follow changes of the replicas. [S004:R5, R7]"""
         before, old = self._office.isr, self._office.view
         answer = self._office.viewed(view, now)
         if answer is None:
@@ -196,11 +197,11 @@ class ActiveStandby:
         return effects
 
     def _doubted(self, effects: Effects, now: Instant) -> Effects:
-        """Leave out an election that we should not win yet."""
+        """Delay `Elect` if the log may have lost its tail, so that an intact replica wins."""
         left: Effects = []
         for effect in effects:
             if isinstance(effect, Elect) and effect.epoch < 0:
-                self._own.doubtful = False  # nothing was ever committed
+                self._own.doubtful = False  # Nothing was ever committed.
             alone = self._office.view is not None and self._office.view.unclean
             waits = self._own.doubtful and not self._called and not alone
             if isinstance(effect, Elect) and waits:
@@ -211,7 +212,7 @@ class ActiveStandby:
         return left
 
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
-        """Go on with other settings: S may move at once, a member may be late at once."""
+        """Apply new settings, which may advance the high watermark or change the ISR at once."""
         self.settings = self.settings.changed_to(settings)
         self._office.retry_ns = self.settings.round_timeout_ns
         if self._term is not None:
@@ -219,16 +220,16 @@ class ActiveStandby:
         return self._move(now) + self._tend(now)
 
     def session_lost(self, now: Instant) -> Effects:
-        """Stop being original at once.  [S004:4.6]"""
+        """Step down at once. [S004:4.6]"""
         self._office.lose()
         self._contend_at = None
         return self._end_term("the ZooKeeper session has ended, or may have")
 
     def _begin_term(self, epoch: int, view: PartitionView, now: Instant) -> Effects:
-        """We are original.  Our log is what counts; others take it from there.  [R7]"""
-        if epoch <= self._kept.known_epoch:  # somebody was elected after us already
+        """Start leading: query the followers, and recover if this log may be short. [S004:R7]"""
+        if epoch <= self._kept.known_epoch:  # A later leader has already been elected.
             return self._office.resign()
-        self._kept.raise_epoch(epoch)  # [R2]
+        self._kept.raise_epoch(epoch)  # [S004:R2]
         self._called = False
         self._following.end()
         others = [each for each in view.replicas if each != self.me]
@@ -249,7 +250,7 @@ class ActiveStandby:
         return effects + self._recover(now) + self._move(now)
 
     def _recovered(self, view: PartitionView) -> Effects:
-        """Our log is what counts."""
+        """Make this log the reference for the followers."""
         self._own.doubtful = False
         if view.losses:
             self.log.producers.may_lack()
@@ -257,14 +258,14 @@ class ActiveStandby:
         return [Note(Recovered(self._term.epoch, self.log.end_offset))]
 
     def _recover(self, now: Instant) -> Effects:
-        """Find out whether we lack anything, as far as the others have answered.  [S004:4.8]"""
+        """Advance recovery with the positions received so far. [S004:4.8]"""
         recovery, term, view = self._recovery, self._term, self._office.view
         if recovery is None or term is None or view is None:
             return []
         over, effects = recovery.go_on(now)
         if not over:
             return effects
-        if self._office.epoch is None:  # another has more
+        if self._office.epoch is None:  # Recovery has resigned.
             self._yield_until = Instant(now + 4 * self.settings.round_timeout_ns)
             return effects + self._end_term("another replica has a longer log")
         self._recovery = None
@@ -278,7 +279,8 @@ class ActiveStandby:
         self._recovery = None
         if term is None:
             return []
-        # "Not leader" would say that it is not stored: clients would send it a second time.
+        # NOT_LEADER_OR_FOLLOWER would imply that the batch is not stored, and clients would
+        # duplicate it.
         answers = self._waiting.fail(
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             f"this broker is no longer the leader: {reason}",
@@ -288,13 +290,13 @@ class ActiveStandby:
     # Connections.
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
-        """Say that we are here; the original then asks where we are."""
+        """Announce this replica. A leader responds by querying its log position."""
         self._connected.add(broker)
         self._ended.discard(broker)
         return [Tell(broker, Here(self._kept.known_epoch))]
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
-        """What was on its way is lost."""
+        """Forget the peer's position, because messages in flight are lost."""
         self._connected.discard(broker)
         if broker == self._following.leader:
             self._following.end()
@@ -311,7 +313,7 @@ class ActiveStandby:
         return []
 
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
-        """As original, go on without it."""
+        """As leader, stop waiting for a broker whose process has exited."""
         if broker not in self._connected:
             self._ended.add(broker)
         return self.wake(now)
@@ -321,7 +323,7 @@ class ActiveStandby:
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
-        """Append, send on, and answer when enough replicas have it.  [S004:4.4]"""
+        """Append, push to the followers, and respond once `acks` is satisfied. [S004:4.4]"""
         term, view = self._term, self._office.view
         if term is None or view is None:
             return [
@@ -374,23 +376,23 @@ class ActiveStandby:
         else:
             self._waiting.add(token, acks, result)
             if acks != 1 and len(view.isr) > 1 and not result.duplicate:
-                return effects  # nothing is due before a follower answers
+                return effects  # Nothing can commit before a follower acknowledges.
         return effects + self._move(now)
 
     def forget(self, token: int) -> None:
-        """Nobody waits for this answer any more."""
+        """Drop the response to a request whose client no longer waits."""
         self._waiting.forget(token)
 
     def wanted(self, now: Instant) -> Effects:
-        """A fetch waits at S: S comes as fast as it can anyway."""
+        """Do nothing: this mode commits as early as it can without a trigger."""
         return []
 
     def start_moved(self, now: Instant) -> Effects:
-        """Tell the followers where our log begins."""
+        """Send the new log start offset to the followers."""
         return [] if self._term is None else self._push_all(self._term)
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
-        """Give the term up, once all is committed and answered."""
+        """Start a leadership transfer, which completes once every write is committed."""
         return self._leave(now) if self._office.leave(to, now) else []
 
     def _leave(self, now: Instant) -> Effects:
@@ -408,7 +410,7 @@ class ActiveStandby:
         return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
-        """Whether, as recovered leader, we know that a member has the committed records."""
+        """As recovered leader, return whether a member is known to have the committed records."""
         if self._term is None or self._recovery is not None:
             return False
         follower = self._term.followers.get(member)
@@ -417,17 +419,17 @@ class ActiveStandby:
         return follower.follows and not follower.lacks and follower.acked >= self.high_watermark
 
     def locked(self, now: Instant) -> Effects:
-        """There are no rounds."""
+        """Do nothing: this mode has no rounds."""
         return []
 
     def sync_end_seen(self, end: int, epoch: int, round_number: int, now: Instant) -> Effects:
-        """There are no rounds."""
+        """Do nothing: this mode has no rounds."""
         return []
 
     # Messages.
 
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
-        """Take a message of another replica.  Raises RemoteProtocolError, StorageError."""
+        """Handle a message from another replica. Raises RemoteProtocolError, StorageError."""
         match message:
             case Stored() | Position():
                 return self._answered(source, message, now)
@@ -440,7 +442,7 @@ class ActiveStandby:
                 if epoch > term.epoch:
                     return self._depose(epoch)
                 follower = term.followers.get(source)
-                # Who has a replica since now may know it before us.
+                # A newly assigned replica may announce itself before a view lists it.
                 return [] if follower is None else term.ask(follower, now)
             case Contend(epoch):
                 self._called = epoch >= self._kept.known_epoch
@@ -450,13 +452,13 @@ class ActiveStandby:
         raise RemoteProtocolError(f"broker {source} sent {type(message).__name__}")
 
     def _depose(self, epoch: int) -> Effects:
-        """Somebody knows of a later epoch."""
+        """Step down if a peer reports a later epoch."""
         if self._term is None or epoch <= self._term.epoch:
             return []
         self._office.lose()
         return self._end_term(f"epoch {epoch} has begun")
 
-    # As original.
+    # Leader.
 
     def _answered(self, source: BrokerId, message: Position | Stored, now: Instant) -> Effects:
         term = self._term
@@ -464,7 +466,7 @@ class ActiveStandby:
             return []
         follower = term.followers.get(source)
         if follower is None or message.attempt != follower.attempt:
-            return []  # of a removed replica, or of an earlier question
+            return []  # From a removed replica or an earlier attempt.
         if isinstance(message, Position) and self._recovery is not None:
             self._recovery.positions[source] = message
             return self._recover(now) + self._move(now) + self._tend(now)
@@ -480,8 +482,11 @@ class ActiveStandby:
         return effects
 
     def _spare(self, term: Term, follower: BrokerId) -> Effects:
-        """Never truncate a follower's committed records: stale metadata or a disk restored from a
-        backup made us leader.  Step down if it can take over; otherwise leave its log alone."""
+        """Handle a follower with committed records that this leader lacks, without truncating them.
+
+        Stale metadata or a disk restored from a backup can elect such a leader. It steps down if
+        the follower can take over and this term has committed no new record.
+        """
         reason = f"broker {follower} has committed records that the leader lacks"
         if follower in self._office.isr and self._own.high_watermark <= term.floor:
             self._kept.lose_log()
@@ -490,14 +495,16 @@ class ActiveStandby:
         return [Note(MemberRemoved(term.epoch, follower, f"{reason}; {advice}"))]
 
     def _move(self, now: Instant) -> Effects:
-        """S moves as far as every member goes; strictly, never with too few.  [R6, S004:4.4]"""
+        """Advance the high watermark, unless the ISR is too small, and send the responses that are
+        due. [S004:R6, 4.4]"""
         term, view = self._term, self._office.view
         if term is None or view is None or self._recovery is not None:
             return []
         effects: Effects = []
         mine = self._own.durable_end
         if len(view.isr) >= self.settings.min_insync_replicas:
-            # ZooKeeper may have made the change already, or never will: both sets have to have it.
+            # While an ISR change is in flight, either set may be the real one, so both must have a
+            # record before it commits.
             members = (*view.isr, *self._asked_isr) if self._office.changing else view.isr
             effects += self._own.advance(term.everybody_has(members, mine), now)
             if effects:
@@ -506,8 +513,11 @@ class ActiveStandby:
         return effects if self._office.leaving is None else effects + self._leave(now)
 
     def _tend(self, now: Instant, *, woken: bool = False) -> Effects:
-        """Change the in-sync set, should somebody have caught up or, where we are `woken`, be too
-        late: in the middle of what has come, its answer may be what comes next.  [R5, R8]"""
+        """Shrink or expand the ISR. [S004:R5, R8]
+
+        Lagging members are removed only on a timer (`woken`): while messages are being handled, the
+        next one may be the missing acknowledgement.
+        """
         term, view = self._term, self._office.view
         if term is None or view is None or self._office.changing or self._recovery is not None:
             return []
@@ -520,11 +530,11 @@ class ActiveStandby:
                 self._asked_isr = effect.isr
         return effects
 
-    # As follower.
+    # Follower.
 
     def _led(self, source: BrokerId, message: ToFollower, now: Instant) -> Effects:
         known = self._kept.known_epoch
-        if message.epoch < known:  # [R2]
+        if message.epoch < known:  # [S004:R2]
             return [Tell(source, Fenced(known))]
         effects: Effects = []
         if message.epoch > known:
@@ -537,14 +547,14 @@ class ActiveStandby:
             )
         return effects + self._following.led(source, message, now)
 
-    # Disk and time.
+    # Disk and timers.
 
     def begin_sync(self, now: Instant) -> SyncJob | None:
-        """Collect what is not durable yet."""
+        """Return the writes that are not durable yet."""
         return self.log.begin_sync()
 
     def end_sync(self, work: SyncWork, now: Instant, error: StorageError | None = None) -> Effects:
-        """Take note of work that has run."""
+        """Complete an fsync: commit as leader, or acknowledge as follower."""
         self.log.end_sync(cast(SyncJob, work), error)
         if error is not None:
             return []
@@ -571,7 +581,7 @@ class ActiveStandby:
         return effects
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` is next due."""
         due = None
         if self._recovery is not None:
             due = self._recovery.next_deadline()
@@ -580,7 +590,7 @@ class ActiveStandby:
         return earliest(self._office.next_deadline(), self._contend_at, due)
 
     def close(self) -> None:
-        """Close the files properly."""
+        """Checkpoint the high watermark and close the log."""
         self._kept.note_high_watermark(self._own.high_watermark)
         self.log.close()
 

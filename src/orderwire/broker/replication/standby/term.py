@@ -1,8 +1,7 @@
-"""An original's term: what it knows of its followers, and what is on its way to them.
+"""The leader's state for one epoch: each follower's progress, and flow control. [S004:4.8]
 
-Batches are pushed: an original that knows where each follower stands needs no request for the next
-ones.  At most `FLIGHTS_MAX` messages to a follower are unanswered; what comes meanwhile goes
-together in the next.  [S004:4.8]
+The leader pushes batches, as in Raft, which saves a fetch request per batch. At most `FLIGHTS_MAX`
+messages per follower are unacknowledged. Batches appended meanwhile share the next message.
 """
 
 from collections import deque
@@ -25,11 +24,11 @@ from orderwire.kernel import Instant
 
 FLIGHTS_MAX = 4
 COPY_BYTES = 1 << 20
-"""Record bytes in one message to a follower that is behind, but for a single larger batch."""
+"""Most record bytes in one message to a lagging follower, unless a single batch is larger."""
 
 
 class Follower:
-    """What the original knows of one other replica."""
+    """The leader's record of one follower's progress, like Raft's `Progress`."""
 
     __slots__ = (
         "acked",
@@ -52,32 +51,35 @@ class Follower:
         self.broker = broker
         self.connected = False
         self.since = now
-        """When that last changed, or the term began."""
+        """When `connected` last changed, or the term began."""
         self.in_step_at = now
-        """When it last had everything that was there then."""
+        """The latest time at which the leader's log had nothing that the follower now lacks. Lag is
+        measured from here, like Kafka's `lastCaughtUpTimeMs`."""
         self.lacks = False
-        """It has lost something that is committed."""
+        """Whether its log was found to end below the high watermark, so it must leave the ISR."""
         self.mark = 0
         self.mark_at = now
-        """Where our log ended at some time; having that, it was in step then."""
+        """The leader's log ended at `mark` at this time. Acknowledging `mark` advances `in_step_at`
+        to it, so a follower under constant load stays in sync without ever reaching the end."""
         self.begin(0)
 
     def begin(self, attempt: int) -> None:
-        """Ask it again where it is; nothing is known until it answers."""
+        """Start a new attempt. The follower's position is unknown until it responds."""
         self.attempt = attempt
         self.follows = False
         self.acked = -1
-        """All below it will not forget."""
+        """The follower has acknowledged all offsets below this; −1 if unknown. It never decreases
+        within an attempt. `sent` is the next offset to send, and is valid once `follows` is set."""
         self.sent = -1
         self.flights: deque[int] = deque()
-        """Where each message that is on its way ends."""
+        """The end offsets of the unacknowledged messages, ascending; at most `FLIGHTS_MAX`."""
         self.told = -1
-        """The high watermark that it knows."""
+        """The high watermark last sent."""
         self.told_start = -1
-        """And our log's start."""
+        """The log start offset last sent."""
 
     def heard(self, counts: int, end: int, now: Instant) -> None:
-        """It has all below `counts`, and our log ends at `end`."""
+        """Record an acknowledgement below `counts`, while the leader's log ends at `end`."""
         self.acked = max(self.acked, counts)
         while self.flights and self.flights[0] <= self.acked:
             self.flights.popleft()
@@ -91,7 +93,7 @@ class Follower:
 
 
 class Term:
-    """One epoch of ours."""
+    """The leader's replication state for one epoch."""
 
     def __init__(
         self,
@@ -103,21 +105,21 @@ class Term:
         ended: Collection[BrokerId],
         postponed: Callable[[Instant], Instant] = Instant,
     ) -> None:
-        """`ended` changes: whose process is known to have ended."""
+        """`ended` is the caller's live set of brokers whose process is known to have exited."""
         self.epoch = epoch
         self._ended = ended
         self._postponed = postponed
         self.floor = log.end_offset
-        """All that was ever committed lies below."""
+        """The log end at the election. Everything that earlier leaders committed is below it."""
         self.followers = {other: Follower(other, now) for other in others}
         self._log = log
         self.settings = settings
         self._attempts = 0
 
-    # Where a follower is.
+    # Finding a follower's position.
 
     def widen(self, others: Iterable[BrokerId], now: Instant) -> list[Follower]:
-        """Take who has a replica, too; returns those that are new."""
+        """Add followers for newly assigned replicas, and return them."""
         new = [Follower(other, now) for other in others if other not in self.followers]
         self.followers.update((each.broker, each) for each in new)
         return new
@@ -127,7 +129,7 @@ class Term:
         self.followers = {broker: each for broker, each in self.followers.items() if broker in isr}
 
     def ask(self, follower: Follower, now: Instant) -> Effects:
-        """Begin anew with a replica that is connected."""
+        """Start a new attempt with a connected follower by requesting its position."""
         if not follower.connected:
             follower.connected = True
             follower.since = now
@@ -136,7 +138,7 @@ class Term:
         return [Tell(follower.broker, Lead(self.epoch, self._attempts))]
 
     def lose(self, follower: Follower, now: Instant) -> None:
-        """Its connection is gone."""
+        """Record that a follower's connection has closed, and forget its progress."""
         if follower.connected:
             follower.connected = False
             follower.since = now
@@ -152,7 +154,7 @@ class Term:
         return end > self._log.end_offset or self._log.epochs.at(end - 1) != theirs.at(end - 1)
 
     def place(self, follower: Follower, message: Position, high_watermark: int) -> Effects:
-        """Tell it from where to follow."""
+        """Send a follower the offset at which to truncate its log and resume."""
         start, end = self._log.start_offset, self._log.end_offset
         offset = common_end(
             self._log.epochs, end, message.history, message.end, empty=message.start >= message.end
@@ -162,25 +164,25 @@ class Term:
             offset = self._log.first_base
         elif offset < end:
             inside = next(self._log.batches(offset, offset + 1)).base_offset
-            anew = inside < offset and message.start >= message.end  # it ends inside a batch
+            anew = inside < offset and message.start >= message.end  # Its log starts mid-batch.
             offset = inside
         follower.lacks = offset < high_watermark
         return [Tell(follower.broker, Follow(self.epoch, message.attempt, offset, anew))]
 
     def stored(self, follower: Follower, message: Stored, now: Instant) -> None:
-        """It has more than before, or begins to follow."""
+        """Record an acknowledgement. The first of an attempt starts replication."""
         if not follower.follows:
             follower.follows = True
             follower.sent = message.end
             follower.mark, follower.mark_at = self._log.end_offset, now
         follower.heard(message.counts, self._log.end_offset, now)
 
-    # What goes to it.
+    # Sending records.
 
     def appended(
         self, records: bytes, base: int, end: int, high_watermark: int, now: Instant
     ) -> Effects:
-        """Send what was just appended to whoever has all before and room for more."""
+        """Push newly appended batches to each follower whose window has space."""
         effects: Effects = []
         message: Records | None = None
         for follower in self.followers.values():
@@ -207,7 +209,7 @@ class Term:
         return effects
 
     def push(self, follower: Follower, high_watermark: int) -> Effects:
-        """Send what a follower has not got, from the log; or how far all have come.
+        """Send a follower the batches that it lacks, or else any watermark that has moved.
 
         Raises LogDamaged.
         """
@@ -217,7 +219,7 @@ class Term:
             return effects
         while follower.sent < log.end_offset and len(follower.flights) < FLIGHTS_MAX:
             if follower.sent < log.start_offset and follower.sent < log.first_base:
-                # Retention went past it: it has to begin anew.
+                # Retention has deleted its next batch, so it must restart its log.
                 self._attempts += 1
                 follower.begin(self._attempts)
                 return [*effects, Tell(follower.broker, Lead(self.epoch, self._attempts))]
@@ -260,10 +262,10 @@ class Term:
             ),
         )
 
-    # Who is in sync.
+    # ISR membership.
 
     def everybody_has(self, members: Iterable[BrokerId], mine: int) -> int:
-        """All below this offset is with each of these, as far as we know; ours is `mine`."""
+        """Return the lowest offset acknowledged by `members`; `mine` is the leader's own."""
         least = mine
         for member in members:
             follower = self.followers.get(member)
@@ -272,7 +274,7 @@ class Term:
         return least
 
     def reachable(self, members: Iterable[BrokerId]) -> int:
-        """How many of them we can talk to, with ourselves."""
+        """Return how many of `members` are connected, counting the leader."""
         count = 0
         for member in members:
             follower = self.followers.get(member)
@@ -280,10 +282,11 @@ class Term:
         return count
 
     def remaining(self, isr: tuple[BrokerId, ...], now: Instant | None) -> tuple[BrokerId, ...]:
-        """The in-sync set without those that are too late; None: whoever is may still be.  [R5]
+        """Return the ISR without failed members. With `now` None, lag is ignored. [S004:R5]
 
-        It does not fall below `min_insync_replicas`: S does not advance there, so who is late has
-        all that is committed and may still be elected.  But who has lost something goes.
+        Lag never shrinks the ISR below `min_insync_replicas`: nothing could commit then anyway, and
+        the lagging member has all committed records and remains electable. A member that lacks
+        committed records is always removed.
         """
         left = list(isr)
         for member in isr:
@@ -297,7 +300,7 @@ class Term:
         return tuple(left)
 
     def next_late(self, isr: tuple[BrokerId, ...]) -> Instant | None:
-        """When the next member will be too late."""
+        """Return when the next member becomes removable for lag or a lost connection."""
         if not self._may_go(len(isr)):
             return None
         dues = [
@@ -311,7 +314,10 @@ class Term:
     def joining(
         self, isr: tuple[BrokerId, ...], high_watermark: int, now: Instant
     ) -> tuple[BrokerId, ...]:
-        """The in-sync set with those that have all that is, or may be, committed.  [R8]"""
+        """Return the ISR plus the followers that have caught up. [S004:R8]
+
+        They must also reach `floor`, because a new leader's high watermark may be stale.
+        """
         least = max(high_watermark, self.floor)
         oldest = now - self.settings.round_timeout_ns
         new = [
@@ -344,9 +350,9 @@ class Term:
 def common_end(
     mine: EpochHistory, my_end: int, theirs: list[tuple[int, int]], their_end: int, *, empty: bool
 ) -> int | None:
-    """Where two logs part: the end of the newest epoch that both have.  [KIP-101, KIP-279]
+    """Return where two logs diverge: the end of their newest common epoch. [KIP-101, KIP-279]
 
-    None when they have none; a log without batches agrees with any.
+    Return None if they have no epoch in common. An `empty` follower log agrees with any.
     """
     if empty:
         return their_end
@@ -360,7 +366,7 @@ def common_end(
 
 
 def _end_of(records: bytes) -> int:
-    """The offset behind these batches."""
+    """Return the offset after the last of these batches."""
     end = 0
     for _, header in walk(records):
         end = header.last_offset + 1

@@ -8,30 +8,30 @@ from orderwire.broker.replication.effects import Answer, Effects
 
 
 class Waiting:
-    """Requests by the offset that they wait for."""
+    """Pending produce requests, ordered by the offset that they wait for."""
 
     def __init__(self) -> None:
         self._results: dict[int, Appended] = {}
-        """By token: the answer, once the offset is reached."""
+        """Each pending token's response. Heap entries without one were forgotten."""
         self._for_all: list[tuple[int, int]] = []
-        """(last offset, token) of acks=all."""
+        """Heap of (last offset, token) for acks=all, which waits for the high watermark."""
         self._for_disk: list[tuple[int, int]] = []
-        """The same of acks=1."""
+        """The same for acks=1, which waits for the leader's fsync."""
 
     def __len__(self) -> int:
         return len(self._results)
 
     def add(self, token: int, acks: int, result: Appended) -> None:
-        """Wait for this result's last offset."""
+        """Hold a response until its last offset is committed or, for acks=1, synced."""
         self._results[token] = result
         heappush(self._for_disk if acks == 1 else self._for_all, (result.last_offset, token))
 
     def forget(self, token: int) -> None:
-        """Nobody waits any more."""
+        """Drop the response to a request whose client no longer waits."""
         self._results.pop(token, None)
 
     def due(self, high_watermark: int, on_disk: int) -> Effects:
-        """Answers to all whose offset is below."""
+        """Remove and return the responses whose offsets have been reached."""
         effects: Effects = []
         for heap, limit in ((self._for_all, high_watermark), (self._for_disk, on_disk)):
             while heap and heap[0][0] < limit:
@@ -42,7 +42,7 @@ class Waiting:
         return effects
 
     def fail(self, error: ErrorCode, reason: str) -> Effects:
-        """Answer everybody that what becomes of their batches is unknown."""
+        """Fail every pending request. Its batches may still be committed."""
         effects: Effects = [Answer(token, Refused(error, reason)) for token in self._results]
         self._results.clear()
         self._for_all.clear()
