@@ -1,5 +1,6 @@
 """Free places on loopback for tests that open real sockets."""
 
+import itertools
 import os
 import socket
 from contextlib import ExitStack
@@ -8,6 +9,8 @@ from random import SystemRandom
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 PORTS = range(15_000 + _WORKER, 29_000, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
 """Below the ephemeral range and disjoint between workers, so a port stays free until it is used."""
+_NEXT_PORTS = itertools.cycle(SystemRandom().sample(PORTS, len(PORTS)))
+"""Without repeats: a port that was returned may not be bound yet."""
 
 
 def free_members(*names: str) -> dict[str, str]:
@@ -18,7 +21,7 @@ def free_members(*names: str) -> dict[str, str]:
             while name not in addresses:
                 stream = taken.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
                 datagram = taken.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-                port = SystemRandom().choice(PORTS)
+                port = next(_NEXT_PORTS)
                 try:
                     stream.bind(("127.0.0.1", port))
                     datagram.bind(("127.0.0.1", port))
