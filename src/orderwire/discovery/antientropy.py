@@ -1,4 +1,4 @@
-"""Anti-entropy: two participants compare headers and fetch what they lack.  [FDP/1 R15]"""
+"""Push-pull anti-entropy: two peers compare headers and exchange what differs. [FDP/1 R15]"""
 
 from random import Random
 
@@ -14,22 +14,22 @@ from orderwire.discovery.timers import Timers
 from orderwire.kernel import Instant, probe
 
 SYNC = "sync"
-"""Name of the timer."""
+"""Name of the round timer."""
 NEWS_FACTOR = 0.1
-"""It is ten times as fast once joined and on news; while joining all is news, and on its way."""
+"""Interval factor after joining and after a change. It doubles with each quiet round, up to 1."""
 PROBE_SHARE = 1 / 8
-"""How often the last address of an expired participant is tried."""
+"""Probability of probing an expired peer's last address, which heals network partitions."""
 SEED_SHARE = 1 / 5
-"""How often a seed is tried once one has answered. [FDP/1 5]"""
+"""Probability of choosing a seed, which merges rings that formed separately. [FDP/1 5]"""
 SEED_TRIES = 3
-"""So many times as there are seeds they alone are tried until one answers; then others, too.
+"""Rounds per seed in which only seeds are chosen, until one responds.
 
-Who waited for a seed that is gone would be heard by nobody. [decision 0024]
+Without the limit, a dead seed would keep our heartbeats from all other peers. [decision 0024]
 """
 
 
 class AntiEntropy:
-    """When, with whom and about what."""
+    """Schedules SYNC rounds, selects partners and handles their messages."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class AntiEntropy:
         self._seed_tries = 0
 
     def begin(self, now: Instant) -> None:
-        """Start, or start anew once joined: fast, unless answers to the JOIN are outstanding."""
+        """Restart the timer: at the fast pace, unless JOIN_ACKs are still delivering MAPs."""
         if self._mechanisms.ae:
             self._synced_at = now
             self._pace = 1.0 if self._exchange.joining else NEWS_FACTOR
@@ -68,7 +68,7 @@ class AntiEntropy:
         self._timers.set(SYNC, Instant(now + int(period)))
 
     def due(self, now: Instant) -> DiscoveryEffects:
-        """Compare all headers with one other participant."""
+        """Run one round. Ordinary partners alternate between the successor and a random peer."""
         settings = self._settings
         busy, self._exchange.busy = self._exchange.busy, False
         if busy and settings.sync_when_quiet and now < self._synced_at + settings.sync_min_ns:
@@ -112,12 +112,12 @@ class AntiEntropy:
         return to, addr
 
     def _wait_for(self, seeds: list[Address]) -> bool:
-        """Whether none but seeds are tried: none has answered, a HELLO or a SYNC."""
+        """Whether to choose only seeds, because none has responded to a HELLO or SYNC yet."""
         met = self._met_seed or self._entrance.met_seed
         return not met and self._seed_tries < SEED_TRIES * len(seeds)
 
     def message(self, to: int | None, now: Instant) -> Sync:
-        """Return all headers, to be compared."""
+        """Return a SYNC with all headers. With gossiped heartbeats, it counts as a heartbeat."""
         roster = self._roster
         assert roster.me is not None
         if self._settings.gossip_heartbeats:
@@ -127,7 +127,7 @@ class AntiEntropy:
         return Sync(to, roster.me, self._fitting(rows))
 
     def _fitting(self, rows: list[Row]) -> tuple[Row, ...]:
-        """Return the headers, or as many as fit a message: others the next time."""
+        """Return all headers or, if they do not fit, a random subset so that none starves."""
         found = fitting(rows, LISTED_BYTES_MAX)
         if len(found) == len(rows):
             return found
@@ -135,7 +135,7 @@ class AntiEntropy:
         return fitting(rows, LISTED_BYTES_MAX)
 
     def on_sync(self, source: Address, message: Sync, now: Instant) -> DiscoveryEffects:
-        """Learn, and answer with what is newer here and what is lacking here."""
+        """Merge a SYNC; respond with our newer headers and a request for missing MAPs."""
         self._note_seed(source)
         roster = self._roster
         assert roster.me is not None
@@ -162,7 +162,7 @@ class AntiEntropy:
         return [Post(source, SyncReply(message.frm, roster.me, self._fitting(mine), want))]
 
     def on_reply(self, source: Address, message: SyncReply, now: Instant) -> DiscoveryEffects:
-        """Learn, send what is lacking there, and ask for what is lacking here."""
+        """Merge a response, serve its pull, and pull the MAPs that are missing here."""
         self._note_seed(source)
         roster, exchange = self._roster, self._exchange
         assert roster.me is not None
@@ -181,7 +181,7 @@ class AntiEntropy:
 
 
 def _newer(known: Row | Entry, told: Row | None) -> bool:
-    """Whether this says more than the header that was told."""
+    """Whether our header has information that the partner's lacks."""
     if told is None:
         return True
     if known.inc != told.inc:

@@ -1,7 +1,6 @@
-"""Asking for details, once at a time and until they come: what interest-only delivery and gateways
-share.
+"""ASK requests with retries, shared by interest-only delivery and gateways.
 
-Whoever has told a summary is a `Source`; what of it is wanted is for their user to say.
+Each peer that announces a summary is a `Source`. The caller decides which details it needs.
 """
 
 from collections.abc import Iterator
@@ -17,22 +16,22 @@ from orderwire.discovery.timers import Timers
 from orderwire.kernel import Instant, probe
 
 BACKOFF_MAX = 8
-"""Unanswered requests are repeated at most this many times slower."""
+"""Cap on the exponential backoff of ASK retries, as a multiple of `ask_ns`."""
 
 
 class Held(msgspec.Struct, frozen=True):
-    """What a source has answered."""
+    """A source's response, with the request that it satisfies."""
 
     ver: int
-    """Version of its summary then."""
+    """Version of the source's summary when it responded."""
     wanted: Wanted
     entries: tuple[Detail, ...]
     at_ns: int
-    """When it came."""
+    """Arrival time, to which the entries' ages are relative."""
 
 
 class Source:
-    """A participant that has told a summary, and how far we are with it."""
+    """A peer's latest summary, and the state of our requests to it."""
 
     def __init__(self, identity: int, inc: int, addr: Address, summary: Summary) -> None:
         self.id = identity
@@ -40,18 +39,19 @@ class Source:
         self.addr = addr
         self.summary = summary
         self.held: Held | None = None
-        """What it has answered last, be it old."""
+        """The last response, possibly outdated; None if nothing is wanted."""
         self.told: bytes | None = None
-        """What the application has been told of it, and …"""
+        """The matching endpoints last indicated to the application, as a MAP; None for none."""
         self.told_ver = 0
-        """… with which version."""
+        """The version indicated with them. It never decreases."""
         self.wanted = Wanted()
         self.asked: tuple[int, Wanted] | None = None
+        """Number and content of the request in flight. Only its response is accepted."""
         self.attempts = 0
 
     @property
     def satisfied(self) -> bool:
-        """Whether all that is wanted of its newest version is there."""
+        """Whether `held` covers everything wanted, at the latest summary's version."""
         if not self.wanted:
             return True
         held = self.held
@@ -59,17 +59,17 @@ class Source:
 
 
 class Asking:
-    """Whom we ask for what.  One request a source is under way; what it lacks is asked for next."""
+    """Keeps one request per source in flight; new interests wait for its response or timeout."""
 
     def __init__(self, ask_ns: int) -> None:
         self._ask_ns = ask_ns
         self.sources: dict[int, Source] = {}
-        """By id."""
+        """By participant id."""
         self._timers = Timers()
         self._number = 0
 
     def learn(self, learnt: Learnt) -> Source:
-        """Take a participant's summary.  Raises RemoteProtocolError when it is none."""
+        """Record a peer's summary. Raises RemoteProtocolError if it is malformed."""
         summary = decode_summary(learnt.map)
         source = self.sources.get(learnt.id)
         if source is None or source.inc != learnt.inc:
@@ -79,7 +79,7 @@ class Asking:
         return source
 
     def forget(self, ended: Ended) -> Source | None:
-        """Want nothing of one that has gone; return it, if it was the one that was known."""
+        """Remove and return the source of an ended incarnation, if it is the known one."""
         source = self.sources.get(ended.id)
         if source is None or source.inc != ended.inc:
             return None
@@ -87,14 +87,14 @@ class Asking:
         return self.sources.pop(ended.id)
 
     def want(self, source: Source, frm: int, wanted: Wanted, now: Instant) -> list[Post]:
-        """Want this of a source.  Of whom nothing is wanted, nothing is held."""
+        """Set what is wanted from a source, and request it if necessary."""
         source.wanted = wanted
         if not wanted:
             source.held = None
         return self._go_on(source, frm, now)
 
     def answered(self, addr: Address, message: Details, now: Instant) -> Source | None:
-        """Take an answer; return whose it is, if it is to the request that is under way."""
+        """Store a response and return its source; None unless it matches the request in flight."""
         source = self.sources.get(message.frm)
         if source is None or (source.addr, source.inc) != (addr, message.inc):
             return None
@@ -105,7 +105,7 @@ class Asking:
         source.attempts = 0
         if message.ver >= source.summary.ver:
             self._timers.cancel(source.id)
-        else:  # There is nothing newer there yet: keep the pause.
+        else:  # The response is already outdated: wait for the timer before retrying.
             probe("asking: answered with an older version")
         return source
 
@@ -126,12 +126,12 @@ class Asking:
         return [Post(source.addr, ask)]
 
     def wake(self, frm: int, now: Instant) -> list[Post]:
-        """Ask again where no answer came."""
+        """Retry the requests that timed out."""
         posts: list[Post] = []
         for identity in cast("Iterator[int]", self._timers.pop_due(now)):
             posts += self._go_on(self.sources[identity], frm, now)
         return posts
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` must next be called."""
         return self._timers.next()

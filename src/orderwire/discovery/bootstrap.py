@@ -1,4 +1,4 @@
-"""The bootstrap server: issues ids and incarnations, keeps leases, and says who is there.
+"""The bootstrap server: leases ids, issues incarnation numbers and returns the member list.
 
 [S002:sec.3.1, FDP/1 R1 R2]
 """
@@ -38,32 +38,32 @@ from orderwire.kernel import (
 EPOCH_SHIFT = 32
 """An incarnation is epoch · 2³² + counter."""
 EPOCH_MAX = (1 << 31) - 2
-"""Largest epoch taken from a peer: the next one's incarnations must fit 63 bits."""
+"""Largest epoch accepted from a peer, so that the next epoch's incarnations fit in 63 bits."""
 
 
 ANSWERS_BYTES_PER_S = 12_500_000
-"""Rate at which a server's answers leave, at least: 100 Mbit/s."""
+"""Assumed minimum bandwidth of the server, 100 Mbit/s, for estimating its send queue."""
 ON_ITS_WAY_NS = 100 * NS_PER_MS
-"""An answer that needs so long still is not given again.
+"""A repeated request is ignored if its response is estimated to stay queued for longer.
 
-To 2,000 participants that ask at once the lists take four seconds at that rate.  Who asked again
-after one of them had another list queued behind all others: that doubled the time of a boot.
+The member lists for 2,000 simultaneous requests take 4 s to send, but participants retry after 1 s.
+Queueing a second list for each would double the startup time. [decision 0022]
 """
 
 
 class Holder(msgspec.Struct):
-    """Who has an id."""
+    """The lease on one id."""
 
     guid: str
     inc: int
     addr: Address
     until_ns: int
     answered_ns: int = 0
-    """When the last answer to its request has left."""
+    """Estimated time at which the last `IdReply` to this holder leaves the send queue."""
 
 
 class BootstrapServer:
-    """One domain's ids.  A core: `submit` takes nothing."""
+    """The lease table of one domain. An id, a GUID and an address each have at most one lease."""
 
     def __init__(
         self,
@@ -76,39 +76,40 @@ class BootstrapServer:
         successors_only: bool = False,
         both_ways: bool = False,
     ) -> None:
-        """`(epoch, counter)` must grow with every start, as seconds and nanoseconds do.
+        """`(epoch, counter)` must increase with every start, like a clock's seconds and fraction.
 
-        `recovering` says that an earlier server's table is lost; `successors_only` answers as
-        printed, with the successor list alone, which the simulator shows to be too little, or, for
-        BiFDP, with that of each direction.
+        `recovering` means that the previous lease table is lost. `successors_only` returns only the
+        finger table, as published (in both directions with `both_ways`); the simulator uses it to
+        show that concurrent joins need the full member list.
         """
         self.settings = settings
         self._epoch = epoch
         self._counter = counter
         self._holders: dict[int, Holder] = {}
-        """In the order of issue."""
+        """Leases by id, in order of issue."""
         self._by_guid: dict[str, int] = {}
         self._by_addr: dict[Address, int] = {}
         self._leases: dict[int, None] = {}
-        """Those who hold ids, the one whose lease ends first in front."""
+        """The keys of `_holders`, in order of expiry."""
         self._place = 0
-        """Of the id that is issued next if it is free; goes round. [decision 0024]"""
+        """Cyclic counter whose bit reversal is the next id to try. [decision 0024]"""
         self._bits = (settings.id_space - 1).bit_length()
         self._successors_only = successors_only
         self._both_ways = both_ways
         self._busy_until = 0
-        """When all answers have left, were the link no faster."""
+        """Estimated time at which the send queue is empty."""
         self._silent_until = 0
+        """End of recovery. Until then a free id may belong to a member that has yet to renew."""
         if recovering:
             wait_ns = settings.lease_ns if settings.recovery_ns is None else settings.recovery_ns
             self._silent_until = now + wait_ns
         self.requests = 0
         self.renewals = 0
         self.changed: dict[int, Holder | None] | None = None
-        """Collects the ids whose holder changed, once a host that saves them has set it."""
+        """Lease changes by id, None for a freed id. A host that persists them sets it to a dict."""
 
     def restore(self, holders: dict[int, Holder], now: Instant) -> None:
-        """Give the holders of an earlier server new leases, in the order of issue."""
+        """Load a previous server's leases, given in order of issue, and restart their terms."""
         for identity, holder in holders.items():
             if holder.guid in self._by_guid:
                 self._free(self._by_guid[holder.guid])
@@ -122,15 +123,15 @@ class BootstrapServer:
         return self._epoch
 
     def is_recovering(self, now: Instant) -> bool:
-        """Whether it still learns who is there."""
+        """Whether the server is still rebuilding its table from renewals."""
         return now < self._silent_until
 
     def holders(self) -> dict[int, Holder]:
-        """Return who holds which id."""
+        """Return the leases by id."""
         return dict(self._holders)
 
     def submit(self, command: object, now: Instant) -> DiscoveryEffects:
-        """Refuse: a server takes no commands, except that peers cannot be reached."""
+        """Ignore `Unreachable`; raise LocalProtocolError for any other command."""
         if type(command).__name__ == "Unreachable":
             return []
         raise LocalProtocolError(
@@ -138,9 +139,9 @@ class BootstrapServer:
         )
 
     def receive(self, source: Address, message: Message, now: Instant) -> DiscoveryEffects:
-        """Take a request, a renewal or a release; answer to where it came from.
+        """Handle a request, renewal or release, and respond to `source`.
 
-        Raises RemoteProtocolError for anything else, and for incarnations too large to go beyond.
+        Raises RemoteProtocolError for other messages, and for epochs above `EPOCH_MAX`.
         """
         self._free_overdue(now)
         if isinstance(message, RequestId):
@@ -163,11 +164,11 @@ class BootstrapServer:
         raise RemoteProtocolError(f"{type(message).__name__} is not for a bootstrap server")
 
     def wake(self, now: Instant) -> DiscoveryEffects:
-        """Nothing is due by itself: leases are looked at when somebody asks."""
+        """Do nothing: leases expire lazily, when a message arrives."""
         return []
 
     def next_deadline(self) -> Instant | None:
-        """Nothing is due by itself."""
+        """Return None: the server has no timers."""
         return None
 
     # -- ids --------------------------------------------------------------------------------
@@ -227,16 +228,17 @@ class BootstrapServer:
         return min(self.settings.id_space, MEMBERS_MAX)
 
     def _draw(self, wish: int | None) -> int | None:
-        """Return a free id: the one wished for, or the next in bit-reversed order, round and round.
+        """Pick the preferred id if it is free, otherwise the next free one in bit-reversed order.
 
-        An id that was freed is given again when all others have been, or are held.
+        That order spreads consecutive joiners around the ring, and the counter reuses freed ids
+        last.
         """
         size = self.settings.id_space
         if len(self._holders) >= self._limit:
             return None
         if wish is not None and wish < size and wish not in self._holders:
             return wish
-        while True:  # One is free.
+        while True:  # Terminates, because the table is not full.
             identity = self._reversed(self._place)
             self._place = (self._place + 1) % (1 << self._bits)
             if identity < size and identity not in self._holders:
@@ -246,7 +248,7 @@ class BootstrapServer:
         return int(format(place, f"0{self._bits}b")[::-1], 2) if self._bits else 0
 
     def _extend(self, identity: int, holder: Holder, now: Instant) -> None:
-        """Begin a lease: all are as long, so this one ends last."""
+        """Restart a lease. All have the same duration, so this one now expires last."""
         holder.until_ns = now + self.settings.lease_ns
         self._leases.pop(identity, None)
         self._leases[identity] = None
@@ -263,7 +265,7 @@ class BootstrapServer:
             self.changed[identity] = holder
 
     def _vacate(self, addr: Address, identity: int | None = None) -> None:
-        """Free what others hold at this address: one is one participant, the earlier is gone."""
+        """Free another id's lease at this address: its holder can no longer be listening there."""
         past = self._by_addr.get(addr)
         if past is not None and past != identity:
             self._free(past)
@@ -316,7 +318,7 @@ class BootstrapServer:
             holder = None
         if holder is None:
             other = self._by_guid.get(message.guid)
-            if other is not None:  # It has been given another id since.
+            if other is not None:  # The participant has since leased another id.
                 return RenewNo(message.id, message.inc)
             if len(self._holders) >= self._limit:
                 return RenewNo(message.id, message.inc)
@@ -327,7 +329,7 @@ class BootstrapServer:
         return RenewOk(message.id, message.inc, self._members(message.id))
 
     def _rise_above(self, inc: int) -> None:
-        """Issue nothing from now on that is not above this incarnation. [R1]"""
+        """Ensure that all future incarnations are higher than this one. [FDP/1 R1]"""
         epoch = inc >> EPOCH_SHIFT
         if epoch > EPOCH_MAX:
             raise RemoteProtocolError(

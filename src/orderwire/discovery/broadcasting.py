@@ -1,4 +1,4 @@
-"""DHT broadcast: ranges, acknowledgements per hop, and rerouting.  [FDP/1 R3–R10 R14]"""
+"""DHT broadcast with per-hop acknowledgements and rerouting. [FDP/1 R3–R10 R14]"""
 
 import msgspec
 
@@ -39,27 +39,28 @@ from orderwire.discovery.timers import Timers
 from orderwire.kernel import NS_PER_S, Instant, probe
 
 RATE_SAMPLE_NS = 50_000_000
-"""An acknowledgement that took less says more of the delay than of the rate."""
+"""Faster acknowledgements measure latency rather than bandwidth, and are not sampled."""
 
 Key = tuple[int, int, int, int, int]
-"""Source id, its incarnation, its sequence number, direction, target."""
+"""Identifies one hop: (originator's id, its incarnation, sequence number, direction, target)."""
 
 
 class _Pending(msgspec.Struct):
-    """One copy whose acknowledgement is outstanding."""
+    """A JOIN or LEAVE that one target has yet to acknowledge."""
 
     message: Join | Leave
     sends: int
     sent_ns: int
     cost_bytes: int
+    """Estimated bytes in flight for the message and its response."""
     held_bytes: int
-    """What counts towards the limit: nothing of one's own, of which there are few."""
+    """Charge against `pending_bytes_max`; 0 for our own broadcasts, which are always retained."""
     awaited: bool
-    """One's own JOIN, not overdue yet."""
+    """Whether it counts in `own_joins`."""
 
 
 class Broadcasts:
-    """What one participant has sent and relayed."""
+    """One participant's state for originating and forwarding broadcasts."""
 
     def __init__(self, settings: DiscoverySettings, roster: Roster, timers: Timers) -> None:
         self._settings = settings
@@ -67,30 +68,32 @@ class Broadcasts:
         self._roster = roster
         self._timers = timers
         self._seen: dict[tuple[int, int, int, int], int] = {}
-        """How far each broadcast has been relayed already, as the distance it reaches."""
+        """The widest range forwarded for each broadcast, as a ring distance; oldest first."""
         self.pending: dict[Key, _Pending] = {}
         self.own_joins = 0
-        """Answers to one's own JOIN that are outstanding and not overdue. [R9]
+        """Unacknowledged first hops of our JOIN that have not yet timed out. [FDP/1 R9]
 
-        Who does not answer in time may be followed by others who do not: they are not waited for.
+        Retries after a timeout do not count, or a series of dead targets would delay repair.
         """
         self._outstanding_bytes = 0
+        """Sum of `cost_bytes` over `pending`; likewise `_held_bytes`."""
         self._held_bytes = 0
         self._rate = settings.rate_bytes_per_s
+        """Moving average of the bandwidth in bytes per second; at least 1."""
         self._recent: dict[Key, tuple[int, Update]] = {}
-        """The oldest first."""
+        """Sent UPDATEs and their send times, oldest first. UPDATEs are not acknowledged."""
         self._recent_bytes = 0
         self.unkept = 0
-        """Relayed copies that are not sent again: too many were outstanding."""
+        """Forwarded messages that were not retained for retransmission, because of a limit."""
         self.forgotten = 0
-        """Copies that could not have been rerouted any more."""
+        """UPDATEs evicted from `_recent` by a limit while they could still have been rerouted."""
         self.muted = False
-        """Relays nothing; scenarios break a relay by it."""
+        """Fault injection for simulations: forward nothing."""
 
     # -- sending ----------------------------------------------------------------------------
 
     def own(self, message: Broadcast, now: Instant) -> DiscoveryEffects:
-        """Send one's own broadcast: copies with hop 1.  `to`, `hi` and the rest are filled in."""
+        """Originate a broadcast, filling in the routing fields for each first-hop target."""
         roster = self._roster
         assert roster.me is not None, "a participant without an id sends no broadcast"
         limit = self._settings.both_ways_bytes_max
@@ -105,7 +108,7 @@ class Broadcasts:
         return self._copies(message, hops, 1, now)
 
     def relay(self, message: Broadcast, now: Instant) -> DiscoveryEffects:
-        """Send on what has come, unless this range has been served. [R10]"""
+        """Forward a broadcast, unless an earlier duplicate covered its range. [FDP/1 R10]"""
         roster = self._roster
         assert roster.me is not None
         if self.muted or message.hop >= HOPS_MAX:
@@ -162,7 +165,7 @@ class Broadcasts:
         return effects
 
     def _members(self, to: int, hi: int, direction: int) -> tuple[Contact, ...]:
-        """All that are known in the range behind its target. [R6]"""
+        """Return the known members of a target's range, which it may not know yet. [FDP/1 R6]"""
         if not self._mechanisms.members or to == hi:
             return ()
         roster = self._roster
@@ -190,7 +193,7 @@ class Broadcasts:
         return [Post(addr, copy)]
 
     def _await(self, key: Key, copy: Join | Leave, now: Instant, sends: int, *, late: bool) -> None:
-        """Keep a copy until it is acknowledged, if there is room."""
+        """Retain a message until acknowledged, if it fits. The timeout grows with the backlog."""
         if key in self.pending:
             self._forget(key)
         size = nominal_bytes(copy)
@@ -201,7 +204,7 @@ class Broadcasts:
             self.unkept += 1
             return
         cost, own_join = size, False
-        if isinstance(copy, Join) and copy.hop == 1:  # MAPs like it come in return.
+        if isinstance(copy, Join) and copy.hop == 1:  # Expect a MAP of similar size per member.
             own_join = True
             cost += copy.map.size_bytes * (1 + len(copy.members))
         self._outstanding_bytes += cost
@@ -215,7 +218,7 @@ class Broadcasts:
             self._timers.set(key, Instant(due))
 
     def _remember(self, key: Key, update: Update, now: Instant) -> None:
-        """Keep a copy for as long as its target's failure can tell that it was lost."""
+        """Retain an UPDATE for `ack_ns`, to reroute it if its target fails in that time."""
         self._take_recent(key)
         self._recent[key] = (now, update)
         self._recent_bytes += nominal_bytes(update)
@@ -238,7 +241,7 @@ class Broadcasts:
     # -- acknowledgements -------------------------------------------------------------------
 
     def acknowledged(self, key: Key, ack_bytes: int, now: Instant) -> None:
-        """Take the answer to one copy."""
+        """Complete one hop, and update the bandwidth estimate."""
         pending = self.pending.get(key)
         if pending is None:
             return
@@ -257,7 +260,7 @@ class Broadcasts:
         return pending
 
     def overdue(self, key: Key, now: Instant) -> DiscoveryEffects:
-        """Send again what is not acknowledged, or give up on its target. [R14]"""
+        """Handle an acknowledgement timeout: retransmit, or suspect and reroute. [FDP/1 R14]"""
         pending = self._forget(key)
         copy = held(pending.message, now - pending.sent_ns)
         roster, to = self._roster, key[4]
@@ -270,12 +273,12 @@ class Broadcasts:
     # -- rerouting --------------------------------------------------------------------------
 
     def targets_at(self, address: Address) -> set[int]:
-        """Return the ids at this address whose answers are outstanding."""
+        """Return the ids at this address that owe an acknowledgement."""
         targets = {key[4] for key in self.pending}
         return {each for each in targets if self._roster.address_of(each) == address}
 
     def fail(self, identity: int, now: Instant) -> DiscoveryEffects:
-        """Suspect this id and give what it was to serve to others. [R14]"""
+        """Suspect an id and reroute the broadcasts that it may not have forwarded. [FDP/1 R14]"""
         self._roster.suspect(identity)
         effects: DiscoveryEffects = []
         for key in [each for each in self.pending if each[4] == identity]:
@@ -290,7 +293,7 @@ class Broadcasts:
         return effects
 
     def _reroute(self, copy: Broadcast, now: Instant, *, late: bool = False) -> DiscoveryEffects:
-        """Give the range behind a silent target to the next known member in it."""
+        """Pass the rest of a failed target's range to the next known member in it."""
         roster = self._roster
         if not self._mechanisms.reroute or roster.me is None:
             return []
@@ -302,7 +305,7 @@ class Broadcasts:
         return self._send(rest, now, late=late)
 
     def drop_all(self) -> None:
-        """Forget what is outstanding: the id it was sent under is lost."""
+        """Discard all retained messages, because they carry an id that was lost."""
         for key in list(self.pending):
             self._forget(key)
         self._recent.clear()
@@ -310,5 +313,5 @@ class Broadcasts:
 
 
 def heartbeat(row: Row, seq: int) -> Heartbeat:
-    """Return a heartbeat to be addressed."""
+    """Return a heartbeat with placeholder routing fields, for `Broadcasts.own`."""
     return Heartbeat(0, 0, row, seq, 1, 0, UP)

@@ -1,8 +1,8 @@
-"""Several domains, the pure parts: who the gateways are, and how what they tell is merged.
+"""Pure functions for federating domains: gateway selection and the merging of foreign entries.
 
-A gateway tells its own domain of the others' participants in its own MAP, `Map.foreign`: so it is
-delivered, repaired and forgotten as exactly as everything else.  Two gateways of a domain tell the
-same; merging is commutative, associative and idempotent.  [FDP/1 5]
+A gateway announces other domains' participants in its own MAP (`Map.foreign`), which reuses the
+MAP's delivery, repair and expiry. A domain's gateways announce the same participants, so merging is
+commutative, associative and idempotent. [FDP/1 5]
 """
 
 from collections.abc import Iterable
@@ -22,28 +22,28 @@ from orderwire.discovery.messages import MapRecord
 from orderwire.kernel import RemoteProtocolError
 
 GATEWAYS = 2
-"""k: how many gateways a domain has."""
+"""Default number of gateways per domain."""
 GATEWAY_PROPERTY = "gateway"
-"""A participant that has this property is willing to be one."""
+"""The participant property that marks a gateway candidate."""
 
 ENTRANCE_PROPERTY = "entrance"
-"""A foreign participant has this property: how one enters its domain, as its gateway says."""
+"""The property, added by a gateway on export, that specifies how to join a participant's domain."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def is_willing(whole: Map) -> bool:
-    """Whether this participant may be a gateway."""
+    """Whether a participant is a gateway candidate."""
     return whole.participant.property(GATEWAY_PROPERTY) is not None
 
 
 def gateways(willing: Iterable[int], count: int = GATEWAYS) -> tuple[int, ...]:
-    """Return the gateways among the willing that are there: the lowest ids.  No election."""
+    """Select the live candidates with the lowest ids. Equal views agree without an election."""
     return tuple(sorted(willing)[:count])
 
 
 def with_entrance(participant: ParticipantData, entrance: str) -> ParticipantData:
-    """Return what other domains are told of a participant of a domain that is entered so."""
+    """Add `ENTRANCE_PROPERTY` for export, unless it is empty or would exceed a limit."""
     if not entrance or len(entrance) > VALUE_MAX or len(participant.properties) == PAIRS_MAX:
         return participant
     properties = (*participant.properties, (ENTRANCE_PROPERTY, entrance))
@@ -51,19 +51,19 @@ def with_entrance(participant: ParticipantData, entrance: str) -> ParticipantDat
 
 
 def backbone_guid(domain: str, identity: int) -> str:
-    """Return the guid of a gateway in the backbone; without a server it is hashed to its id."""
+    """Return a gateway's GUID on the backbone. With seeds, it is hashed to its backbone id."""
     return f"{domain}/{identity}"
 
 
 def own_version(whole: Map, record: MapRecord) -> int:
-    """Return the version of what the participant tells of itself, without foreign entries."""
+    """Return a MAP's version, not counting changes of its foreign entries."""
     return whole.own_ver or record.ver
 
 
 def merged(entries: Iterable[ForeignData]) -> tuple[ForeignData, ...]:
-    """Return one entry for each foreign participant: the newest, or the union of equally new ones.
+    """Return one entry per foreign participant: the newest, or the union of equal versions.
 
-    What is no MAP counts as older than any that is.
+    At equal versions, a valid MAP wins over a malformed one.
     """
     newest: dict[tuple[str, int], ForeignData] = {}
     for entry in entries:

@@ -1,7 +1,7 @@
-"""How a participant comes by its id: the bootstrap server, seeds, or something outside.
+"""Id assignment: by a bootstrap server, by seeds, or by an external registry.
 
-An entrance is a part of `FdpNode`: it returns posts, indications, `Granted` ids, contacts to meet,
-and `LostId` when the id has gone to another.
+An `IdSource` is part of a `Node`. Besides messages and indications, it returns `Granted` ids,
+contacts to synchronise with, and `LostId` after a conflict.
 """
 
 from hashlib import sha256
@@ -32,16 +32,16 @@ from orderwire.discovery.settings import ID_SPACE_MAX, LISTED_BYTES_MAX, Discove
 from orderwire.kernel import NS_PER_MS, Indicate, Instant, RemoteProtocolError, probe
 
 REQUEST_BACKOFF_MAX = 8
-"""Requests for an id come at most this many times slower."""
+"""Cap on the exponential backoff of id requests, as a multiple of `request_ns`."""
 SEEDS_MAX = 16
 ALONE_ROUNDS = 3
-"""A participant that is no seed starts alone this many rounds after the last seed would."""
+"""A non-seed waits this many HELLO rounds longer than the last seed before it starts alone."""
 ATTEMPTS_MAX = 1_000
-"""Ids tried without a server before giving up."""
+"""Rejected id proposals after which the domain is reported full, and retried one lease later."""
 
 
 class LostId(msgspec.Struct, frozen=True):
-    """The id of this incarnation belongs to another."""
+    """This incarnation's id now belongs to another participant."""
 
     inc: int
 
@@ -50,80 +50,80 @@ Said: TypeAlias = list[Post | Indicate[Any] | Granted | Contact | LostId]
 
 
 class Entrance(Protocol):
-    """Where ids come from."""
+    """A strategy for obtaining and keeping an id."""
 
     @property
     def seeds(self) -> tuple[Address, ...]:
-        """Addresses that anti-entropy tries now and then, whoever is there."""
+        """Addresses that anti-entropy probes occasionally, so that separate rings merge."""
         ...
 
     @property
     def met_seed(self) -> bool:
-        """Whether a seed has answered."""
+        """Whether a seed has accepted a HELLO."""
         ...
 
     def ask(self, lost_inc: int, now: Instant) -> Said:
-        """Want an id; `lost_inc` is the incarnation whose id was lost, or 0."""
+        """Start acquiring an id. `lost_inc` is the incarnation that lost its id, or 0."""
         ...
 
     def adopted(self, identity: int, inc: int, now: Instant) -> None:
-        """Take note that the participant has this id now."""
+        """Record that the node now uses this id."""
         ...
 
     def release(self, now: Instant) -> Said:
-        """Give the id back."""
+        """Release the id, or stop acquiring one."""
         ...
 
     def receive(self, source: Address, message: Message, now: Instant, roster: Roster) -> Said:
-        """Take a message of servers or seeds."""
+        """Handle a message of the id assignment protocol."""
         ...
 
     def unreachable(self, address: Address, now: Instant) -> Said:
-        """Take note that nothing can be sent there."""
+        """Handle a failed connection."""
         ...
 
     def wake(self, now: Instant) -> Said:
-        """Act on what is due."""
+        """Retry or renew, if due."""
         ...
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` must next be called."""
         ...
 
 
 class OutsideEntrance:
-    """Ids come by the command `Granted`, e.g. from ZooKeeper."""
+    """Ids come from an external registry such as ZooKeeper, through the command `Granted`."""
 
     seeds: tuple[Address, ...] = ()
     met_seed = False
 
     def ask(self, lost_inc: int, now: Instant) -> Said:
-        """Tell the application that an id is wanted."""
+        """Indicate `IdWanted`."""
         return [Indicate(IdWanted(lost_inc))]
 
     def adopted(self, identity: int, inc: int, now: Instant) -> None:
-        """Nothing to do."""
+        """Do nothing: the registry maintains the id."""
 
     def release(self, now: Instant) -> Said:
-        """Nothing to do: the application sees that the participant has gone."""
+        """Do nothing: the application deregisters the participant."""
         return []
 
     def receive(self, source: Address, message: Message, now: Instant, roster: Roster) -> Said:
-        """Refuse: there is no server and there are no seeds."""
+        """Raise RemoteProtocolError: there is no server or seed protocol."""
         raise RemoteProtocolError(
             f"unexpected {type(message).__name__} from {source}: ids are assigned externally"
         )
 
     def unreachable(self, address: Address, now: Instant) -> Said:
-        """Nothing to do."""
+        """Ignore the failure."""
         return []
 
     def wake(self, now: Instant) -> Said:
-        """Nothing is ever due."""
+        """Do nothing: there are no timers."""
         return []
 
     def next_deadline(self) -> Instant | None:
-        """Nothing is ever due."""
+        """Return None."""
         return None
 
 
@@ -151,10 +151,11 @@ class ServerEntrance:
         self._asking = False
         self._asks = 0
         self._held: tuple[int, int] | None = None
+        """The leased (id, incarnation); None while a request is outstanding and after release."""
         self._due: Instant | None = None
 
     def ask(self, lost_inc: int, now: Instant) -> Said:
-        """Request an id until there is an answer."""
+        """Request an id, and retry with backoff until one is granted."""
         self._held = None
         self._asking = True
         self._lost_inc = lost_inc
@@ -169,7 +170,7 @@ class ServerEntrance:
         return [Post(self._server, request)]
 
     def adopted(self, identity: int, inc: int, now: Instant) -> None:
-        """Renew from now on."""
+        """Start renewing, every third of a lease so that one lost renewal does not cost the id."""
         self._asking = False
         self._held = (identity, inc)
         self._schedule_renewal(now)
@@ -180,7 +181,7 @@ class ServerEntrance:
             self._due = Instant(now + self._settings.lease_ns // 3)
 
     def release(self, now: Instant) -> Said:
-        """Free the id at once."""
+        """End the lease without waiting for it to expire."""
         held, self._held = self._held, None
         self._asking = False
         self._due = None
@@ -189,7 +190,7 @@ class ServerEntrance:
         return [Post(self._server, Release(held[0], self._guid, held[1]))]
 
     def receive(self, source: Address, message: Message, now: Instant, roster: Roster) -> Said:
-        """Take an answer of the server; anything else is refused."""
+        """Handle a server response. Raises RemoteProtocolError for other senders and messages."""
         if source != self._server:
             raise RemoteProtocolError(
                 f"{type(message).__name__} from {source}, which is not the server {self._server}"
@@ -216,14 +217,14 @@ class ServerEntrance:
         raise RemoteProtocolError(f"{type(message).__name__} is not for a participant")
 
     def unreachable(self, address: Address, now: Instant) -> Said:
-        """Ask again soon when it was the server: it may be starting, too."""
+        """Retry sooner if the server is unreachable, because it may be about to start."""
         if address == self._server and self._asking and self._due is not None:
             soon = self._settings.request_ns // 10 * self._asks
             self._due = min(self._due, Instant(now + soon))
         return []
 
     def wake(self, now: Instant) -> Said:
-        """Ask again, or renew."""
+        """Retry the request or renew the lease, if due."""
         if self._due is None or self._due > now:
             return []
         if self._asking:
@@ -233,18 +234,18 @@ class ServerEntrance:
         return [Post(self._server, Renew(self._held[0], self._guid, self._held[1], self._address))]
 
     def next_deadline(self) -> Instant | None:
-        """When the next request or renewal is due."""
+        """Return when the next request or renewal is due."""
         return self._due
 
 
 def drawn_id(guid: str, attempt: int, id_space: int) -> int:
-    """Return the id that a guid tries at this attempt. [FDP/1 5]"""
+    """Hash a GUID and an attempt number to a candidate id. [FDP/1 5]"""
     digest = sha256(f"{guid}/{attempt}".encode()).digest()
     return int.from_bytes(digest[:8], "big") % id_space
 
 
 class SeedEntrance:
-    """Ids are drawn from the guid; seeds, plain addresses, say who is there. [FDP/1 5]"""
+    """Ids are hashed from the GUID and proposed to seeds, which return their members. [FDP/1 5]"""
 
     def __init__(
         self,
@@ -258,7 +259,7 @@ class SeedEntrance:
         id_space: int = ID_SPACE_MAX,
         hello_ns: int = 100 * NS_PER_MS,
     ) -> None:
-        """`started_ms` is the wall clock's time; incarnations grow with it."""
+        """`started_ms` is wall-clock time, so that a restart normally has a higher incarnation."""
         if not 1 <= len(seeds) <= SEEDS_MAX:
             raise ValueError(f"{len(seeds)} seeds; expected 1 to {SEEDS_MAX}")
         self.seeds = seeds
@@ -276,13 +277,14 @@ class SeedEntrance:
         self._due: Instant | None = None
         rank = seeds.index(address) + 1 if address in seeds else len(seeds) + ALONE_ROUNDS
         self._alone_after = rank
+        """Unanswered rounds before founding a ring. Staggered, so that the first seed founds it."""
 
     @property
     def _id(self) -> int:
         return drawn_id(self._guid, self._attempt, self._id_space)
 
     def ask(self, lost_inc: int, now: Instant) -> Said:
-        """Say hello to all seeds until one answers."""
+        """Send HELLO to all seeds until one responds. After a conflict, propose the next id."""
         if lost_inc:
             self._attempt += 1
             self._inc = max(self._inc, lost_inc) + 1
@@ -304,20 +306,20 @@ class SeedEntrance:
         return [Granted(self._id, self._inc, self._id_space, members)]
 
     def adopted(self, identity: int, inc: int, now: Instant) -> None:
-        """Stop asking."""
+        """Stop sending HELLO."""
         self._asking = False
         self._held = identity
         self._due = None
 
     def release(self, now: Instant) -> Said:
-        """Nobody keeps a lease."""
+        """Stop sending HELLO; there is no lease to release."""
         self._asking = False
         self._held = None
         self._due = None
         return []
 
     def receive(self, source: Address, message: Message, now: Instant, roster: Roster) -> Said:
-        """Answer a newcomer, or take an answer."""
+        """Respond to a joiner's HELLO, or handle a seed's response to ours."""
         if isinstance(message, Hello):
             return self._welcome(source, message, now, roster)
         if isinstance(message, Members):
@@ -352,7 +354,7 @@ class SeedEntrance:
         if message.id == roster.me or roster.holds_other(message.id, message.addr):
             return [Post(source, Taken(message.id, message.inc))]
         members = (Contact(roster.me, self._address, roster.inc), *roster.all_contacts())
-        # A predecessor at the same address is listed only if the newcomer has to outbid it.
+        # A previous holder of the address is listed only if the joiner must exceed its incarnation.
         higher = [each for each in members if each.addr == message.addr and each.inc > message.inc]
         others = [each for each in members if each.addr != message.addr]
         members = fitting(higher + others, LISTED_BYTES_MAX)
@@ -360,16 +362,16 @@ class SeedEntrance:
         return [Post(source, Members(message.id, message.inc, members))]
 
     def unreachable(self, address: Address, now: Instant) -> Said:
-        """Wait for the next round."""
+        """Ignore the failure; the next round retries."""
         return []
 
     def wake(self, now: Instant) -> Said:
-        """Begin the next round."""
+        """Start the next HELLO round, if due."""
         if self._due is None or self._due > now:
             return []
         self._due = None
         return self._hello(now) if self._asking else []
 
     def next_deadline(self) -> Instant | None:
-        """When the next round is due."""
+        """Return when the next round is due."""
         return self._due

@@ -1,4 +1,4 @@
-"""Merging what is told of others, and fetching the MAPs that are told of.  [FDP/1 R9 R11 R12]"""
+"""MAP replication: merges headers, stores MAPs, and sends and serves pulls. [FDP/1 R9 R11 R12]"""
 
 from heapq import heappop, heappush
 
@@ -23,25 +23,25 @@ from orderwire.discovery.timers import Timers
 from orderwire.kernel import Indicate, Instant, probe
 
 FETCH = "fetch"
-"""Name of the timer."""
+"""Name of the pull timer."""
 ASKS_MAX = 5
-"""Requests for a change of a MAP before it is left to anti-entropy.
+"""Pulls of a newer MAP version before it is left to anti-entropy.
 
-The first MAP of a participant is asked for as long as it is thought to be there. [R9]
+A peer's first MAP is pulled for as long as the peer is a member. [FDP/1 R9]
 """
 
 
 class _Want(msgspec.Struct):
-    """A MAP that is to be fetched."""
+    """A scheduled pull of one peer's MAP."""
 
     via: Address
-    """Whoever told of it; the owner is asked from the second time on."""
+    """The target of the first pull, usually the header's sender. Retries go to the MAP's owner."""
     due_ns: int
     asks: int = 0
 
 
 class Exchange:
-    """The others' MAPs at one participant."""
+    """Keeps the roster's MAPs up to date with its headers."""
 
     def __init__(
         self, settings: DiscoverySettings, roster: Roster, own: Own, timers: Timers
@@ -53,18 +53,18 @@ class Exchange:
         self._timers = timers
         self._wants: dict[int, _Want] = {}
         self._dues: list[tuple[int, int]] = []
-        """When each is due, and whose MAP it is: a heap, with those that are no longer wanted."""
+        """Heap of (deadline, id). It covers all of `_wants`, and stale items are removed lazily."""
         self.joining = False
-        """While answers to one's own JOIN are outstanding nothing is asked for. [R15]"""
+        """Our JOIN awaits acknowledgements. They carry MAPs, so pulls are deferred. [FDP/1 R15]"""
         self.news = False
-        """Something was learnt since anti-entropy looked."""
+        """Membership or a MAP changed since the last anti-entropy round."""
         self.busy = False
-        """A broadcast has brought a MAP since then."""
+        """A broadcast delivered a MAP since the anti-entropy timer last fired."""
 
-    # -- learning ---------------------------------------------------------------------------
+    # -- receiving -------------------------------------------------------------------------
 
     def merge(self, row: Row, via: Address, now: Instant, wait_ns: int = 0) -> None:
-        """Take a header; want the MAP if it tells of a newer one than is held."""
+        """Merge a header, and schedule a pull if it shows a newer MAP than the stored one."""
         roster = self._roster
         if roster.merge(row, now) is Merge.NEWS:
             self.news = True
@@ -75,15 +75,15 @@ class Exchange:
             self._want(row.id, _Want(via, now + wait_ns))
 
     def merge_all(self, rows: tuple[Row, ...], via: Address, now: Instant) -> None:
-        """Take headers, most of which say nothing new."""
+        """Merge the headers of an anti-entropy message."""
         for row in self._roster.telling_more(rows, now):
             if row.has_map:
                 self.merge(row, via, now)
-            else:  # Who tells of it lacks it too: it may be on its way to both.
+            else:  # The sender lacks the MAP too, so it may be in flight: wait, then try its owner.
                 self.merge(row, row.addr, now, self._settings.pull_ns)
 
     def store(self, row: Row, record: MapRecord, hop: int) -> DiscoveryEffects:
-        """Keep a MAP if it is news, and tell the application; its header has been merged."""
+        """Store a MAP if it is newer, and indicate `Learnt`. Merge its header first."""
         record = self._own.folded(record)
         if not self._roster.put_map(row, record):
             return []
@@ -95,7 +95,7 @@ class Exchange:
         return [Indicate(Learnt(row.id, entry.inc, record.ver, entry.addr, record, hop))]
 
     def carried(self, maps: tuple[Carried, ...], source: Address, now: Instant) -> DiscoveryEffects:
-        """Take MAPs with their headers."""
+        """Merge headers and store their MAPs."""
         effects: DiscoveryEffects = []
         for each in maps:
             self.merge(each.row, source, now)
@@ -105,7 +105,7 @@ class Exchange:
     def changed(
         self, row: Row, base: int, delta: bytes, hop: int, source: Address, now: Instant
     ) -> DiscoveryEffects:
-        """Take one change of a MAP; one that does not fit makes the MAP wanted. [R12]"""
+        """Apply a delta. If its base is not the stored version, pull instead. [FDP/1 R12]"""
         entry = self._roster.entries.get(row.id)
         held = None if entry is None else entry.map
         fits = held is not None and (
@@ -117,12 +117,12 @@ class Exchange:
             return []
         return self.store(row, held.with_delta(row.ver, delta), hop)
 
-    # -- answering --------------------------------------------------------------------------
+    # -- pull responses --------------------------------------------------------------------
 
     def on_pull(
         self, source: Address, to: int, wanted: tuple[Have, ...], now: Instant
     ) -> DiscoveryEffects:
-        """Send the MAPs that are asked for, as changes where that is shorter."""
+        """Serve a pull, with deltas where they are smaller than the full MAP."""
         maps: list[Carried] = []
         chains: list[DeltaChain] = []
         roster, own = self._roster, self._own
@@ -159,7 +159,7 @@ class Exchange:
         return [Post(source, Maps(to, roster.me, tuple(maps), tuple(chains)))]
 
     def on_maps(self, source: Address, message: Maps, now: Instant) -> DiscoveryEffects:
-        """Take what was asked for."""
+        """Apply the response to a pull."""
         effects = self.carried(message.maps, source, now)
         for chain in message.chains:
             for ver, delta in enumerate(chain.deltas, chain.base + 1):
@@ -168,16 +168,19 @@ class Exchange:
             self.merge(chain.row, source, now)
         return effects
 
-    # -- asking -----------------------------------------------------------------------------
+    # -- pull requests ---------------------------------------------------------------------
 
     def want_contacts(self, due: Instant) -> None:
-        """Ask every contact for its MAP then, unless it has come. [R9]"""
+        """Schedule a pull from each contact; it is dropped if the MAP arrives first. [FDP/1 R9]"""
         for contact in self._roster.contacts.values():
             if contact.id not in self._wants:
                 self._want(contact.id, _Want(contact.addr, due))
 
     def claim(self, source: Address, rows: tuple[Row, ...], now: Instant) -> tuple[Have, ...]:
-        """Return which MAPs that the sender of these headers holds are lacking, as asked for."""
+        """Return the missing MAPs that the headers' sender holds, for the caller to request.
+
+        They are recorded as in flight, so that other rounds do not request them again.
+        """
         if self.joining:
             return ()
         wanted = []
@@ -187,7 +190,7 @@ class Exchange:
                 continue
             entry = entries.get(row.id)
             if entry is None or (entry.map is not None and entry.map.ver >= row.ver):
-                continue  # As most are.
+                continue
             if (
                 entry.inc != row.inc
                 or not entry.is_live
@@ -206,21 +209,21 @@ class Exchange:
         heappush(self._dues, (want.due_ns, identity))
 
     def _first_due(self) -> Instant:
-        """Return when the first of them is due; there is one."""
+        """Return the earliest pull deadline. `_wants` must not be empty."""
         dues, wants = self._dues, self._wants
         while (want := wants.get(dues[0][1])) is None or want.due_ns != dues[0][0]:
             heappop(dues)
         return Instant(dues[0][0])
 
     def arm(self) -> None:
-        """Let the timer be due when the next MAP is to be asked for."""
+        """Set the timer to the next pull, or cancel it if there is none or pulls are deferred."""
         if self._wants and not self.joining and self._roster.me is not None:
             self._timers.set(FETCH, self._first_due())
         else:
             self._timers.cancel(FETCH)
 
     def fetch(self, now: Instant) -> DiscoveryEffects:
-        """Ask for the MAPs that are due, one message per holder. [R9 R12]"""
+        """Send the pulls that are due, in one message per target. [FDP/1 R9 R12]"""
         roster = self._roster
         asked: dict[Address, tuple[int, list[Have]]] = {}
         for identity, want in list(self._wants.items()):

@@ -1,8 +1,8 @@
-"""FDP/1 and BiFDP: every participant ends with exactly the newest MAPs of all that live.  [S002]
+"""FDP/1 and BiFDP: each participant converges on the latest MAPs of all live peers. [S002]
 
-Completes the published protocol: explicit member lists, responsibility of the later joiner, soft
-failure detection with ages, incarnations, rerouting and anti-entropy.  [FDP/1 4]
-BiFDP serves a broadcast half around in both directions; which one is chosen per message, by size.
+FDP/1 completes the published protocol with explicit member lists, pulls by the later joiner,
+incarnations, timeout-based failure detection, rerouting and anti-entropy [FDP/1 4]. BiFDP
+broadcasts around half the ring in each direction; it is chosen per message, by size.
 """
 
 from collections.abc import Hashable
@@ -46,11 +46,11 @@ from orderwire.discovery.settings import (
 from orderwire.kernel import Instant, RemoteProtocolError, probe
 
 BUSY_PULLS = 5
-"""A JOIN that takes so many times as long as MAPs are waited for was made by busy machines."""
+"""A join that takes longer than this multiple of `pull_ns` indicates overloaded hosts."""
 
 
 class FdpNode(Node):
-    """A participant, and what keeps its MAP and its view exact."""
+    """A participant that disseminates by DHT broadcast and repairs by pulls and anti-entropy."""
 
     def __init__(
         self,
@@ -68,12 +68,12 @@ class FdpNode(Node):
         self._joined_at = Instant(0)
 
     def live(self) -> dict[int, Entry]:
-        """Return the other participants that are there, by id."""
+        """Return the live peers whose MAPs are known, by id."""
         return {each.id: each for each in self.roster.live()}
 
     @property
     def dropped(self) -> dict[str, int]:
-        """What was not kept because of a limit, by kind; anti-entropy repairs what it can."""
+        """Counts of items dropped at a resource limit, including retained broadcasts."""
         broadcasts = self.broadcasts
         return super().dropped | {
             "copies to send again": broadcasts.unkept,
@@ -107,7 +107,7 @@ class FdpNode(Node):
         self._timers.cancel(SYNC)
 
     def _meet(self, contact: Contact, now: Instant) -> DiscoveryEffects:
-        """SYNC with a participant that the server or a seed named, unknown or expired. [R16]"""
+        """SYNC with a listed member that is unknown or has expired here. [FDP/1 R16]"""
         roster = self.roster
         if roster.me is None:
             return []
@@ -115,14 +115,14 @@ class FdpNode(Node):
             return []
         return [Post(contact.addr, self._anti_entropy.message(contact.id, now))]
 
-    # -- one's own broadcasts ---------------------------------------------------------------
+    # -- originating broadcasts ------------------------------------------------------------
 
     def _update(self, now: Instant) -> DiscoveryEffects:
         own = self.own
         change = own.tell_change()
         self._restart_heartbeat(now)
         row, seq = own.next_row(), own.next_seq()
-        if change is None:  # Whoever sees the version asks for it.
+        if change is None:  # The delta is too large: peers see the new version and pull.
             return self.broadcasts.own(heartbeat(row, seq), now)
         return self.broadcasts.own(Update(0, 0, row, seq, 1, 0, UP, *change), now)
 
@@ -144,13 +144,13 @@ class FdpNode(Node):
     def _is_dismissed(self) -> bool:
         return not self.broadcasts.pending
 
-    # -- messages of other participants -----------------------------------------------------
+    # -- messages from peers ---------------------------------------------------------------
 
     def _addressed(self, source: Address, message: Addressed, now: Instant) -> DiscoveryEffects:
         roster = self.roster
         assert roster.me is not None
         if message.to != roster.me and message.to is not None:
-            probe("fdp: not me")  # NOT_ME itself is not answered: this ends here. [R5]
+            probe("fdp: not me")  # NOT_ME gets no response, so it cannot loop. [FDP/1 R5]
             return [Post(source, NotMe(message.to, roster.me))]
         self._check(message)
         roster.heard(message.frm, source)
@@ -173,7 +173,7 @@ class FdpNode(Node):
         return self._anti_entropy.on_reply(source, message, now)
 
     def _check(self, message: Addressed) -> None:
-        """Refuse ids outside the id space, broadcasts without direction, MAPs without a header."""
+        """Reject out-of-range ids, invalid broadcast routing, and MAPs newer than their headers."""
         size = self.roster.id_space
         if isinstance(message, JoinAck) and message.maps is None and message.frm < size:
             return
@@ -208,7 +208,7 @@ class FdpNode(Node):
             )
 
     def _on_join(self, source: Address, message: Join, now: Instant) -> DiscoveryEffects:
-        """Learn before relaying, and acknowledge. [R7 R8]"""
+        """Add the range's members before forwarding, so that none is skipped. [FDP/1 R7 R8]"""
         roster, row = self.roster, message.row
         for contact in message.members:
             roster.learn_contact(contact, now)
@@ -221,7 +221,10 @@ class FdpNode(Node):
         return effects + self.broadcasts.relay(message, now)
 
     def _report(self, message: Join, now: Instant) -> tuple[Carried, ...]:
-        """Return the MAPs of the range, and of the gap before its nearest target. [R8]"""
+        """Return the MAPs in our range that the joiner lacks. [FDP/1 R8]
+
+        The nearest target also covers the ids between the joiner and itself, which are in no range.
+        """
         roster = self.roster
         assert roster.me is not None
         have = {each.id: (each.inc, each.ver) for each in message.have}
@@ -237,7 +240,7 @@ class FdpNode(Node):
         reported: list[int] = []
         for lo, hi in ranges:
             reported += between(roster.ring, lo, hi, size, direction)
-            reported += (  # Nothing is sent to them, but they may live, and their MAPs are held.
+            reported += (  # Suspects are off the ring, but may be alive.
                 each for each in roster.suspects() if within(each, lo, hi, size, direction)
             )
         for identity in reported:
@@ -248,7 +251,7 @@ class FdpNode(Node):
                 continue
             found = Carried(roster.row_of(entry, now), entry.map)
             room -= _carried_bytes(found)
-            if room < 0:  # The joiner asks their owners for what is missing. [R9]
+            if room < 0:  # The joiner pulls the rest from their owners. [FDP/1 R9]
                 probe("fdp: report cut")
                 break
             maps.append(found)
@@ -271,7 +274,7 @@ class FdpNode(Node):
         return effects + self.broadcasts.relay(message, now)
 
     def _on_heartbeat(self, source: Address, message: Heartbeat, now: Instant) -> DiscoveryEffects:
-        if self._mechanisms.versions:  # As printed, a heartbeat is an id and nothing else.
+        if self._mechanisms.versions:  # As published, a heartbeat carries only an id.
             self._exchange.merge(message.row, source, now)
         return self.broadcasts.relay(message, now)
 
@@ -282,25 +285,25 @@ class FdpNode(Node):
         ack = LeaveAck(message.frm, self.roster.me, row.id, row.inc, message.seq, message.direction)
         return [Post(source, ack), *self.broadcasts.relay(message, now)]
 
-    # -- trouble ----------------------------------------------------------------------------
+    # -- failures --------------------------------------------------------------------------
 
     def _not_there(self, identity: int, now: Instant) -> DiscoveryEffects:
         return self.broadcasts.fail(identity, now)
 
     def _unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
         holder = self.roster.holder(address)
-        failed = self.broadcasts.targets_at(address)  # One may have left before it answered.
+        failed = self.broadcasts.targets_at(address)  # Includes peers that left without an ack.
         effects: DiscoveryEffects = []
         for identity in sorted(failed if holder is None else {*failed, holder}):
             effects += self.broadcasts.fail(identity, now)
         return effects
 
     def _pull_wait_ns(self, took_ns: int) -> int:
-        """How long the joiner waits for MAPs that may be on their way, before it asks.
+        """Return how long a joiner waits for MAPs in flight before pulling them. [decision 0022]
 
-        Whoever joins beside us takes as long [S002:dec.8].  Where that was long the machines are
-        busy: asking each owner by a connection of its own would make it worse, and the others'
-        JOINs and anti-entropy bring most. [decision 0022]
+        Concurrent joins take about as long as ours did [S002:dec.8]. After a slow join the hosts
+        are overloaded, and a connection to each owner would add load; JOINs and anti-entropy
+        deliver most MAPs anyway.
         """
         settings = self.settings
         if took_ns <= BUSY_PULLS * settings.pull_ns:
@@ -308,7 +311,7 @@ class FdpNode(Node):
         return min(took_ns, settings.ask_ns)
 
     def _settle(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
-        """Act on the end of a join, too."""
+        """Also start repair once the JOIN's acknowledgements have arrived or timed out."""
         effects = super()._settle(effects, now)
         exchange = self._exchange
         if self.gone:

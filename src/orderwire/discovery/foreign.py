@@ -1,9 +1,10 @@
-"""What gateways of other domains have told, and until when it counts.
+"""A gateway's cache of other domains' participants, and its expiry rules.
 
-The newest evidence of a foreign participant is as old as the answering gateway said, or came when
-such a gateway, which forgets its dead within `fail_ns`, last stood for it.  While one that has told
-its newest version is there, the entry stays; else it is forgotten `expire_ns` after the evidence.
-What a gateway has told that is gone counts until another one of its domain stands: that one knows.
+A remote gateway *confirms* its response while it is a backbone member and has no newer summary.
+Confirmed entries never expire. Afterwards, an entry expires `expire_ns` after its latest evidence:
+the time in the response or, if later, `fail_ns` before confirmation ended, since the gateway would
+have removed a dead member by then. A departed gateway's entries are dropped early once another
+gateway of its domain has a confirmed response.
 """
 
 from collections.abc import Iterable
@@ -18,35 +19,35 @@ from orderwire.discovery.summaries import Interests
 from orderwire.kernel import NS_PER_MS, Instant, probe
 
 FOREIGN_BYTES_MAX = 4 << 20
-"""Foreign entries beyond this many bytes are left out, those of the last domains."""
+"""Total size of reported entries. The excess, last in order of origin, is omitted and counted."""
 
 GatewayKey: TypeAlias = tuple[str, int, int]
-"""Backbone, id and incarnation of a gateway of another domain."""
+"""A remote gateway's backbone, id and incarnation."""
 
 
 class _Holding:
     def __init__(self, domain: str, entries: list[tuple[Detail, Map, int]]) -> None:
         self.domain = domain
         self.entries = entries
-        """With the time of the newest evidence in the answer."""
+        """Each detail, its decoded MAP, and the local time of its evidence."""
         self.stood_until: Instant | None = None
-        """When its gateway last stood for it; None while it does."""
+        """When confirmation ended; None while the response is confirmed."""
         self.ended = False
-        """Whether its gateway is gone."""
+        """Whether its gateway has left or expired. Implies that `stood_until` is set."""
 
 
 class Holdings:
-    """All that is known of other domains' participants."""
+    """The latest response of each remote gateway."""
 
     def __init__(self, expire_ns: int, fail_ns: int) -> None:
         self._expire_ns = expire_ns
         self._fail_ns = fail_ns
         self._holdings: dict[GatewayKey, _Holding] = {}
         self.refused = 0
-        """Entries left out of the last report because there were too many."""
+        """Entries omitted from the last report because of a limit."""
 
     def put(self, key: GatewayKey, domain: str, held: Held) -> None:
-        """Take an answer.  Raises RemoteProtocolError when it holds what is no MAP."""
+        """Store a response as confirmed. Raises RemoteProtocolError if a MAP is malformed."""
         entries = [
             (entry, decode_map(entry.map), held.at_ns - entry.age_ms * NS_PER_MS)
             for entry in held.entries
@@ -54,20 +55,20 @@ class Holdings:
         self._holdings[key] = _Holding(domain, entries)
 
     def stand(self, key: GatewayKey) -> None:
-        """That gateway is there and has nothing newer."""
+        """Mark a gateway's response as confirmed."""
         holding = self._holdings.get(key)
         if holding is not None:
             holding.stood_until = None
             self._replace_ended(holding.domain)
 
     def doubt(self, key: GatewayKey, since: Instant) -> None:
-        """That gateway has something newer that is not known yet, since then."""
+        """Mark a gateway's response as unconfirmed from `since`, unless it already is."""
         holding = self._holdings.get(key)
         if holding is not None and holding.stood_until is None:
             holding.stood_until = since
 
     def end(self, key: GatewayKey, since: Instant) -> None:
-        """That gateway is gone, since then."""
+        """Record that a gateway has been absent from `since`."""
         self.doubt(key, since)
         holding = self._holdings.get(key)
         if holding is not None:
@@ -75,7 +76,7 @@ class Holdings:
             self._replace_ended(holding.domain)
 
     def _replace_ended(self, domain: str) -> None:
-        """Forget what gateways told that are gone, if another one of their domain stands."""
+        """Drop the responses of a domain's departed gateways if another's is confirmed."""
         told = {key: each for key, each in self._holdings.items() if each.domain == domain}
         if any(each.stood_until is None for each in told.values()):
             for key, each in told.items():
@@ -83,18 +84,18 @@ class Holdings:
                     del self._holdings[key]
 
     def remove(self, key: GatewayKey) -> None:
-        """Nothing of that gateway's is wanted."""
+        """Drop a gateway's response."""
         self._holdings.pop(key, None)
 
     def drop(self, backbone: str) -> None:
-        """Forget what was told there."""
+        """Drop all responses received on a backbone."""
         for key in [each for each in self._holdings if each[0] == backbone]:
             del self._holdings[key]
 
     def report(
         self, interests: Interests, now: Instant
     ) -> tuple[tuple[ForeignData, ...], Instant | None]:
-        """Return the entries that match something, and when the next of them will be forgotten."""
+        """Expire entries; return those that match local interests, and the next expiry time."""
         soonest: int | None = None
         found: list[ForeignData] = []
         for key, holding in list(self._holdings.items()):
@@ -135,5 +136,5 @@ class Holdings:
 
 
 def foreign_of(maps: Iterable[Map]) -> tuple[ForeignData, ...]:
-    """Return what the gateways among one's own domain's participants tell of other domains."""
+    """Merge the foreign entries in the MAPs of the local domain's gateways."""
     return merged(entry for whole in maps for entry in whole.foreign)

@@ -1,13 +1,12 @@
-"""Gateways: several domains, each with its own ring, learn of each other what they may match.
+"""Gateways: domains with separate rings exchange the endpoints that may match.
 
-A willing participant runs a `Gateway` in the place of its `FdpNode`.  The two willing ones with
-the lowest ids are their domain's gateways; no vote is needed, the view decides.  They also join the
-backbone, another FDP ring, whose MAPs are summaries of domains.  Where a summary holds what
-somebody at home may match, its sender is asked for the details, and they become `foreign` entries
-of the gateway's own MAP at home.  [FDP/1 5]
+A candidate runs a `Gateway` around its `FdpNode`. The two candidates with the lowest ids in the
+membership view are active. They also join a backbone, another FDP ring whose MAPs are summaries of
+domains. When a summary may match an endpoint of the home domain, the gateway requests the details
+and announces them at home as `foreign` entries of its own MAP. [FDP/1 5]
 
-Nothing goes round in circles: only what participants of the home domain tell of themselves is
-exported (split horizon), and versions of exported entries do not count foreign ones.
+Updates cannot loop: a gateway exports only its home domain's endpoints (split horizon), under
+versions that ignore changes of foreign entries.
 """
 
 from typing import Any, Protocol, TypeAlias
@@ -60,20 +59,20 @@ EXPIRE = "expire"
 
 
 class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The same in all gateways of a domain."""
+    """Settings that must be the same for all gateway candidates of a domain."""
 
     count: int = GATEWAYS
-    """k: how many gateways the domain has."""
+    """Number of active gateways."""
     settle_ns: int = NS_PER_S
-    """One takes up or gives up the role when the view has asked for it for so long."""
+    """The view must call for a role change for this long before it happens, to damp flapping."""
     collect_ns: int = 100 * NS_PER_MS
-    """Changes at home and from abroad are told together after this time."""
+    """Local and foreign changes are batched for this long."""
     ask_ns: int = NS_PER_S
-    """An unanswered ASK is sent again after this time."""
+    """Initial retry interval for ASK."""
     expire_ns: int = 15 * NS_PER_S
-    """A foreign entry without newer evidence is forgotten after this time.
+    """Lifetime of an unconfirmed foreign entry, measured from its latest evidence.
 
-    Two rings' `fail_ns` and some more, so that new gateways can step in for those that died.
+    It should exceed the sum of both rings' `fail_ns`, so that a replacement gateway can take over.
     """
 
     def __post_init__(self) -> None:
@@ -83,7 +82,7 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class PostOn(msgspec.Struct, frozen=True):
-    """Send this message from one's address on that backbone."""
+    """Send a message through this gateway's transport on a backbone."""
 
     backbone: str
     to: Address
@@ -91,20 +90,20 @@ class PostOn(msgspec.Struct, frozen=True):
 
 
 class RoleChanged(msgspec.Struct, frozen=True):
-    """This participant is a gateway of its domain from now on, or is none any more."""
+    """This participant became, or stopped being, an active gateway."""
 
     is_gateway: bool
 
 
 class OnBackbone(msgspec.Struct, frozen=True):
-    """One has an id on this backbone now, or was refused one for the time being."""
+    """The gateway obtained an id on a backbone, or was refused one and will retry."""
 
     backbone: str
     told: Joined | Refused
 
 
 class ForeignChanged(msgspec.Struct, frozen=True):
-    """What this gateway tells of other domains."""
+    """The foreign entries that this gateway announces have changed; this is the full list."""
 
     entries: tuple[ForeignData, ...]
 
@@ -113,20 +112,20 @@ GatewayEffects: TypeAlias = list[Post | PostOn | Indicate[Any]]
 
 
 class MakeNode(Protocol):
-    """Makes a participant of a backbone."""
+    """A factory for backbone participants."""
 
     def __call__(self, backbone: str, guid: str) -> FdpNode:
-        """Return one that has not started, with the form of summaries."""
+        """Return an unstarted node whose `MapForm` is `CompactSummaries`."""
         ...
 
 
 class _Member:
-    """A participant at home."""
+    """A participant of the home domain, without its foreign entries."""
 
     def __init__(self, inc: int, ver: int, whole: Map, matches: Matches) -> None:
         self.inc = inc
         self.ver = ver
-        """Of what it tells of itself."""
+        """Its `own_version`."""
         self.participant = whole.participant
         self.endpoints = whole.endpoints
         self.willing = is_willing(whole)
@@ -140,13 +139,13 @@ class _Member:
 
 
 class _Backbone:
-    """One's part in one backbone."""
+    """This gateway's membership of one backbone."""
 
     def __init__(self, name: str, node: FdpNode, ask_ns: int) -> None:
         self.name = name
         self.node = node
         self.asking = Asking(ask_ns)
-        """The gateways there, of one's own domain, too."""
+        """Requests to the backbone's other gateways. Those of the home domain are only listed."""
         self.inc = 0
 
     @property
@@ -155,7 +154,7 @@ class _Backbone:
 
 
 class Gateway:
-    """A participant of its home domain that is ready to be one of its gateways."""
+    """A member of its home domain that is a gateway candidate."""
 
     def __init__(
         self,
@@ -168,7 +167,7 @@ class Gateway:
         matches: Matches = same_topic,
         entrance: str = "",
     ) -> None:
-        """`entrance` says to other domains how one enters this one; at most 512 characters."""
+        """`entrance` specifies to other domains how to join this one; at most 512 characters."""
         self.domain = domain
         self.home = home
         self.settings = settings if settings is not None else GatewaySettings()
@@ -179,24 +178,25 @@ class Gateway:
         self._timers = Timers()
         self._own = Map(ParticipantData(""))
         self._own_ver = 0
+        """Version of the application's MAP. Foreign entries do not advance it."""
         self._inc = 0
         self._members: dict[int, _Member] = {}
         self._me: _Member | None = None
+        """Cache of the local `_Member`; reset when the MAP or the incarnation changes."""
         self._interests = Interests(())
         self._summary = Summary(0, 0, b"", domain=domain)
         self._contents: frozenset[tuple[int, int, int]] = frozenset()
-        """Who is in the summary, in which version."""
+        """The (id, incarnation, version) of each member covered by `_summary`."""
         self._backbones: dict[str, _Backbone] = {}
+        """Non-empty exactly while active. A backbone stays until leaving it has finished."""
         self._holdings = Holdings(self.settings.expire_ns, home.settings.fail_ns)
         self._foreign: tuple[ForeignData, ...] = ()
         self._ending = False
         self.malformed = 0
-        """MAPs, summaries and details that were the fault of a peer."""
-
-    # -- the core's contract, with a backbone's name where it is not the home domain -----------
+        """Count of invalid MAPs and summaries received."""
 
     def submit(self, command: Command, now: Instant, backbone: str = "") -> GatewayEffects:
-        """Take a command, as `FdpNode` does.  Raises LocalProtocolError."""
+        """Execute a command at home, or on the named backbone. Raises LocalProtocolError."""
         if backbone:
             ring = self._backbones.get(backbone)
             return [] if ring is None else self._on_ring(ring, ring.node.submit(command, now), now)
@@ -217,7 +217,7 @@ class Gateway:
     def receive(
         self, source: Address, message: Message, now: Instant, backbone: str = ""
     ) -> GatewayEffects:
-        """Take a message.  Raises RemoteProtocolError when no correct process sends it."""
+        """Handle a message from home or the named backbone. Raises RemoteProtocolError."""
         if not backbone:
             return self._at_home(self.home.receive(source, message, now), now)
         ring = self._backbones.get(backbone)
@@ -230,7 +230,7 @@ class Gateway:
         return self._on_ring(ring, ring.node.receive(source, message, now), now)
 
     def wake(self, now: Instant) -> GatewayEffects:
-        """Act on every deadline at or before `now`."""
+        """Run the timers that are due at `now`."""
         effects = self._at_home(self.home.wake(now), now)
         for ring in list(self._backbones.values()):
             effects += self._on_ring(ring, ring.node.wake(now), now)
@@ -247,7 +247,7 @@ class Gateway:
         return effects
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` must next be called."""
         due = soonest(self.home.next_deadline(), self._timers.next())
         for ring in self._backbones.values():
             due = soonest(due, ring.node.next_deadline())
@@ -255,21 +255,19 @@ class Gateway:
                 due = soonest(due, ring.asking.next_deadline())
         return due
 
-    # -- what the application reads -----------------------------------------------------------
-
     @property
     def is_gateway(self) -> bool:
-        """Whether it is one now."""
+        """Whether this candidate is active."""
         return bool(self._backbones)
 
     @property
     def foreign(self) -> tuple[ForeignData, ...]:
-        """What it tells of other domains."""
+        """The foreign entries in its MAP."""
         return self._foreign
 
     @property
     def ids(self) -> dict[str, int | None]:
-        """Its id on each backbone that it has joined, or is joining."""
+        """Its id on each backbone; None while joining."""
         return {name: ring.node.id for name, ring in self._backbones.items()}
 
     @property
@@ -282,15 +280,15 @@ class Gateway:
         }
         return tuple(sorted(heard - {self.domain}))
 
-    # -- home -----------------------------------------------------------------------------------
+    # -- home domain -----------------------------------------------------------------------
 
     def _at_home(self, effects: DiscoveryEffects, now: Instant) -> GatewayEffects:
-        """Take note of what the home ring tells, which goes to the application as it is."""
+        """Track membership from the home node's effects, and pass them on."""
         passed: GatewayEffects = []
         for effect in effects:
             told = effect.indication if isinstance(effect, Indicate) else None
             if isinstance(told, Gone) and self._backbones:
-                continue  # Told when the last backbone is left, too.
+                continue  # Indicated once the last backbone has been left too.
             if isinstance(told, Joined):
                 self._inc = told.inc
                 self._me = None
@@ -315,7 +313,7 @@ class Gateway:
         return _Member(inc, own_version(whole, record), whole, self._matches)
 
     def _everyone(self) -> dict[int, _Member]:
-        """The participants at home, oneself included."""
+        """Return the home domain's members, including this one if it has an id."""
         me = self.home.id
         if me is None:
             return self._members
@@ -369,10 +367,10 @@ class Gateway:
             return []
         return self._on_ring(ring, ring.node.submit(End(), now), now)
 
-    # -- telling ------------------------------------------------------------------------------
+    # -- export and import -----------------------------------------------------------------
 
     def _tell(self, now: Instant) -> GatewayEffects:
-        """Tell other domains what changed at home, ask them what is wanted now, and tell home."""
+        """Process batched changes: check the role, export the summary, and import details."""
         self._watch_role(now)
         effects: GatewayEffects = []
         if self.is_gateway and self._summarise():
@@ -384,7 +382,7 @@ class Gateway:
         return effects + self._announce(now)
 
     def _summarise(self) -> bool:
-        """Look at all that is told at home; whether it is other than before."""
+        """Rebuild the domain's summary and interests if a member changed; return whether so."""
         everyone = self._everyone()
         contents = frozenset((each, member.inc, member.ver) for each, member in everyone.items())
         if contents == self._contents:
@@ -396,7 +394,7 @@ class Gateway:
         return True
 
     def _announce(self, now: Instant) -> GatewayEffects:
-        """Tell home what is known of other domains, if it has changed."""
+        """Update the foreign entries in the home MAP, and schedule their next expiry."""
         foreign, due = self._holdings.report(self._interests, now)
         if due is None:
             self._timers.cancel(EXPIRE)
@@ -453,7 +451,7 @@ class Gateway:
         far = ring.asking.forget(ended)
         if far is None:
             return
-        # One that did not say goodbye has been silent for as long as it takes to notice.
+        # A gateway that expired was last known to be alive `fail_ns` ago.
         silent_ns = 0 if ended.left else ring.node.settings.fail_ns
         self._holdings.end((ring.name, far.id, far.inc), Instant(now - silent_ns))
         self._collect(now)
@@ -465,14 +463,14 @@ class Gateway:
         return effects
 
     def _ask(self, ring: _Backbone, far: Source, now: Instant) -> GatewayEffects:
-        """Ask another domain's gateway for what somebody here may match."""
+        """Request what may match at home from a remote gateway, and update its cached response."""
         me = ring.node.id
         if me is None or not ring.can_ask or far.summary.domain == self.domain:
             return []
         wanted = self._interests.wanted(far.summary)
         posts = ring.asking.want(far, me, wanted, now)
         key = ring.name, far.id, far.inc
-        if not wanted:  # What it told before matches nothing, or is there no more.
+        if not wanted:  # Its cached entries no longer match, or no longer exist.
             self._holdings.remove(key)
         elif far.satisfied:
             self._holdings.stand(key)
@@ -484,7 +482,7 @@ class Gateway:
     def _on_ask(
         self, ring: _Backbone, source: Address, message: Ask, now: Instant
     ) -> GatewayEffects:
-        """Answer with what participants of this domain tell of themselves: no foreign entries."""
+        """Respond with the home domain's matching endpoints, never with foreign entries."""
         if (message.to, message.inc) != (ring.node.id, ring.inc):
             return []
         wanted = Wanted(frozenset(unpack_hashes(message.hashes)), message.patterns)

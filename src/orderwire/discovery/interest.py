@@ -1,8 +1,8 @@
-"""Interest-only delivery: FDP carries summaries, and details go to those who match something.
+"""Interest-only delivery: FDP broadcasts summaries, and peers request the endpoints that match.
 
-An option for systems of a few thousand participants; below that complete compact MAPs take less.
-[FDP/1 5]  An `InterestNode` is used as an `FdpNode` is: it is told one's own MAP, and tells of
-others those endpoints that one's own match.
+It pays off only in very large domains; in smaller ones complete MAPs cost less [FDP/1 5].
+`InterestNode` takes the same commands as `FdpNode`, but its `Learnt` indications contain only the
+remote endpoints that match local ones.
 """
 
 from collections.abc import Callable
@@ -36,18 +36,18 @@ from orderwire.kernel import Indicate, Instant, RemoteProtocolError
 
 
 class Listed(msgspec.Struct, frozen=True):
-    """A participant is there: what its summary tells.  Its endpoints follow as `Learnt`."""
+    """A peer's summary was received. Its matching endpoints follow as `Learnt`."""
 
     id: int
     inc: int
     ver: int
-    """Of the MAP that the summary is."""
+    """Version of the record that carried the summary."""
     addr: Address
     summary: Summary
 
 
 class Unreadable(msgspec.Struct, frozen=True):
-    """A participant's MAP is no summary: maybe a complete one, where its domain was meant to be."""
+    """A peer's MAP is not a valid summary. The peer may be configured for complete MAPs."""
 
     id: int
     inc: int
@@ -55,7 +55,7 @@ class Unreadable(msgspec.Struct, frozen=True):
 
 
 class InterestNode:
-    """A participant whose MAP is a summary to all, and is told to those who match something."""
+    """A participant that broadcasts its summary and serves its endpoints on request."""
 
     def __init__(
         self,
@@ -76,12 +76,10 @@ class InterestNode:
         self._interests = Interests(())
         self._offer = Offer(())
         self.malformed = 0
-        """Summaries and details that were the fault of a peer."""
-
-    # -- the core's contract ----------------------------------------------------------------
+        """Count of invalid summaries and details received."""
 
     def submit(self, command: Command, now: Instant) -> DiscoveryEffects:
-        """Take a command, as `FdpNode` does.  Raises LocalProtocolError."""
+        """Execute a command as `FdpNode` does. Raises LocalProtocolError."""
         if not isinstance(command, Start | Change):
             return self._passed_on(self.fdp.submit(command, now), now)
         self._take_own(decode_map(command.map))
@@ -91,7 +89,7 @@ class InterestNode:
         return effects + self._consider_all(now)
 
     def receive(self, source: Address, message: Message, now: Instant) -> DiscoveryEffects:
-        """Take a message.  Raises RemoteProtocolError when no correct process sends it."""
+        """Handle a peer's message. Raises RemoteProtocolError if it violates the protocol."""
         if isinstance(message, Ask):
             return self._on_ask(source, message)
         if isinstance(message, Details):
@@ -99,28 +97,26 @@ class InterestNode:
         return self._passed_on(self.fdp.receive(source, message, now), now)
 
     def wake(self, now: Instant) -> DiscoveryEffects:
-        """Act on every deadline at or before `now`."""
+        """Run the timers that are due at `now`."""
         effects = self._passed_on(self.fdp.wake(now), now)
         if self.fdp.id is not None:
             effects += self._asking.wake(self.fdp.id, now)
         return effects
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` must next be called."""
         asking = None if self.fdp.id is None else self._asking.next_deadline()
         return soonest(self.fdp.next_deadline(), asking)
 
-    # -- what the application reads ---------------------------------------------------------
-
     def details(self) -> dict[int, Map]:
-        """Return, by id, the participants that match something, with the endpoints that do."""
+        """Return the peers that have matching endpoints, with those endpoints, by id."""
         return {
             each.id: decode_map(each.told)
             for each in self._asking.sources.values()
             if each.told is not None
         }
 
-    # -- one's own --------------------------------------------------------------------------
+    # -- local endpoints -------------------------------------------------------------------
 
     def _take_own(self, whole: Map) -> None:
         self._participant = whole.participant
@@ -133,17 +129,17 @@ class InterestNode:
     def _on_ask(self, source: Address, message: Ask) -> DiscoveryEffects:
         me = self.fdp.id
         if me is None or (message.to, message.inc) != (me, self._inc):
-            return []  # Whoever asks will learn that this is another life.
+            return []  # Addressed to another incarnation; the requester will learn of this one.
         wanted = Wanted(frozenset(unpack_hashes(message.hashes)), message.patterns)
         data = encode_map(Map(self._participant, tuple(self._offer.matching(wanted))))
         ver = self._summary.ver
         detail = Detail(me, self._inc, ver, 0, data)
         return [Post(source, Details(message.frm, me, self._inc, message.number, ver, (detail,)))]
 
-    # -- the others -------------------------------------------------------------------------
+    # -- remote endpoints ------------------------------------------------------------------
 
     def _passed_on(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
-        """Put details in the place of summaries."""
+        """Pass on the inner node's effects, replacing each `Learnt` summary with its details."""
         passed: DiscoveryEffects = []
         for effect in effects:
             told = effect.indication if isinstance(effect, Indicate) else None
@@ -172,7 +168,7 @@ class InterestNode:
         return [effect for source in sources for effect in self._consider(source, now)]
 
     def _consider(self, source: Source, now: Instant) -> DiscoveryEffects:
-        """Ask for what is lacking of this participant, and tell what is there."""
+        """Request a peer's missing details, and indicate those already received."""
         me = self.fdp.id
         if me is None:
             return []
@@ -189,7 +185,7 @@ class InterestNode:
         return [] if source is None else self._consider(source, now)
 
     def _tell(self, source: Source, wanted: Wanted) -> DiscoveryEffects:
-        """Tell the endpoints that match, if they are not those told before."""
+        """Indicate a peer's matching endpoints if they changed, also when none is left."""
         held = source.held
         data = self._matching(source) if held is not None and wanted else None
         if data == source.told:
@@ -202,9 +198,9 @@ class InterestNode:
         return [Indicate(Learnt(source.id, source.inc, source.told_ver, source.addr, record, 0))]
 
     def _matching(self, source: Source) -> bytes | None:
-        """Return the MAP with only the endpoints that match, or None if none does.
+        """Return a MAP of only the matching endpoints, or None if there are none.
 
-        What it tells of itself is the summary's, which may be newer than the details.
+        The participant data comes from the summary, which may be newer than the details.
         """
         assert source.held is not None
         data = source.held.entries[0].map

@@ -1,13 +1,12 @@
-"""MAPs as compact bytes: a dictionary of topics, types and QoS per MAP, columns, then deflate.
+"""The compact MAP encoding: per-MAP dictionaries, a columnar layout, then deflate. [FDP/1 5]
 
-Endpoints of one participant resemble each other.  Topic names are written once, and of their levels
-between slashes each distinct one once; type, QoS and kind of an endpoint are one small number.
-A MAP of hundreds of endpoints takes about 7 bytes for each; the RTPS parameter list takes 224.
-[FDP/1 5]
+One participant's endpoints resemble each other, so each distinct topic and topic level is stored
+once, and each (kind, type, QoS) combination becomes a small index. In a MAP of hundreds of
+endpoints each takes about 7 bytes, compared with 224 in an RTPS parameter list.
 
-A form byte leads: the version in the high half, in the low half what was shorter, plain MessagePack
-or raw deflate with a preset dictionary.  Decoding is total: what `encode` does not write is refused
-with a RemoteProtocolError, and no input costs more memory than the named limits allow.
+The first byte has the format version in its high nibble. Its low nibble selects plain MessagePack
+or raw deflate with a preset dictionary, whichever is shorter. Malformed input raises
+RemoteProtocolError, and the limits below bound the memory that decoding uses.
 """
 
 import zlib
@@ -41,13 +40,13 @@ _PLAIN = VERSION << 4
 _DEFLATED = VERSION << 4 | 1
 
 DECODED_BYTES_MAX = 8 << 20
-"""Longest MAP after inflation; the foreign entries of a gateway count as they are encoded."""
+"""Largest MAP after decompression. A gateway's foreign entries count at their encoded size."""
 PARTS_MAX = 1 << 19
-"""Most levels in the topics of one MAP together."""
+"""Total topic levels in one MAP."""
 DEPTH_MAX = 32
-"""Most levels that one topic is cut into; the last may hold more."""
+"""Levels per topic. The last level holds the unsplit remainder."""
 FLAT_SEPARATORS = "_.:-"
-"""What names without slashes may be cut at."""
+"""Candidate level separators for MAPs in which most topics have no slash."""
 
 _PRESET = (
     b"gatewaywillingdurabilityVOLATILETRANSIENT_LOCALhistoryKEEP_ALLKEEP_LASTdepthreliability"
@@ -65,40 +64,40 @@ _PRESET = (
     b"jang-delta(fifo(unordered(lifetime_ns=None,epsilon_ns=0)"
     b"order\xd9\x34bounded-jang(lifetime_ns=250000000,epsilon_ns=1000000)"
 )
-"""What MAPs are likely to hold, the likeliest last.  Part of the form: it changes with VERSION."""
+"""The deflate dictionary, most likely strings last. Changing it requires a new VERSION."""
 CHANGES_MAX = 2 * DELTAS_MAX
-"""Most changes behind a full MAP that are taken; holders make it whole before that."""
+"""Deltas accepted in one record. Correct peers compact it before this limit."""
 
 
 class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Endpoints by ascending key, as columns."""
+    """Endpoints sorted by key, in columns."""
 
     separator: Annotated[str, msgspec.Meta(min_length=1, max_length=1)]
-    """What stands between the levels of a topic."""
+    """The character between topic levels."""
     levels: Annotated[list[Text], msgspec.Meta(max_length=PARTS_MAX)]
     depths: Annotated[
         list[Annotated[int, msgspec.Meta(ge=1, le=DEPTH_MAX)]],
         msgspec.Meta(max_length=ENDPOINTS_MAX),
     ]
-    """Of every topic, how many levels it has …"""
+    """The number of levels of each distinct topic; they sum to `len(parts)`."""
     parts: Annotated[
         list[Annotated[int, msgspec.Meta(ge=0, lt=PARTS_MAX)]], msgspec.Meta(max_length=PARTS_MAX)
     ]
-    """… and of all topics, one after the other, which."""
+    """Indexes into `levels`, for all topics in sequence."""
     types: Annotated[list[Text], msgspec.Meta(max_length=ENDPOINTS_MAX)]
     qos: Annotated[list[Pairs], msgspec.Meta(max_length=ENDPOINTS_MAX)]
     sorts: Annotated[list[tuple[EndpointKind, int, int]], msgspec.Meta(max_length=ENDPOINTS_MAX)]
-    """Kind, type and QoS that go together."""
+    """Distinct endpoint descriptors: (kind, index into `types`, index into `qos`)."""
     key_steps: Annotated[
         list[Annotated[int, msgspec.Meta(ge=1, le=KEY_MAX + 1)]],
         msgspec.Meta(max_length=ENDPOINTS_MAX),
     ]
-    """From -1, one for every endpoint."""
+    """Per endpoint: the difference from the previous key, starting at -1."""
     topic_refs: Annotated[
         list[Annotated[int, msgspec.Meta(ge=0, le=ENDPOINTS_MAX)]],
         msgspec.Meta(max_length=ENDPOINTS_MAX),
     ]
-    """0 is the next topic, k one of those before, the k-th from the last."""
+    """Per endpoint: 0 for the next unused topic, or k for the k-th last one introduced."""
     sort_refs: Annotated[
         list[Annotated[int, msgspec.Meta(ge=0, lt=ENDPOINTS_MAX)]],
         msgspec.Meta(max_length=ENDPOINTS_MAX),
@@ -120,7 +119,7 @@ class _MapBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class _MapHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
-    """A `_MapBody` of which only the participant is made."""
+    """A `_MapBody` in which only the participant is decoded."""
 
     participant: ParticipantData
     table: msgspec.Raw
@@ -132,9 +131,9 @@ class _DeltaBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     participant: ParticipantData | None
     removed: _KeySteps
     table: _Table | None
-    """Endpoints that are new or changed."""
+    """Added and changed endpoints."""
     changed: _KeySteps
-    """Which of them are changed."""
+    """The keys in `table` that replace existing endpoints."""
     foreign: _ForeignList
     foreign_removed: Annotated[tuple[tuple[Text, Id], ...], msgspec.Meta(max_length=FOREIGN_MAX)]
     own_ver: Count
@@ -147,36 +146,33 @@ _head_decoder = msgspec.msgpack.Decoder(_MapHead)
 _delta_decoder = msgspec.msgpack.Decoder(_DeltaBody)
 
 
-# -- whole MAPs -------------------------------------------------------------------------------
+# -- snapshots -----------------------------------------------------------------------------
 
 
 def encode_map(whole: Map) -> bytes:
-    """Return the MAP's bytes.  Raises LocalProtocolError when it is too large to be sent."""
+    """Encode a MAP. Raises LocalProtocolError if it is too large."""
     return _pack(
         _MapBody(whole.participant, _table_of(whole.endpoints), whole.foreign, whole.own_ver)
     )
 
 
 def decode_map(data: bytes) -> Map:
-    """Return the MAP.  Raises RemoteProtocolError."""
+    """Decode a snapshot. Raises RemoteProtocolError."""
     body = _unpack(data, _map_decoder)
     _check_foreign(body.foreign)
     return Map(body.participant, tuple(_rows(body.table)), body.foreign, body.own_ver)
 
 
 def decode_participant(data: bytes) -> ParticipantData:
-    """Return the participant of a full MAP, without its endpoints.
-
-    Raises RemoteProtocolError, but does not check what it skips.
-    """
+    """Decode only a snapshot's participant data. Raises RemoteProtocolError if that is invalid."""
     return _unpack(data, _head_decoder).participant
 
 
-# -- changes ----------------------------------------------------------------------------------
+# -- deltas --------------------------------------------------------------------------------
 
 
 def encode_delta(delta: MapDelta) -> bytes:
-    """Return the change's bytes."""
+    """Encode a delta. Raises LocalProtocolError if it is too large."""
     rows = sorted((*delta.added, *delta.changed), key=lambda each: each.key)
     return _pack(
         _DeltaBody(
@@ -192,7 +188,7 @@ def encode_delta(delta: MapDelta) -> bytes:
 
 
 def decode_delta(data: bytes) -> MapDelta:
-    """Return the change.  Raises RemoteProtocolError."""
+    """Decode a delta. Raises RemoteProtocolError."""
     body = _unpack(data, _delta_decoder)
     _check_foreign(body.foreign)
     rows = {} if body.table is None else {row.key: row for row in _rows(body.table)}
@@ -216,7 +212,7 @@ def decode_delta(data: bytes) -> MapDelta:
 
 
 def decode(record: MapRecord) -> Map:
-    """Return the MAP with its changes.  Raises RemoteProtocolError."""
+    """Decode a record's snapshot and apply its deltas. Raises RemoteProtocolError."""
     whole = decode_map(record.full)
     for data in _changes(record):
         whole = applied(whole, decode_delta(data))
@@ -228,10 +224,10 @@ def partial(
     wanted: Callable[[str], bool],
     possible: Callable[[str, list[str]], bool] = lambda separator, levels: True,
 ) -> Map:
-    """Return the MAP with those of its endpoints whose topic is wanted, without making the others.
+    """Decode a record, building only the endpoints whose topics satisfy `wanted`.
 
-    Asks once per topic, and first whether a topic of these levels can be wanted at all: it saves
-    making topics.  Raises RemoteProtocolError, but does not check what it skips.
+    `possible(separator, levels)` is a prefilter: if it is false, a table's topics are not even
+    built. Raises RemoteProtocolError, but does not validate what it skips.
     """
     body = _unpack(record.full, _map_decoder)
     _check_foreign(body.foreign)
@@ -254,7 +250,7 @@ def partial(
 
 
 def lookup(record: MapRecord, wanted: Callable[[str], bool]) -> list[EndpointData]:
-    """Return the endpoints whose topic is wanted: those of `partial`."""
+    """Return the endpoints whose topics satisfy `wanted`."""
     return list(partial(record, wanted).endpoints)
 
 
@@ -265,27 +261,27 @@ def _changes(record: MapRecord) -> Sequence[bytes]:
 
 
 class CompactMaps:
-    """What the discovery core asks of MAPs: `commands.MapForm`."""
+    """The `commands.MapForm` for this encoding."""
 
     def __init__(self, kept_bytes: int = 0) -> None:
-        """Records of up to `kept_bytes` keep their changes, which saves encoding them again."""
+        """Records below `kept_bytes` keep up to `DELTAS_MAX` deltas, which saves re-encoding."""
         self._kept_bytes = kept_bytes
 
     def difference(self, old: bytes, new: bytes) -> bytes:
-        """Return the change between two MAPs of one's own."""
+        """Return the delta between two local MAPs."""
         return encode_delta(difference(decode_map(old), decode_map(new)))
 
     def shortened(self, record: MapRecord) -> MapRecord:
-        """Return the MAP without changes behind it; what is no MAP, or too long, is empty then."""
+        """Apply the deltas. A malformed or oversized record becomes empty, so it cannot grow."""
         if record.size_bytes < self._kept_bytes and len(record.deltas) <= DELTAS_MAX:
             return record
         try:
             return MapRecord(record.ver, encode_map(decode(record)))
-        except (LocalProtocolError, RemoteProtocolError):  # Its readers are told; it must not grow.
+        except (LocalProtocolError, RemoteProtocolError):  # Decoding the empty record reports it.
             return MapRecord(record.ver, b"")
 
 
-# -- the outer form ---------------------------------------------------------------------------
+# -- compression ---------------------------------------------------------------------------
 
 
 def _pack(body: msgspec.Struct) -> bytes:
@@ -306,7 +302,7 @@ def _unpack(data: bytes, decoder: msgspec.msgpack.Decoder[_Body]) -> _Body:
 
 
 def plain_form(data: bytes) -> bytes:
-    """Return the MessagePack of a MAP or a change of one.  Raises RemoteProtocolError."""
+    """Return the MessagePack of an encoded MAP or delta. Raises RemoteProtocolError."""
     form = data[0] if data else None
     if form == _DEFLATED:
         return _inflate(memoryview(data)[1:])
@@ -346,7 +342,7 @@ def _keys(steps: list[int]) -> Iterator[int]:
 
 
 def _separator(rows: Sequence[EndpointData]) -> str:
-    """Return what topics are best cut at: slashes, unless most have none."""
+    """Choose the level separator: a slash, unless most topics have none."""
     if 2 * sum("/" in row.topic for row in rows) >= len(rows):
         return "/"
     text = "".join([row.topic for row in rows])
@@ -389,7 +385,7 @@ def _table_of(rows: Sequence[EndpointData]) -> _Table:
 
 
 def _topics(table: _Table) -> Iterator[str]:
-    """Yield the topics.  Raises RemoteProtocolError."""
+    """Yield the distinct topics. Raises RemoteProtocolError."""
     levels, parts = table.levels, table.parts
     if sum(table.depths) != len(parts) or (parts and max(parts) >= len(levels)):
         raise RemoteProtocolError("MAP topics refer to missing levels")
@@ -403,7 +399,7 @@ def _topics(table: _Table) -> Iterator[str]:
 
 
 def _rows(table: _Table, wanted: Callable[[str], bool] | None = None) -> Iterator[EndpointData]:
-    """Yield the endpoints, of all topics or of those wanted.  Raises RemoteProtocolError."""
+    """Yield the endpoints, optionally filtered by topic. Raises RemoteProtocolError."""
     count = len(table.key_steps)
     if not count == len(table.topic_refs) == len(table.sort_refs):
         raise RemoteProtocolError(

@@ -1,9 +1,9 @@
-"""The Simple Discovery Protocol of DDS: SPDP and SEDP.
+"""A baseline: the DDS Simple Discovery Protocol (SPDP and SEDP), for the simulator.
 
-Source: [S002:sec.2], RTPS 2.x section 8.5.  Symbols: e → endpoints, n − 1 → peers, P → repair_ns.
-Every participant announces itself by multicast (SPDP).  Two that have met tell each other all
-their endpoints, each in a datagram of its own (SEDP): e · (n − 1) of them.  A HEARTBEAT every P
-asks peers that lack some; their ACKNACK names what is sent again.
+Sources: [S002:sec.2] and RTPS 2.x section 8.5. Participants announce themselves by multicast
+(SPDP). Each pair then exchanges its endpoints, one per DATA datagram (SEDP), so a participant with
+e endpoints sends e · (n − 1). Every `repair_ns` (the paper's P), it sends a HEARTBEAT to peers with
+unacknowledged data, and their ACKNACKs list the sequence numbers to retransmit.
 """
 
 from heapq import heappop, heappush
@@ -37,28 +37,28 @@ from orderwire.kernel import (
 
 
 class SendData(msgspec.Struct, frozen=True, gc=False):
-    """Send endpoint data to one peer, in ascending order, each in a datagram of its own."""
+    """Send DATA to one peer, one datagram per sequence number, in ascending order."""
 
     to: ProcessId
     numbers: int
-    """Bit i stands for data i."""
+    """Bitmap of sequence numbers."""
 
 
 class Joined(msgspec.Struct, frozen=True, gc=False):
-    """A participant was met."""
+    """A remote participant was discovered."""
 
     participant: ProcessId
 
 
 class Learned(msgspec.Struct, frozen=True, gc=False):
-    """Data of a participant's endpoints arrived for the first time."""
+    """A remote participant's DATA with this sequence number arrived for the first time."""
 
     participant: ProcessId
     number: int
 
 
 class Gone(msgspec.Struct, frozen=True, gc=False):
-    """A participant left, or its lease ran out."""
+    """A remote participant left, or its lease expired."""
 
     participant: ProcessId
 
@@ -66,19 +66,19 @@ class Gone(msgspec.Struct, frozen=True, gc=False):
 SdpIndication: TypeAlias = Joined | Learned | Gone
 SdpEffect: TypeAlias = Send[SdpPdu] | Broadcast[SdpPdu] | Indicate[SdpIndication] | SendData
 SdpEffects: TypeAlias = list[SdpEffect]
-"""Applied in order; `SendData` stands for many sends, so that millions of them are cheap."""
+"""Applied in order. One `SendData` represents many datagrams, which keeps large runs cheap."""
 
 
 class Start(msgspec.Struct, frozen=True):
-    """Begin to announce."""
+    """Start sending announcements."""
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """Say goodbye and stop."""
+    """Announce the departure and stop."""
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """Have this many endpoints more, and tell the peers."""
+    """Add this many endpoints and send them to the peers."""
 
     endpoints: int
 
@@ -87,7 +87,7 @@ SdpCommand: TypeAlias = Start | Leave | Offer
 
 
 class Peer:
-    """What a participant knows of another one, and what it has sent it."""
+    """The state for one remote participant: RTPS's reader proxy and writer proxy combined."""
 
     __slots__ = (
         "announced",
@@ -104,24 +104,24 @@ class Peer:
 
     def __init__(self) -> None:
         self.known = False
-        """Its participant data has arrived."""
+        """Its SPDP announcement has arrived."""
         self.heard = False
-        """It has answered: a HEARTBEAT or an acknowledgement has arrived."""
+        """A HEARTBEAT or acknowledgement has arrived from it."""
         self.started = False
-        """Endpoint data is on its way to it."""
+        """We have begun to send it DATA."""
         self.seen_at = Instant(0)
         self.sent = 0
-        """Data numbers that exist for it: 0 … sent − 1."""
+        """Sequence numbers 0 … sent − 1 have been sent to it."""
         self.unacknowledged = 0
-        """Those of them that it may lack, as bits."""
+        """Bitmap of those that it may lack."""
         self.asked = 0
-        """What its last ACKNACK named."""
+        """Bitmap of the numbers in its last ACKNACK that requested any."""
         self.announced = False
-        """It has said, by a HEARTBEAT, how much there is."""
+        """It has sent a HEARTBEAT, so `count` is valid."""
         self.got = 0
-        """Data that has arrived from it, as bits."""
+        """Bitmap of the sequence numbers received from it."""
         self.count = 0
-        """How many it has announced."""
+        """The highest count in its HEARTBEATs."""
 
 
 _RESPOND = 0
@@ -129,12 +129,12 @@ _REPAIR = 1
 
 
 class OmgSdp:
-    """One participant: SPDP towards all, SEDP with each peer.  [S002:sec.2]"""
+    """One participant: SPDP by multicast, and SEDP with each peer. [S002:sec.2]"""
 
     def __init__(
         self, me: ProcessId, *, endpoints: int, settings: SdpSettings, chance: Random
     ) -> None:
-        """`chance` draws when in a period the repair falls, and how long answers wait."""
+        """`chance` randomises the repair phase and the announcement jitter."""
         assert endpoints >= 0, f"{endpoints} endpoints"
         self._me = me
         self._endpoints = endpoints
@@ -148,20 +148,20 @@ class OmgSdp:
         self._replies_left = 0
         self._repair_at: Instant | None = None
         self._delayed: list[tuple[int, int, ProcessId]] = []
-        """Answers and repairs that wait: when, which, and for whom."""
+        """Heap of delayed ACKNACKs and retransmissions: (deadline, kind, peer)."""
         self._next: Instant | None = None
 
     @property
     def data(self) -> int:
-        """How many data numbers hold this participant's endpoints."""
+        """The number of DATA datagrams needed for the local endpoints."""
         return -(-self._endpoints // self._settings.endpoints_per_datagram)
 
     def view(self) -> list[ProcessId]:
-        """Return the participants that are known, in ascending order."""
+        """Return the discovered participants, in ascending order."""
         return sorted(peer for peer, state in self._peers.items() if state.known)
 
     def submit(self, command: SdpCommand, now: Instant) -> SdpEffects:
-        """Start, leave or offer more.  Raises LocalProtocolError."""
+        """Start, leave or add endpoints. Raises LocalProtocolError."""
         match command:
             case Start():
                 if self._running:
@@ -187,7 +187,7 @@ class OmgSdp:
                 assert_never(command)
 
     def receive(self, source: ProcessId, pdu: SdpPdu, now: Instant) -> SdpEffects:
-        """Take a PDU; one that comes before the start or after the end is not for this life."""
+        """Handle a PDU. It is ignored before `Start` and after `Leave`."""
         if not self._running:
             return []
         if type(pdu) is Endpoint:
@@ -230,7 +230,7 @@ class OmgSdp:
                 assert_never(pdu)
 
     def wake(self, now: Instant) -> SdpEffects:
-        """Announce, answer and repair what is due."""
+        """Send the announcements, ACKNACKs and retransmissions that are due."""
         effects: SdpEffects = []
         if self._announce_at is not None and self._announce_at <= now:
             effects += self._announce(now)
@@ -253,7 +253,7 @@ class OmgSdp:
         return effects
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` must next be called."""
         return self._next
 
     def _plan(self) -> None:
@@ -265,7 +265,7 @@ class OmgSdp:
         self._next = min(instants, default=None)
 
     def _delay(self, what: int, who: ProcessId, at: int) -> None:
-        """Answer or repair later; what is planned for this peer already serves both."""
+        """Schedule an ACKNACK or retransmission, unless one is already scheduled for this peer."""
         if any(entry[1:] == (what, who) for entry in self._delayed):
             return
         heappush(self._delayed, (at, what, who))
@@ -312,20 +312,20 @@ class OmgSdp:
         return effects + self._begin(source, peer, announcement)
 
     def _begin(self, source: ProcessId, peer: Peer, _announcement: Announcement) -> SdpEffects:
-        """Shake hands with a new peer; data follows when it has answered."""
+        """Start the SEDP handshake. DATA follows once the peer has responded."""
         effects: SdpEffects = [Send(source, Heartbeat(0))]
         return effects + self._start_data(source, peer) if peer.heard else effects
 
     # SEDP, as a writer
 
     def _take_request(self, source: ProcessId, _peer: Peer, _request: Request) -> SdpEffects:
-        """Answer a peer that asks for some keys only: SDPBloom's, not ours."""
+        """Reject a request for selected keys, which only SDPBloom supports."""
         raise RemoteProtocolError(
             f"participant {source} sent a request, which SDP does not support"
         )
 
     def _hear(self, source: ProcessId, peer: Peer) -> SdpEffects:
-        """Start to send data to a known peer that has answered for the first time."""
+        """Record a peer's response, and start sending DATA if it is also discovered."""
         peer.heard = True
         return self._start_data(source, peer) if peer.known and not peer.started else []
 
@@ -334,7 +334,7 @@ class OmgSdp:
         return self._send_new(source, peer, self.data)
 
     def _send_new(self, source: ProcessId, peer: Peer, count: int) -> SdpEffects:
-        """Have `count` data for this peer, and send what is new of it."""
+        """Raise the peer's sequence number count to `count`, and send the new DATA."""
         new = ((1 << count) - 1) & ~((1 << peer.sent) - 1)
         peer.sent = count
         peer.unacknowledged |= new
@@ -365,7 +365,7 @@ class OmgSdp:
         return self._send_again(source, peer)
 
     def _send_again(self, source: ProcessId, peer: Peer) -> SdpEffects:
-        """Repair what the last ACKNACK named and nothing has acknowledged since."""
+        """Retransmit what the last ACKNACK requested and is still unacknowledged."""
         return self._send_data(source, peer, peer.asked & peer.unacknowledged)
 
     def _repair(self, now: Instant) -> SdpEffects:
@@ -377,7 +377,7 @@ class OmgSdp:
         return effects
 
     def _remind(self, who: ProcessId, peer: Peer) -> SdpEffects:
-        """Ask a peer that lacks data, or that has not answered yet."""
+        """Send a HEARTBEAT to a peer that lacks DATA or has not completed the handshake."""
         if peer.unacknowledged or not peer.started:
             return [Send(who, Heartbeat(peer.sent))]
         return []
@@ -412,7 +412,7 @@ class OmgSdp:
         return effects
 
     def _answer(self, peer: Peer) -> AckNack:
-        """Say what is missing, as far as one ACKNACK can."""
+        """Return an ACKNACK for as many missing sequence numbers as one can hold."""
         missing = ((1 << peer.count) - 1) & ~peer.got
         base = (missing & -missing).bit_length() - 1 if missing else peer.count
         limit = self._settings.nack_numbers_max

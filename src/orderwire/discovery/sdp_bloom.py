@@ -1,9 +1,8 @@
-"""SDPBloom: participants announce a Bloom filter of what they offer, and peers ask for the rest.
+"""A baseline: SDPBloom, in which SPDP announcements carry a Bloom filter of the endpoints.
 
-Source: [S002:sec.2], after Sánchez-Monedero et al., as their abstract and the paper sum it up.
-A participant looks its own interests up in the filter of each peer and requests only the keys
-that are in it; the peer sends these endpoints, and repairs them as SDP does.  What the summary
-leaves open is ours.  [S002:dec.7]
+Source: [S002:sec.2] and the abstract of Sánchez-Monedero et al. A participant tests its interests
+against each peer's filter and requests only the keys found. The peer sends and repairs those
+endpoints as in SDP. Details that these sources omit are Orderwire's choices. [S002:dec.7]
 """
 
 from collections.abc import Sequence
@@ -20,19 +19,19 @@ from orderwire.kernel import ProcessId, Send
 
 BITS_PER_KEY = 10
 HASHES = 7
-"""ln 2 · bits per key: about 0.8 % false positives."""
+"""The optimum, ln 2 · bits per key, which gives about 0.8 % false positives."""
 FILTER_BYTES_MIN = 8
 
 
 class BloomFilter(msgspec.Struct, frozen=True):
-    """A set of keys that may also claim to hold a few others."""
+    """A set of keys with false positives but no false negatives."""
 
     bits: int
     size_bytes: int
 
     @classmethod
     def of(cls, keys: Sequence[int]) -> "BloomFilter":
-        """Return the filter of these keys, ten bits for each."""
+        """Build a filter with `BITS_PER_KEY` bits per distinct key."""
         size_bytes = max(FILTER_BYTES_MIN, -(-len(set(keys)) * BITS_PER_KEY // 8))
         bits = 0
         for key in keys:
@@ -47,7 +46,7 @@ class BloomFilter(msgspec.Struct, frozen=True):
 
 @cache
 def _mask(key: int, size_bits: int) -> int:
-    """The bits of one key, by double hashing."""
+    """Return one key's bits, by double hashing."""
     digest = blake2b(key.to_bytes(8, "big"), digest_size=16).digest()
     first, step = int.from_bytes(digest[:8], "big"), int.from_bytes(digest[8:], "big") | 1
     mask = 0
@@ -57,7 +56,7 @@ def _mask(key: int, size_bits: int) -> int:
 
 
 class SdpBloom(OmgSdp):
-    """One participant: SPDP with a filter, SEDP for what was asked for.  [S002:sec.2]"""
+    """One participant: SPDP with a filter, and SEDP for requested endpoints only. [S002:sec.2]"""
 
     def __init__(
         self,
@@ -68,19 +67,19 @@ class SdpBloom(OmgSdp):
         settings: SdpSettings,
         chance: Random,
     ) -> None:
-        """`offers` are the keys of its endpoints, `wants` those that match them."""
+        """`offers` are the keys of the local endpoints; `wants` are the keys that match them."""
         super().__init__(me, endpoints=len(offers), settings=settings, chance=chance)
         self._offers = tuple(offers)
         self._wants = tuple(sorted(set(wants)))
         self._filter = BloomFilter.of(offers)
         self._requests: dict[ProcessId, Request] = {}
-        """What each peer was asked for."""
+        """The request sent to each peer, kept for retries."""
 
     def _announcement(self) -> Announcement:
         return Announcement(self._filter.bits, self._filter.size_bytes)
 
     def _begin(self, source: ProcessId, peer: Peer, announcement: Announcement) -> SdpEffects:
-        """Ask a new peer for what its filter has of our interests."""
+        """Request the wanted keys that a new peer's filter contains."""
         theirs = BloomFilter(announcement.filter_bits, announcement.filter_bytes)
         keys = tuple(key for key in self._wants if theirs.has(key)) if theirs.size_bytes else ()
         if not keys:
@@ -89,7 +88,7 @@ class SdpBloom(OmgSdp):
         return [Send(source, request)]
 
     def _hear(self, source: ProcessId, peer: Peer) -> SdpEffects:
-        """An answer alone starts nothing: data goes to who asked for it."""
+        """Record the response. Unlike in SDP, only a request starts DATA."""
         peer.heard = True
         return []
 
@@ -103,7 +102,7 @@ class SdpBloom(OmgSdp):
         return self._send_new(source, peer, data) or [Send(source, Heartbeat(0))]
 
     def _remind(self, who: ProcessId, peer: Peer) -> SdpEffects:
-        """Ask a peer that lacks data, and repeat a request that nobody has answered."""
+        """Send a HEARTBEAT if DATA is unacknowledged, and retry an unanswered request."""
         effects: SdpEffects = []
         if peer.unacknowledged:
             effects.append(Send(who, Heartbeat(peer.sent)))

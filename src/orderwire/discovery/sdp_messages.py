@@ -1,6 +1,6 @@
-"""What the Simple Discovery Protocol and its Bloom variant send, and how large it is.
+"""The messages of SDP and SDPBloom, and their sizes as UDP payloads.
 
-Sources: [S002:sec.2], RTPS 2.x sections 8.5 and 9.4.  Sizes are UDP payloads.
+Sources: [S002:sec.2], RTPS 2.x sections 8.5 and 9.4.
 """
 
 from functools import cache
@@ -12,21 +12,21 @@ RTPS_BYTES = 36
 """RTPS header and INFO_DST."""
 HEARTBEAT_BYTES = RTPS_BYTES + 32
 ACKNACK_BYTES = RTPS_BYTES + 28
-"""With an empty set; a set of n numbers takes n bits more, in words of 32."""
+"""With an empty bitmap. A range of n sequence numbers adds n bits, in 32-bit words."""
 KEY_BYTES = 4
-"""One key of a request."""
+"""Size of one key in a `Request`."""
 
 ENDPOINTS_MAX = 65_536
-"""Most endpoints of one participant."""
+"""Endpoints per participant."""
 
 
 class Announcement(msgspec.Struct, frozen=True, gc=False):
-    """SPDP: a participant and where it is.  With SDPBloom also what it offers, as a filter."""
+    """SPDP: announces a participant. With SDPBloom it includes the filter of its endpoints."""
 
     filter_bits: int = 0
-    """Bits that are set in the Bloom filter."""
+    """The Bloom filter's bitmap."""
     filter_bytes: int = 0
-    """Size of the filter; 0 is none."""
+    """Size of the filter; 0 for none."""
 
 
 class Goodbye(msgspec.Struct, frozen=True, gc=False):
@@ -34,37 +34,37 @@ class Goodbye(msgspec.Struct, frozen=True, gc=False):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, gc=False):
-    """SEDP: data 0 … count − 1 is there for you; say what you lack."""
+    """SEDP: sequence numbers 0 … count − 1 are available. Requests an ACKNACK."""
 
     count: int
 
 
 class AckNack(msgspec.Struct, frozen=True, gc=False):
-    """SEDP: everything below `base` is there; of the next ones, `missing` is not.
+    """SEDP: acknowledges the sequence numbers below `end`, except those in `missing`.
 
-    `end` is one more than the last number this speaks of.
+    `base` is the first missing number, or `end` if there is none.
     """
 
     base: int
     end: int
     missing: int
-    """Bit i stands for data i."""
+    """Bitmap in which bit i is sequence number i, not an offset from `base`."""
 
 
 class Endpoint(msgspec.Struct, frozen=True, gc=False):
-    """SEDP: data of this number, one endpoint or as many as a datagram holds."""
+    """SEDP DATA: one endpoint, or `endpoints_per_datagram` of them."""
 
     number: int
 
 
 class EndpointAck(msgspec.Struct, frozen=True, gc=False):
-    """SEDP as the paper has it: an acknowledgement of one datum."""
+    """SEDP as the paper describes it: the acknowledgement of one DATA."""
 
     number: int
 
 
 class Request(msgspec.Struct, frozen=True):
-    """SDPBloom: tell me your endpoints with these keys."""
+    """SDPBloom: requests the endpoints with these keys."""
 
     keys: tuple[int, ...]
 
@@ -74,19 +74,19 @@ SdpPdu: TypeAlias = Announcement | Goodbye | Heartbeat | AckNack | Endpoint | En
 
 @cache
 def endpoint_data(number: int) -> Endpoint:
-    """Return the datum of this number; there is one object for each."""
+    """Return the shared DATA instance for a sequence number."""
     assert 0 <= number < ENDPOINTS_MAX, f"endpoint {number}"
     return Endpoint(number)
 
 
 @cache
 def endpoint_ack(number: int) -> EndpointAck:
-    """Return the acknowledgement of this number; there is one object for each."""
+    """Return the shared acknowledgement instance for a sequence number."""
     return EndpointAck(number)
 
 
 def control_bytes(pdu: SdpPdu, participant_bytes: int, heartbeat_bytes: int) -> int:
-    """UDP payload of everything but endpoint data."""
+    """Return the UDP payload size of any PDU except DATA."""
     match pdu:
         case EndpointAck():
             return ACKNACK_BYTES

@@ -1,6 +1,6 @@
-"""Settings of the Simple Discovery Protocol: the paper's, a modern one, those of products.
+"""SDP settings, with presets for the paper, a modern implementation and DDS products.
 
-The products' numbers are from their public documentation; what it does not state is as in MODERN.
+Product values come from public documentation; undocumented ones are those of `MODERN`.
 """
 
 from typing import Literal
@@ -11,57 +11,54 @@ from orderwire.discovery.sdp_messages import HEARTBEAT_BYTES
 from orderwire.kernel import ms
 
 ACKNACK_NUMBERS_MAX = 256
-"""Most numbers that RTPS lets one set hold."""
+"""The RTPS limit on the range of a SequenceNumberSet."""
 
 
 class SdpSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """SPDP and SEDP.  [S002:sec.2]"""
+    """Timing and message sizes of SPDP and SEDP. [S002:sec.2]"""
 
     announcements: int = 6
-    """How often a participant announces itself at its start …"""
+    """Number of initial announcements, `announcement_spacing_ns` apart."""
     announcement_spacing_ns: int = ms(100)
     announcement_period_ns: int = ms(30_000)
-    """… and how far apart afterwards."""
+    """Interval of the later announcements."""
     announcement_jitter_ns: int = ms(1)
-    """The first one waits for a random part of this: hosts are never in step to the microsecond.
-    In lock-step all send to one peer after the other, and its port drops a third of it.
-    [S002:dec.3]"""
+    """Maximum random delay of the first announcement. Real hosts are never in lockstep; if they
+    were, all would send to the same peer at once and its port would drop a third. [S002:dec.3]"""
     lease_ns: int = ms(100_000)
-    """A participant that was not announced for so long is gone."""
+    """A peer expires after this long without an announcement."""
     reply: Literal["none", "at once", "jittered"] = "jittered"
-    """Whether a participant that meets a new one announces itself again, to all: a newcomer does
-    not know those whose first announcements came before it."""
+    """How to re-announce on discovering a peer, which may have missed our initial announcements."""
     reply_jitter_ns: int = ms(100)
-    """A jittered answer waits for a random part of this, and serves all that were met meanwhile."""
+    """Maximum random delay of a jittered reply. One reply serves all peers discovered meanwhile."""
     replies: int = 3
-    """How many jittered answers follow the newest meeting, since any may be lost."""
+    """Number of jittered replies after the latest discovery, since any may be lost."""
     repair_ns: int = ms(1_000)
-    """P: how often a writer sends a HEARTBEAT to peers that lack data; the first time between
-    one and two P after the start.  [S002:dec.4]"""
+    """P: the HEARTBEAT period for peers that lack data. The first is sent between P and 2P after
+    the start. [S002:dec.4]"""
     acknowledge_each: bool = True
-    """Acknowledge every datum, as the paper has it; otherwise HEARTBEATs only."""
+    """Acknowledge every DATA, as in the paper; otherwise only respond to HEARTBEATs."""
     nack_numbers_max: int | None = None
-    """Most numbers of one ACKNACK; None names all that are missing."""
+    """Range of sequence numbers per ACKNACK; None is unlimited."""
     follow_up: bool = False
-    """A HEARTBEAT follows the data at once."""
+    """Send a HEARTBEAT immediately after DATA."""
     heartbeat_response_ns: int = 0
-    """How long a reader waits before it answers a HEARTBEAT."""
+    """RTPS heartbeatResponseDelay: a reader's delay before its ACKNACK."""
     nack_response_ns: int = 0
-    """How long a writer waits before it repairs."""
+    """RTPS nackResponseDelay: a writer's delay before it retransmits."""
     blocking: bool = False
-    """The sender waits for room in its own queue instead of losing what does not fit."""
+    """Block when the local send queue is full, instead of dropping datagrams."""
     endpoints_per_datagram: int = 1
     participant_bytes: int = 200
     endpoint_bytes: int = 130
-    """Payload of one endpoint in a datagram of its own: 196 bytes on the wire."""
+    """Payload of a DATA with one endpoint; the default is 196 bytes on the wire."""
     heartbeat_bytes: int = 130
-    """Payload of a HEARTBEAT, in the paper's network as large as data.  It matters when one
-    follows the data: what is smaller still finds room in a full queue.  [S002:dec.5]"""
+    """Payload of a HEARTBEAT; in the paper's network it equals that of DATA. The size matters with
+    `follow_up`, because a smaller datagram can still fit in a full queue. [S002:dec.5]"""
 
 
 PAPER = SdpSettings()
-"""What reproduces the published times: all at once into a queue that overflows, repair each
-second.  [S002:dec.2]"""
+"""Reproduces the published times: bursts overflow a queue; repair runs each second. [S002:dec.2]"""
 
 MODERN = SdpSettings(
     acknowledge_each=False,
@@ -71,7 +68,7 @@ MODERN = SdpSettings(
     endpoint_bytes=250,
     heartbeat_bytes=HEARTBEAT_BYTES,
 )
-"""What a present implementation does.  [S002:dec.6]"""
+"""The behaviour of a current implementation. [S002:dec.6]"""
 
 VENDORS = {
     "rtps": msgspec.structs.replace(
@@ -98,4 +95,4 @@ VENDORS = {
         repair_ns=ms(100),
     ),
 }
-"""Named defaults: the RTPS specification's, and those of products."""
+"""The defaults of the RTPS specification and of DDS products."""

@@ -1,9 +1,9 @@
-"""Summaries of MAPs: version, count, and 32-bit hashes of the topics and kinds of all endpoints.
+"""MAP summaries: a version, an endpoint count and a 32-bit hash per topic and endpoint kind.
 
-In large systems, and between domains, a summary is carried in place of the MAP; who may match
-something asks for the details.  Hashes have no false-positive rate to tune as Bloom filters do; at
-4 bytes for each topic they are what matters in a summary.  [FDP/1 5]
-Readers' patterns have no hash that a writer could know: they are carried as they are.
+Large domains and gateway backbones broadcast summaries in place of MAPs, and a receiver requests
+details of possible matches. The hashes dominate a summary's size. Unlike a Bloom filter they need
+no tuning, and a collision only costs bytes. Reader patterns are sent verbatim, because a writer
+cannot match against their hashes. [FDP/1 5]
 """
 
 import struct
@@ -19,37 +19,37 @@ from orderwire.discovery.messages import PATTERNS_MAX, Count, MapRecord, Text
 from orderwire.kernel import LocalProtocolError, RemoteProtocolError, parsed
 
 HASHES_MAX = 1 << 20
-"""Most topics in one summary."""
+"""Hashes per summary."""
 HASH_BYTES = 4
 PATTERN_MARK = "*"
-"""A reader's topic that holds it is a pattern, which may mean many topics."""
+"""A reader's topic that contains this character is a pattern."""
 
 Matches: TypeAlias = Callable[[str, str], bool]
-"""Whether a reader's topic or pattern (first) means a writer's topic (second)."""
+"""Whether a reader's topic or pattern (first argument) matches a writer's topic (second)."""
 Patterns: TypeAlias = Annotated[tuple[Text, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
 
 
 def same_topic(reader: str, writer: str) -> bool:
-    """Match without patterns."""
+    """Match by equality, without patterns."""
     return reader == writer
 
 
 def topic_hash(kind: EndpointKind, topic: str) -> int:
-    """Return what stands for endpoints of this kind and topic: a CRC-32 over both.
+    """Return the CRC-32 of an endpoint kind and a topic.
 
-    The kind is a byte in front; as the start value it would cancel out against the first letter.
+    The kind is a prefix byte. As the CRC's initial value it could cancel against the first letter.
     """
     return zlib.crc32(bytes((kind,)) + topic.encode())
 
 
 def pack_hashes(hashes: Iterable[int]) -> bytes:
-    """Return the hashes ascending, four bytes each."""
+    """Encode hashes in ascending order, four bytes each."""
     ordered = sorted(hashes)
     return struct.pack(f">{len(ordered)}I", *ordered)
 
 
 def unpack_hashes(data: bytes) -> tuple[int, ...]:
-    """Return the hashes.  Raises RemoteProtocolError unless they ascend."""
+    """Decode hashes. Raises RemoteProtocolError for a bad length or order."""
     count, rest = divmod(len(data), HASH_BYTES)
     if rest or count > HASHES_MAX:
         raise RemoteProtocolError(
@@ -62,22 +62,22 @@ def unpack_hashes(data: bytes) -> tuple[int, ...]:
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
-    """What a participant, or with `domain` a whole domain, tells everybody."""
+    """The summary of a participant's endpoints or, if `domain` is set, of a whole domain's."""
 
     ver: Count
-    """Grows with every change of what is summarised."""
+    """Increases with every change of the summarised data, even if the hashes stay the same."""
     endpoints: Count
     hashes: bytes
-    """Packed."""
+    """As encoded by `pack_hashes`."""
     patterns: Patterns = ()
-    """Those of the readers, ascending; each has a hash, too."""
+    """Reader patterns, sorted. Each also has an entry in `hashes`."""
     domain: Text = ""
     participant: ParticipantData | None = None
-    """Whose it is, unless it is a domain's."""
+    """The owner; None in a domain's summary."""
 
 
 class SummaryDelta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=2):
-    """What makes a newer summary of an older one."""
+    """The difference between two summaries. None means that a field is unchanged."""
 
     ver: Count
     endpoints: Count
@@ -99,7 +99,7 @@ def summary_of(
     participant: ParticipantData | None = None,
     domain: str = "",
 ) -> Summary:
-    """Summarise these endpoints.  Raises LocalProtocolError when there are too many topics."""
+    """Summarise endpoints. Raises LocalProtocolError for too many topics or patterns."""
     every = list(endpoints)
     topics = {(each.kind, each.topic) for each in every}
     hashes = {topic_hash(kind, topic) for kind, topic in topics}
@@ -113,17 +113,17 @@ def summary_of(
 
 
 def is_pattern(kind: EndpointKind, topic: str) -> bool:
-    """Whether endpoints of this kind and topic match more than one topic."""
+    """Whether an endpoint is a reader of a topic pattern."""
     return kind is EndpointKind.READER and PATTERN_MARK in topic
 
 
 def encode_summary(summary: Summary) -> bytes:
-    """Return the summary's bytes."""
+    """Encode a summary as a snapshot."""
     return _encode(summary)
 
 
 def decode_summary(record: MapRecord) -> Summary:
-    """Return the summary with its changes.  Raises RemoteProtocolError."""
+    """Decode a summary and apply its deltas. Raises RemoteProtocolError."""
     if len(record.deltas) > CHANGES_MAX:
         raise RemoteProtocolError(f"summary has {len(record.deltas)} deltas; at most {CHANGES_MAX}")
     summary = parsed(_summary_decoder.decode, record.full, "invalid summary")
@@ -147,10 +147,10 @@ def decode_summary(record: MapRecord) -> Summary:
 
 
 class CompactSummaries:
-    """What the discovery core asks of MAPs that are summaries: `commands.MapForm`."""
+    """The `commands.MapForm` for summaries."""
 
     def difference(self, old: bytes, new: bytes) -> bytes:
-        """Return the change between two summaries of one's own."""
+        """Return the delta between two local summaries."""
         before, after = _summary_decoder.decode(old), _summary_decoder.decode(new)
         was, now = set(unpack_hashes(before.hashes)), set(unpack_hashes(after.hashes))
         return _encode(
@@ -165,15 +165,15 @@ class CompactSummaries:
         )
 
     def shortened(self, record: MapRecord) -> MapRecord:
-        """Return the summary without changes behind it; what is none is empty then."""
+        """Apply the deltas to the snapshot. A malformed record becomes empty, so it cannot grow."""
         try:
             return MapRecord(record.ver, encode_summary(decode_summary(record)))
-        except RemoteProtocolError:  # Its readers are told; here it must not grow.
+        except RemoteProtocolError:  # Decoding the empty record reports the error.
             return MapRecord(record.ver, b"")
 
 
 class Interests:
-    """What a set of endpoints can be matched by: topics of each kind, and patterns of readers."""
+    """An index of local endpoints that determines which remote endpoints match."""
 
     def __init__(self, endpoints: Iterable[EndpointData], matches: Matches = same_topic) -> None:
         self._matches = matches
@@ -194,7 +194,7 @@ class Interests:
         )
 
     def is_match(self, kind: EndpointKind, topic: str) -> bool:
-        """Whether one of these endpoints matches another of this kind and topic."""
+        """Whether a remote endpoint of this kind and topic matches a local one."""
         if kind is EndpointKind.WRITER:
             return topic in self._topics[EndpointKind.READER] or any(
                 self._matches(pattern, topic) for pattern in self.patterns
@@ -205,7 +205,7 @@ class Interests:
         )
 
     def wanted(self, summary: Summary) -> "Wanted":
-        """Return what must be asked for, seeing this summary.  Raises RemoteProtocolError."""
+        """Return what to request from a summary's owner. Raises RemoteProtocolError."""
         hashes = self._hashes.intersection(unpack_hashes(summary.hashes))
         for pattern in summary.patterns:
             if self.is_match(EndpointKind.READER, pattern):
@@ -214,7 +214,7 @@ class Interests:
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What one participant or domain wants to know of another."""
+    """The selection of an ASK: endpoints by hash, and writers by pattern."""
 
     hashes: frozenset[int] = frozenset()
     patterns: tuple[str, ...] = ()
@@ -223,12 +223,12 @@ class Wanted(msgspec.Struct, frozen=True):
         return bool(self.hashes or self.patterns)
 
     def covers(self, other: "Wanted") -> bool:
-        """Whether all of the other is wanted here, too."""
+        """Whether this selection includes all of the other."""
         return self.hashes >= other.hashes and set(self.patterns) >= set(other.patterns)
 
 
 class Offer:
-    """A set of endpoints, found by what is asked for."""
+    """An index of local endpoints by hash, for serving ASKs."""
 
     def __init__(self, endpoints: Iterable[EndpointData], matches: Matches = same_topic) -> None:
         self._matches = matches
@@ -237,7 +237,7 @@ class Offer:
             self._by_hash.setdefault(topic_hash(each.kind, each.topic), []).append(each)
 
     def matching(self, wanted: Wanted) -> list[EndpointData]:
-        """Return the endpoints with these hashes, and the writers that a pattern means."""
+        """Return the endpoints with the requested hashes and the writers that match a pattern."""
         asked = {key for key in wanted.hashes if key in self._by_hash}
         if wanted.patterns:
             for key, endpoints in self._by_hash.items():

@@ -1,8 +1,8 @@
-"""The rival of FDP's tree: a full mesh, on which everybody sends its merged MAP to everybody.
+"""A baseline for FDP's broadcast tree: each participant sends its MAP directly to every peer.
 
-Merging the endpoints of a participant into one message is most of what FDP gains over SDP; this
-does that and nothing else of FDP.  The server's full list says whom to tell; every change,
-heartbeat and goodbye is n − 1 copies of its sender's, and connects every pair.  [FDP/1 6]
+Most of FDP's gain over SDP comes from merging a participant's endpoints into one message. This
+baseline does only that. Peers come from the server's member list; each update, heartbeat and LEAVE
+takes n − 1 messages from its originator, so every pair is connected. [FDP/1 6]
 """
 
 from collections.abc import Callable
@@ -34,7 +34,7 @@ from orderwire.kernel import Indicate, Instant, RemoteProtocolError
 
 
 class MeshNode(Node):
-    """One participant of the mesh.  Of the settings it knows times only."""
+    """A participant in the full mesh. It ignores the broadcast and anti-entropy settings."""
 
     def __init__(
         self,
@@ -46,14 +46,13 @@ class MeshNode(Node):
     ) -> None:
         super().__init__(address, entrance, settings, chance, form)
         self._told: dict[int, int] = {}
-        """Incarnation of each participant that has been sent one's MAP."""
+        """By id, the latest incarnation to which our MAP was sent."""
         self._unacknowledged: set[int] = set()
-        """Who has not answered one's LEAVE."""
+        """Peers that have yet to acknowledge our LEAVE."""
 
     # -- joining ----------------------------------------------------------------------------
 
     def _joined(self, now: Instant) -> DiscoveryEffects:
-        """Send one's MAP to all that the server lists."""
         self.own.beat()
         roster = self.roster
         effects: DiscoveryEffects = []
@@ -69,7 +68,7 @@ class MeshNode(Node):
         return self._tell(contact.id, contact.inc)
 
     def _tell(self, identity: int, inc: int) -> DiscoveryEffects:
-        """Send one's MAP to this participant, unless it has been sent."""
+        """Send our MAP to a peer, once per incarnation."""
         roster = self.roster
         addr = roster.address_of(identity)
         if roster.me is None or addr is None or self._told.get(identity, -1) >= inc:
@@ -81,13 +80,12 @@ class MeshNode(Node):
         assert self.roster.me is not None
         return Maps(to, self.roster.me, (self.own.carried(),))
 
-    # -- telling all ------------------------------------------------------------------------
+    # -- sending to all peers --------------------------------------------------------------
 
     def _update(self, now: Instant) -> DiscoveryEffects:
         return self._beat(now)
 
     def _beat(self, now: Instant) -> DiscoveryEffects:
-        """Tell all what has changed, or that one is alive."""
         own, roster = self.own, self.roster
         me = roster.me
         assert me is not None
@@ -103,7 +101,6 @@ class MeshNode(Node):
         )
 
     def _say_goodbye(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
-        """Say it to all."""
         me = self.roster.me
         assert me is not None
         self._unacknowledged = set(self.roster.ring)
@@ -177,10 +174,10 @@ class MeshNode(Node):
         entry = self.roster.entries[row.id]
         return [Indicate(Learnt(row.id, entry.inc, record.ver, entry.addr, record, 1))]
 
-    # -- trouble ----------------------------------------------------------------------------
+    # -- failures --------------------------------------------------------------------------
 
     def _not_there(self, identity: int, now: Instant) -> DiscoveryEffects:
-        """Nobody says so in the mesh."""
+        """Mesh nodes never send NOT_ME."""
         return []
 
     def _unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
