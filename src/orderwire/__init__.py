@@ -1,4 +1,4 @@
-"""Publish/subscribe in which order is a quality of service."""
+"""Publish/subscribe messaging with causal or total order as a per-topic quality of service."""
 
 import importlib
 import sys

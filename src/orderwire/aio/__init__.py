@@ -1,1 +1,1 @@
-"""The asyncio runtime."""
+"""The asyncio runtime: sockets, timers, files and processes that drive the protocol cores."""

@@ -1,1 +1,1 @@
-"""A message broker that speaks the Kafka wire protocol: codec, log, groups, request logic."""
+"""A Kafka-compatible broker: wire codec, logs, replication, coordinators and request handlers."""

@@ -1,1 +1,1 @@
-"""Real brokers under drawn faults, and the history of what they did, for the audit."""
+"""Fault injection: runs real brokers, participants and bridges under seeded faults."""

@@ -1,4 +1,4 @@
-"""The vocabulary: ids, time, effects, the core contract.  Imports nothing of ours."""
+"""Base types and utilities: ids, time, effects and errors. Imports no other Orderwire package."""
 
 from orderwire.kernel.chance import stream
 from orderwire.kernel.core import Core

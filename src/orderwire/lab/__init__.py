@@ -1,1 +1,1 @@
-"""The papers' figures, run again on Spark, with every claim beside what came out."""
+"""Reproduces the papers' experiments on Spark, and compares each claim with the result."""

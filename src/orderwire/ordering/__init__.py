@@ -1,1 +1,1 @@
-"""One file per published ordering algorithm."""
+"""Message ordering protocols as state machines without I/O, one module per algorithm."""

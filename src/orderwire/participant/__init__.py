@@ -1,4 +1,4 @@
-"""The public API, in DDS's words: participants write to topics and read them."""
+"""The DDS-style publish/subscribe API: participants, topics, writers and readers."""
 
 from orderwire.aio.net.impairment import Impairment
 from orderwire.aio.net.tls import Credentials

@@ -1,4 +1,4 @@
-"""Descriptions of payloads, and their decoding to plain Python values."""
+"""Payload schemas (ROS 2, Protobuf, JSON Schema), and decoding to plain Python values."""
 
 from orderwire.schemas.fields import FieldType, SchemaError
 from orderwire.schemas.schema import Schema

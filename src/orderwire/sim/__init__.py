@@ -1,7 +1,7 @@
-"""The deterministic simulator: the cores of the real runtime, in simulated time, with drawn faults.
+"""A deterministic simulator that runs the protocol cores in virtual time under seeded faults.
 
-`simulate(scenario, seed)` is a function: the same arguments give the same run, to the last event.
-`world`, `network`, `clocks` and `host` know no protocol; `group` and `run` are the ordering family.
+`simulate(scenario, seed)` simulates causal ordering; equal arguments give identical runs.
+`engine` is independent of any protocol, and each protocol family has its own subpackage.
 """
 
 from orderwire.sim.causal.diagram import space_time

@@ -1,1 +1,1 @@
-"""The checks: plain definitions as oracles, and linear numpy kernels proven equal to them."""
+"""Checkers for the guarantees: reference oracles, and fast NumPy kernels tested against them."""

@@ -1,1 +1,1 @@
-"""Inter-broker connections and cluster metadata in ZooKeeper."""
+"""Connects a broker to its cluster: inter-broker links and metadata in ZooKeeper."""

@@ -1,1 +1,1 @@
-"""The TCP transport and the hosts of the discovery protocols."""
+"""Runs the discovery protocols over TCP, mDNS, lock files and ZooKeeper."""

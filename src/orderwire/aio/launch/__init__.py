@@ -1,1 +1,1 @@
-"""Brokers and clusters as child processes."""
+"""Starts and supervises brokers, ZooKeeper and other services as child processes."""

@@ -1,1 +1,1 @@
-"""What brokers keep in ZooKeeper, and how: commands, names, contents, transactions.  [S004:4.6]"""
+"""Cluster metadata in ZooKeeper: znode layout, transactions and recovery plans.  [S004:4.6]"""

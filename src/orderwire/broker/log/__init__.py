@@ -1,4 +1,4 @@
-"""A partition's log on disk: segments of record batches exactly as on the wire."""
+"""Partition logs: segments of record batches in their wire format, indexes and producer state."""
 
 from orderwire.broker.log.admission import Admitted, Batch, Sequenced
 from orderwire.broker.log.file import DiskStorage

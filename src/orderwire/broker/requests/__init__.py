@@ -1,4 +1,4 @@
-"""One function per API: from a decoded request to a reply."""
+"""Kafka request handlers, one per API: each turns a decoded request into a response."""
 
 from collections.abc import Callable, Mapping
 

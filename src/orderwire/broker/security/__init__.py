@@ -1,1 +1,1 @@
-"""Who a client is, and what it may do: SASL and access control lists.  [S004:6.6]"""
+"""Client authentication (SASL) and authorisation (ACLs).  [S004:6.6]"""

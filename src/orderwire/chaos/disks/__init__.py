@@ -1,1 +1,1 @@
-"""Disk faults of a broker cluster, each checked on a topic of its own."""
+"""Injects disk faults into a broker cluster, and checks each on its own topic."""

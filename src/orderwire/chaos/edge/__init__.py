@@ -1,1 +1,1 @@
-"""The fault test from DDS and MQTT devices, through bridges and the log, to tables."""
+"""Injects faults on the path from DDS and MQTT devices, through bridges and the log, to tables."""

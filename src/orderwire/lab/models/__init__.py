@@ -1,1 +1,1 @@
-"""Closed forms of the papers, as printed and as they follow."""
+"""The papers' analytical models, both as published and as derived from their assumptions."""

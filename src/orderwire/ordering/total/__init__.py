@@ -1,1 +1,1 @@
-"""Total order for messages to any subset of a group: ST and its rivals."""
+"""Total-order multicast to subsets of a group: the ST protocol and its baselines."""

@@ -1,1 +1,1 @@
-"""How a participant finds its peers."""
+"""Peer discovery for a participant: finds other participants and tracks their topics."""

@@ -1,1 +1,1 @@
-"""Threads, blocking callers and the end of the process."""
+"""Process integration: blocking callers, callback threads, signals, fork and exit."""

@@ -1,1 +1,1 @@
-"""MCAP files and ROS bags into typed tables."""
+"""Ingests MCAP files and ROS bags into typed tables."""

@@ -1,1 +1,1 @@
-"""One ingest for many robots, into a typed table per topic or type."""
+"""Ingests the topics of many robots in one job, into a typed table per topic or type."""

@@ -1,1 +1,1 @@
-"""Order as data: the replay order and the causal past and future of rows."""
+"""Causal queries on stored rows: replay order, causal past and causal future."""

@@ -1,1 +1,1 @@
-"""Topics of JSON records into typed Delta tables."""
+"""Decodes the records of Kafka topics into typed Delta tables."""

@@ -1,1 +1,1 @@
-"""Linear checks on numpy columns, free of any engine: the oracles' definitions, made fast."""
+"""Vectorised NumPy implementations of the oracles' checks, independent of Spark."""

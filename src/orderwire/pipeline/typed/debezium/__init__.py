@@ -1,1 +1,1 @@
-"""Debezium's change events as a mirror of their source table."""
+"""Applies Debezium change events to a mirror of their source table."""

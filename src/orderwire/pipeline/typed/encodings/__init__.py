@@ -1,1 +1,1 @@
-"""Records that have a writer's schema: Avro, Protobuf, CDR and JSON."""
+"""Decodes records that have a writer's schema: Avro, Protobuf, CDR and JSON."""

@@ -1,1 +1,1 @@
-"""Which record is a key's latest: the last one that a replaying reader delivers."""
+"""Selects each key's latest record: the last one that a replaying reader delivers."""
