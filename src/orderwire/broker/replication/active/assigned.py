@@ -1,4 +1,4 @@
-"""What an original has assigned and nobody has committed, and who waits for it.  [R1, R6, G16]"""
+"""The leader's record of requests that have offsets but are not committed. [S004:R1, R6, G16]"""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BatchHeader
 
 SessionKey = tuple[str, int]
-"""A producer id, or a connection."""
+"""("producer", producer id) for an idempotent producer, otherwise ("connection", number)."""
 
 
 class Assigned:
@@ -34,47 +34,47 @@ class Assigned:
     ) -> None:
         self.base = base
         self.end = end
-        """One behind the last offset."""
+        """The offset after the last record."""
         self.owner = owner
-        """Who was told to store it.  [R1]"""
+        """The replica chosen to store it. [S004:R1]"""
         self.session = session
         self.size = size
         self.at = at
-        """When it was handed over."""
+        """When it was assigned."""
         self.producer: tuple[int, int, ProducerBatch] | None = None
-        """Id, epoch and sequences of an idempotent producer's batch."""
+        """Id, epoch and sequence numbers, if the producer is idempotent."""
         self.stored = False
-        """Whether some member has it, as far as we know."""
+        """Whether a member is known to have it."""
         self.here = False
-        """Whether we have a copy: then no round can miss it."""
+        """Whether the leader has a copy, in which case no round can seal it."""
         self.answered = False
-        """Whether somebody was told that it is stored."""
+        """Whether a client has received a successful response for it."""
         self.doubt = False
-        """Whether only a round can tell what became of it."""
+        """Whether its owner failed or refused it, so that only a round can decide its outcome."""
         self.waiting: list[tuple[int, int]] = []
-        """Token and acks of each request for it: the first, and what was sent again."""
+        """(token, acks) of each unanswered request for it: the first one and any retries."""
 
 
 class AssignedProducers:
-    """Idempotent producers, with what is assigned to them and in no log yet."""
+    """The log's idempotent-producer state, overlaid with batches that are not in the log yet."""
 
     def __init__(self, log: PartitionLog) -> None:
         self._log = log
         self._ahead = ProducerTable()
 
     def knows(self, producer_id: int) -> bool:
-        """Whether it has sent anything before."""
+        """Return whether any batch of this producer is known."""
         return producer_id in self._ahead or producer_id in self._log.producers
 
     def check(
         self, producer_id: int, epoch: int, first: int, last: int
     ) -> Appended | Refused | None:
-        """Judge a batch as `ProducerTable.check` does."""
+        """Check a batch's sequence numbers, as `ProducerTable.check` does."""
         table = self._ahead if producer_id in self._ahead else self._log.producers
         return table.check(producer_id, epoch, first, last)
 
     def note(self, producer_id: int, epoch: int, batch: ProducerBatch, now_ms: int) -> None:
-        """Remember a batch that was assigned."""
+        """Add a batch to the overlay."""
         if producer_id not in self._ahead:
             self._ahead.adopt(producer_id, self._log.producers)
         self._ahead.note(producer_id, epoch, batch, now_ms)
@@ -82,18 +82,18 @@ class AssignedProducers:
     def go_back(
         self, producer_id: int, stay: list[tuple[int, int, ProducerBatch]], now_ms: int
     ) -> None:
-        """Forget what did not come about; these batches are still assigned."""
+        """Rewind a producer after a seal, keeping only the batches in `stay`."""
         self._ahead.forget(producer_id)
         for _, epoch, batch in stay:
             self.note(producer_id, epoch, batch, now_ms)
 
     def settle(self, producer_id: int) -> None:
-        """Everything assigned to this producer is in the log."""
+        """Drop a producer's overlay, now that all its batches are in the log."""
         self._ahead.forget(producer_id)
 
 
 class AssignedList:
-    """All of it, in order of offsets."""
+    """The uncommitted requests, in offset order. Each is *open* until confirmed or in doubt."""
 
     def __init__(self) -> None:
         self._by_base: dict[int, Assigned] = {}
@@ -110,21 +110,21 @@ class AssignedList:
 
     @property
     def waiting(self) -> int:
-        """How many requests wait."""
+        """The number of unanswered requests."""
         return len(self._by_token)
 
     @property
     def first(self) -> Assigned | None:
-        """The one with the lowest offset."""
+        """The entry with the lowest offset."""
         return next(iter(self._by_base.values()), None)
 
     @property
     def oldest_open(self) -> Assigned | None:
-        """The first of which nobody has said that it is stored, or that it is not."""
+        """The open entry with the lowest offset, which is also the oldest."""
         return next(iter(self._open.values()), None)
 
     def open_since(self, late: int) -> list[Assigned]:
-        """Those that were handed over by then, and are open still."""
+        """Return the open entries that were assigned at or before `late`."""
         found: list[Assigned] = []
         for entry in self._open.values():
             if entry.at > late:
@@ -133,7 +133,7 @@ class AssignedList:
         return found
 
     def below(self, end: int) -> list[Assigned]:
-        """Those that begin before this offset."""
+        """Return the entries that start below `end`."""
         found: list[Assigned] = []
         for entry in self._by_base.values():
             if entry.base >= end:
@@ -142,15 +142,15 @@ class AssignedList:
         return found
 
     def closed(self, entry: Assigned) -> None:
-        """Somebody has said what became of it, or nobody can."""
+        """Mark an entry as no longer open."""
         self._open.pop(entry.base, None)
 
     def busy(self, producer_id: int) -> bool:
-        """Whether anything is assigned to this idempotent producer."""
+        """Return whether this idempotent producer has an uncommitted entry."""
         return producer_id in self._producers
 
     def add(self, entry: Assigned) -> None:
-        """Offsets only grow."""
+        """Append an entry. Its offsets must be above all others."""
         self._by_base[entry.base] = entry
         if not entry.stored:
             self._open[entry.base] = entry
@@ -160,11 +160,11 @@ class AssignedList:
         self.pending_bytes += entry.size
 
     def at(self, base: int) -> Assigned | None:
-        """The one that begins at this offset."""
+        """Return the entry that starts at this offset."""
         return self._by_base.get(base)
 
     def remove(self, entry: Assigned) -> None:
-        """It is decided; nobody waits for it any more."""
+        """Remove a committed or sealed entry. All its requests must have been answered."""
         assert not entry.waiting
         del self._by_base[entry.base]
         self._open.pop(entry.base, None)
@@ -176,18 +176,18 @@ class AssignedList:
         self.pending_bytes -= entry.size
 
     def wait(self, entry: Assigned, token: int, acks: int) -> None:
-        """A request waits for it."""
+        """Attach an unanswered request to an entry."""
         entry.waiting.append((token, acks))
         self._by_token[token] = entry
 
     def forget(self, token: int) -> None:
-        """A request does not wait any more."""
+        """Detach a request whose client no longer waits."""
         entry = self._by_token.pop(token, None)
         if entry is not None:
             entry.waiting = [each for each in entry.waiting if each[0] != token]
 
     def due(self, entry: Assigned, acks: tuple[int, ...]) -> list[int]:
-        """Take the tokens of the requests that wait for it with these acks."""
+        """Detach the entry's requests with one of these `acks`, and return their tokens."""
         due = [token for token, each in entry.waiting if each in acks]
         if due:
             entry.waiting = [each for each in entry.waiting if each[1] not in acks]
@@ -196,7 +196,7 @@ class AssignedList:
         return due
 
     def of_producer(self, producer_id: int) -> list[tuple[int, int, ProducerBatch]]:
-        """What is assigned to an idempotent producer, in order."""
+        """Return an idempotent producer's uncommitted batches, in order."""
         return [
             each.producer
             for each in self._by_base.values()
@@ -205,7 +205,7 @@ class AssignedList:
 
 
 def sequenced(header: BatchHeader, base: int) -> tuple[int, int, ProducerBatch] | None:
-    """What to remember of an idempotent producer's batch that gets this offset."""
+    """Return the producer state for a batch placed at `base`; None if it is not idempotent."""
     if header.producer_id < 0 or header.base_sequence < 0:
         return None
     noted = ProducerBatch(

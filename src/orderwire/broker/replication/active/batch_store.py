@@ -1,9 +1,9 @@
-"""Batches kept on disk in the order they came, each until it is dropped.  [S004:9.5]
+"""An append-only store that keeps batches, in arrival order, until each is dropped. [9.5]
 
-Files `<name>-<number>` of framed batches.  A frame's checksum covers what the batch's own does
-not: offset, length, epoch.  A dropped batch is marked in the file it stands in; a file without any
-that is kept is removed, the newest cut to nothing.  A torn tail is cut off at the start; a batch
-whose content is damaged is told of and left out.
+The files `<name>-<number>` hold framed batches. A frame's checksum covers the fields that the
+batch's own does not: offset, length and epoch. Dropping appends a tombstone to the batch's file,
+and a file without live batches is reclaimed. Opening truncates a torn tail, and reports and skips
+corrupt batches.
 """
 
 from collections.abc import Iterator
@@ -26,33 +26,33 @@ from orderwire.broker.wire.batch import (
 from orderwire.broker.wire.parts import Buffer
 
 _FRAME = Struct(">IB")
-"""CRC-32C of kind and head, kind; the head follows: a batch's first 21 bytes, or a position."""
+"""CRC-32C and kind. The CRC covers the kind and a batch's first 21 bytes, or a position."""
 _BATCH = 1
 _DROPPED = 2
 _POSITION = Struct(">q")
 FILE_BYTES = 8 << 20
-"""A longer file is not appended to while it holds something that is kept."""
+"""A file of this size that has live batches is no longer appended to."""
 
 
 class Place(msgspec.Struct, frozen=True, gc=False, order=True):
-    """Where a batch stands; later ones are larger."""
+    """A batch's location. Locations of live batches sort in arrival order."""
 
     file: int
     position: int
-    """Of the batch itself, in bytes."""
+    """The byte position of the batch itself, after its frame."""
 
 
 class StoreRecovery(msgspec.Struct, frozen=True):
-    """What opening a store found."""
+    """The problems found when a store was opened."""
 
     cut_bytes: int
-    """A torn tail; it is gone."""
+    """The size of the torn tails that were truncated."""
     damaged: tuple[BatchHeader, ...]
-    """Batches whose content does not match their checksum."""
+    """Batches that failed their checksum."""
 
 
 class StoreSync:
-    """Files that hold unsynced data.  `run` blocks, changes no object, and may run in a thread."""
+    """An fsync of a store's files. `run` blocks, mutates nothing, and may run in another thread."""
 
     def __init__(
         self, storage: Storage, files: list[LogFile], *, new_names: bool, names: int, changes: int
@@ -61,11 +61,11 @@ class StoreSync:
         self._files = files
         self._new_names = new_names
         self.names = names
-        """How many new names, and changes, the job makes durable."""
+        """With `changes`, the store's counters when the job began. It makes those durable."""
         self.changes = changes
 
     def run(self) -> None:
-        """Wait for the disk.  Raises StorageError."""
+        """Sync the files, and the directory if it has changed. Raises StorageError."""
         for file in self._files:
             file.sync()
         if self._new_names:
@@ -73,21 +73,21 @@ class StoreSync:
 
 
 class _File:
-    """One file and what is kept in it."""
+    """One file and its live batches, by position."""
 
     def __init__(self, number: int, file: LogFile) -> None:
         self.number = number
         self.file = file
         self.kept: dict[int, BatchHeader] = {}
         self.changed = 0
-        """The store's count of changes at this file's last one."""
+        """The store's change counter at the last write to this file."""
 
 
 class BatchStore:
-    """The batches.  Calls come from one thread; only `StoreSync.run` may run in another."""
+    """The store. All calls come from one thread; only `StoreSync.run` may run in another."""
 
     def __init__(self, storage: Storage, name: str, file_bytes: int = FILE_BYTES) -> None:
-        """Open what is there.  Raises StorageError."""
+        """Open and scan the existing files. Raises StorageError."""
         self._storage = storage
         self._name = name
         self._file_bytes = file_bytes
@@ -96,7 +96,7 @@ class BatchStore:
         self._changes = 0
         self._synced = 0
         self._names = 0
-        """How often a file was made or removed; and how many of those are durable."""
+        """Counts files created and removed. The directory is dirty while `_names_synced` lags."""
         self._names_synced = 0
         self._broken: StorageError | None = None
         prefix = f"{name}-"
@@ -114,20 +114,20 @@ class BatchStore:
 
     @property
     def kept_bytes(self) -> int:
-        """Of the batches that are kept."""
+        """The size of the live batches."""
         return self._kept_bytes
 
     def __len__(self) -> int:
         return sum(len(file.kept) for file in self._files.values()) if self._kept_bytes else 0
 
     def __iter__(self) -> Iterator[tuple[Place, BatchHeader]]:
-        """Every batch that is kept, in the order they came."""
+        """Yield the live batches in arrival order."""
         for number in sorted(self._files):
             for position, header in self._files[number].kept.items():
                 yield Place(number, position), header
 
     def append(self, batch: Buffer) -> tuple[Place, BatchHeader]:
-        """Keep one whole, checked batch.  Raises StorageError; nothing is kept then."""
+        """Store one whole, validated batch. On StorageError, nothing is stored."""
         header = read_header(batch)
         assert header.size_bytes == len(batch), "one batch at a time"
         with memoryview(batch) as view:
@@ -136,7 +136,7 @@ class BatchStore:
     def append_all(
         self, records: memoryview, batches: list[tuple[int, BatchHeader]]
     ) -> list[Place]:
-        """Keep these of the batches there, checked, in one write; all or none, as `append`."""
+        """Store the listed batches of `records` in one write, all or none, like `append`."""
         current = self._current()
         number = current.number
         position = current.file.size
@@ -156,15 +156,15 @@ class BatchStore:
         return places
 
     def read(self, place: Place) -> bytes:
-        """Fetch a batch that is kept.  Raises BesideDamaged."""
+        """Read a live batch. Raises BesideDamaged."""
         return self.read_all([place])
 
     def read_all(self, places: list[Place]) -> bytes:
-        """Fetch batches that are kept, one after the other; those that stand side by side at once.
+        """Read and concatenate live batches, with one read per adjacent run.
 
         Raises BesideDamaged.
         """
-        if len(places) == 1:  # without a copy
+        if len(places) == 1:  # Avoids a copy.
             number, position = places[0].file, places[0].position
             header = self._files[number].kept[position]
             whole = self._files[number].file.read(position, header.size_bytes)
@@ -205,20 +205,20 @@ class BatchStore:
             )
 
     def drop(self, place: Place) -> None:
-        """Let a batch go, which has another home or none; durable after the next sync."""
+        """Remove a batch permanently. The tombstone is durable after the next sync."""
         file = self._files[place.file]
         head = _POSITION.pack(place.position)
         self._write(file, _framing(_DROPPED, head) + head)
         self.forget(place)
 
     def forget(self, place: Place) -> None:
-        """As `drop`, but after a restart it may be back: the caller knows then what to do."""
+        """Remove a batch without a tombstone. The caller must expect it back after a restart."""
         file = self._files[place.file]
         self._kept_bytes -= file.kept.pop(place.position).size_bytes
         self._tidy(file)
 
     def begin_sync(self) -> StoreSync | None:
-        """Collect what is not durable yet; None when all is.  Run it, then call `end_sync`."""
+        """Return the pending fsync, or None. Run it, then call `end_sync`."""
         self._check_usable()
         if self._synced == self._changes:
             return None
@@ -232,7 +232,7 @@ class BatchStore:
         )
 
     def end_sync(self, job: StoreSync, error: StorageError | None = None) -> None:
-        """Take note of a job that has run, or failed."""
+        """Complete an fsync. After an error the store refuses all writes."""
         if error is not None:
             self._broken = error
             return
@@ -240,7 +240,7 @@ class BatchStore:
         self._names_synced = max(self._names_synced, job.names)
 
     def sync(self) -> None:
-        """Return when all that was kept and dropped is durable.  Raises StorageError."""
+        """Block until all appends and drops are durable. Raises StorageError."""
         job = self.begin_sync()
         if job is None:
             return
@@ -275,7 +275,7 @@ class BatchStore:
         try:
             to.file.append(frames)
         except StorageError:
-            try:  # half a frame would hide those behind it
+            try:  # A partial frame would hide all later ones.
                 to.file.truncate(size)
             except StorageError as error:
                 self._broken = error
@@ -284,7 +284,7 @@ class BatchStore:
         to.changed = self._changes
 
     def _tidy(self, file: _File) -> None:
-        """Remove a file in which nothing is kept; the newest is only cut to nothing."""
+        """Remove a file without live batches. The newest is truncated instead, once it is full."""
         if file.kept:
             return
         if file.number != max(self._files):
@@ -298,7 +298,7 @@ class BatchStore:
             file.changed = self._changes
 
     def _scan(self, into: _File, damaged: list[BatchHeader]) -> int:
-        """Take what is whole; returns how many bytes were cut off behind."""
+        """Load a file's frames, truncate a torn tail, and return the number of bytes cut."""
         file = into.file
         position = 0
         while (frame_end := position + _FRAME.size) < file.size:
@@ -338,5 +338,5 @@ class BatchStore:
 
 
 def _framing(kind: int, head: Buffer) -> bytes:
-    """What stands before a batch, of which `head` is the first part, or before a position."""
+    """Return the frame header for `head`: the start of a batch, or a tombstone's position."""
     return _FRAME.pack(crc32c(head, kind), kind)

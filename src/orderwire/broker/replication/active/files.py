@@ -1,7 +1,7 @@
-"""What an active-active replica has on its disk: main log, pending journal, orphans, promises.
+"""An active-active replica's files: the log, the pending journal, orphans and the checkpoint.
 
-The main log is contiguous; what has a gap before it waits in the pending journal for a round.  A
-batch leaves one file only when it stands in another, as durably as it stood.  [S004:4.1, S004:9.5]
+The log has no gaps, so a batch that would leave one waits in the journal for a round. A batch is
+removed from one file only once it is equally durable in another. [S004:4.1, 9.5]
 """
 
 from orderwire.broker.flush import Flush
@@ -27,22 +27,23 @@ from orderwire.kernel import NS_PER_MS, Instant
 
 _NOTE_BYTES = 16 << 20
 _NOTE_NS = 5_000 * NS_PER_MS
-"""S is noted after so much, or so long: what lies behind is compared again after a restart."""
+"""The high watermark is checkpointed after this many bytes or this long. That bounds how much a
+restarted replica compares with the leader."""
 
 _AGAIN = "published again"
 Identity = tuple[int, int]
-"""Offset and epoch that an orphan had."""
+"""An orphan's old offset and epoch, which identify it."""
 
 
 class FilesSync:
-    """What of a replica's files is not durable; `run` may run in a thread."""
+    """An fsync of a replica's files, which may run in a worker thread."""
 
     def __init__(self, log: SyncJob | None, orphans: StoreSync | None) -> None:
         self.log = log
         self.orphans = orphans
 
     def run(self) -> None:
-        """Wait for the disk.  Raises StorageError."""
+        """Sync the orphans, then the log. Raises StorageError."""
         if self.orphans is not None:
             self.orphans.run()
         if self.log is not None:
@@ -53,43 +54,43 @@ class ReplicaFiles:
     """One partition's files at one replica."""
 
     def __init__(self, storage: Storage, log: PartitionLog, settings: ReplicationSettings) -> None:
-        """Open what lies beside the log.  Raises StorageError."""
+        """Open the checkpoint, the journal and the orphans. Raises StorageError."""
         self.log = log
         self._waits_for_disk = settings.flush is not Flush.NONE
         self._follows_at_once = settings.flush is not Flush.MESSAGE
-        """The paper's replicas keep a journal of what they have taken, and sync that."""
+        """Whether eager copies may bypass the journal; not if it is synced (`flush=message`)."""
         self.kept = Kept(storage)
-        # An original refuses before this is full; members take what it has assigned.
+        # Twice the leader's limit, so that members have space for everything that it assigns.
         self.pending = PendingJournal(storage, 2 * settings.pending_bytes_max, log.end_offset)
         self.orphans = Orphans(storage)
         noted = min(self.kept.high_watermark, log.end_offset)
         self.committed = behind_batch(log, max(noted, log.start_offset))
-        """S + 1.  [R6]"""
+        """The high watermark; never above the log end. [S004:R6]"""
         self.doubtful = not self._waits_for_disk and not log.recovery.clean
-        """Where nobody waits for the disk, what was not closed may have lost something that is
-        committed.  [S004:4.8]"""
+        """Whether the log may have lost committed records: it is not synced and was not closed
+        cleanly. [S004:4.8]"""
         self._noted_size = log.size_bytes
         self._noted_at: Instant = Instant(0)
 
     @property
     def known_epoch(self) -> int:
-        """The highest epoch we have acted in.  [R2]"""
+        """The highest epoch that this replica has acted in. [S004:R2]"""
         return self.kept.known_epoch
 
     @property
     def durable_end(self) -> int:
-        """All below survives a power failure; with `flush=none`, the process.  [G17]"""
+        """The log below this survives a power failure or, with `flush=none`, a crash. [S004:G17]"""
         return self.log.synced_offset if self._waits_for_disk else self.log.end_offset
 
     @property
     def end(self) -> int:
-        """One behind the highest offset that we have, contiguous or not."""
+        """The offset after the last batch in the log or the journal."""
         return max(self.log.end_offset, self.pending.end_offset)
 
-    # What we have.
+    # Held batches.
 
     def held(self, start: int, end: int | None = None) -> list[Held]:
-        """Runs of batches at or behind `start` (and before `end`), by epoch, ascending."""
+        """Return the runs of batches in [start, end), split by epoch, ascending."""
         runs: list[Held] = []
         log = self.log
         limit = log.end_offset if end is None else min(log.end_offset, end)
@@ -109,23 +110,23 @@ class ReplicaFiles:
         return runs
 
     def has(self, header: BatchHeader) -> bool:
-        """Whether exactly this batch is pending."""
+        """Return whether exactly this batch is in the journal."""
         mine = self.pending.at(header.base_offset)
         return (
             mine is not None and mine.crc == header.crc and mine.leader_epoch == header.leader_epoch
         )
 
     def keep(self, records: Buffer) -> Refused | None:
-        """Put placed batches into the journal, all or none; those that are there stay."""
+        """Add batches with offsets to the journal, all or none, skipping those that it has."""
         with memoryview(records) as view:
             new = [(at, header) for at, header in walk(records) if not self.has(header)]
             return self.pending.append_all(view, new) if new else None
 
     def take(self, records: Buffer, now: Instant) -> Refused | None:
-        """Keep placed batches that all replicas are sent, all or none.  Raises StorageError.
+        """Store eagerly copied batches, all or none. Raises StorageError.
 
-        What follows the log's end goes there at once: a round would put it there, and what the log
-        has above S is given up as what the journal has, should others commit without.
+        If they continue the log, they are appended directly, which saves a write. That is safe
+        because uncommitted batches in the log can be orphaned just like those in the journal.
         """
         log = self.log
         if self._follows_at_once and not len(self.pending):
@@ -136,7 +137,7 @@ class ReplicaFiles:
         return self.keep(records)
 
     def read(self, span: Span, bytes_max: int) -> bytes:
-        """Whole batches from the start of this span on, side by side; empty when that is not here.
+        """Read consecutive whole batches from the start of `span`; empty if that is not held.
 
         Raises LogDamaged.
         """
@@ -146,10 +147,10 @@ class ReplicaFiles:
             return b"" if isinstance(data, Refused) else data
         return self.pending.read_run(start, end, bytes_max)
 
-    # The main log.
+    # The log.
 
     def settle(self, records: Buffer, now: Instant) -> Refused | None:
-        """Append batches that follow the main log's end.  Raises StorageError."""
+        """Append batches that continue the log. Raises StorageError."""
         done = self.log.append_placed(records, now // NS_PER_MS)
         return done if isinstance(done, Refused) else None
 
@@ -159,9 +160,9 @@ class ReplicaFiles:
             raise LogDamaged(f"cannot settle at offset {self.log.end_offset}: {refused.message}")
 
     def settle_pending(self, end: int, now: Instant) -> None:
-        """Move what the journal has next into the main log, as far as it goes without a gap.
+        """Append the journal's batches to the log, up to `end` or the first gap.
 
-        Raises LogDamaged when that is a batch which began before the log's end.
+        Raises LogDamaged if the log ends inside one of them.
         """
         first = start = self.log.end_offset
         while start < end and (data := self.read((start, end), 1 << 20)):
@@ -171,10 +172,10 @@ class ReplicaFiles:
             raise LogDamaged(f"the log ends at {start}, inside a batch of the journal")
 
     def settle_seal(self, end: int, epoch: int, reason: Seal, at_ms: int, now: Instant) -> None:
-        """Put a control batch where nobody has anything.  [R4]
+        """Append a seal for a hole. [S004:R4]
 
-        It bears the epoch of what surrounds it, as epochs never go back in a log; who found the
-        hole stands inside.
+        Its header has `epoch`, that of the next batch, because epochs must not decrease along a
+        log. Its record has the epoch that found the hole.
         """
         batch = make_seal(reason, at_ms)
         header = read_header(batch)
@@ -183,23 +184,23 @@ class ReplicaFiles:
         self._settle_ours(batch, now)
 
     def begin_sync(self) -> FilesSync | None:
-        """Collect what is not durable yet; None when all is."""
+        """Return the writes that are not durable yet, or None."""
         work = FilesSync(self.log.begin_sync(), self.orphans.begin_sync())
         return None if work.log is None and work.orphans is None else work
 
     def end_sync(self, work: FilesSync, error: StorageError | None) -> None:
-        """Take note of what has run."""
+        """Complete the work of `begin_sync`."""
         if work.orphans is not None:
             self.orphans.end_sync(work.orphans, error)
         if work.log is not None:
             self.log.end_sync(work.log, error)
 
     def forget_settled(self) -> None:
-        """Drop from the journal what is durable in the main log."""
+        """Drop the journal's batches that are durable in the log."""
         self.pending.forget_below(self.durable_end)
 
     def commit(self, committed: int, now: Instant) -> bool:
-        """S moves, as far as our log goes; returns whether it did.  [R6]"""
+        """Raise the high watermark, at most to the log end; return whether it moved. [S004:R6]"""
         reached = min(committed, self.log.end_offset)
         if reached <= self.committed:
             return False
@@ -213,8 +214,8 @@ class ReplicaFiles:
         return True
 
     def go_back(self, committed: int, now: Instant) -> list[BatchHeader]:
-        """S is this: what lies behind is lost, and what we have of it others have not.  Returns
-        what became orphans, as all of our log lies behind."""
+        """Lower the high watermark after a recorded loss. If it falls below the log start, the
+        whole log is orphaned; return those batches."""
         orphans: list[BatchHeader] = []
         start = self.log.start_offset
         if committed < start:
@@ -224,21 +225,22 @@ class ReplicaFiles:
         return orphans
 
     def note(self, now: Instant) -> None:
-        """Write S down.  Raises StorageError."""
+        """Checkpoint the high watermark. Raises StorageError."""
         self._noted_at, self._noted_size = now, self.log.size_bytes
         self.kept.note_high_watermark(self.committed)
 
     def follow_start(self, log_start: int, now: Instant) -> None:
-        """The original's log begins there now."""
+        """Adopt the leader's log start offset, at most up to the high watermark."""
         if log_start > self.log.start_offset:
             self.log.follow_start(min(log_start, self.committed), now // NS_PER_MS)
 
     # Orphans.
 
     def set_aside_above(self, offset: int, now: Instant) -> list[BatchHeader]:
-        """What we hold from this offset on becomes orphans: all that nobody has committed.  [R8]
+        """Orphan all batches from `offset` on, truncate the log, and return the new orphans.
+        [S004:R8]
 
-        Seals go without a trace.
+        Control batches and republished orphans are discarded.
         """
         log = self.log
         found: list[BatchHeader] = []
@@ -255,11 +257,11 @@ class ReplicaFiles:
         return found
 
     def set_aside(self, pending: list[BatchHeader]) -> list[BatchHeader]:
-        """Let batches of the journal become orphans.  [R8]
+        """Move batches from the journal to the orphans, and return the new orphans. [S004:R8]
 
-        As durably as they were: with `flush=message` the disk is waited for, else a power failure
-        may take what was in the journal, and does not have to be waited for here.  With
-        `flush=none` it is, too: it may take the log, and what was let go must not come back then.
+        Both files are synced with `flush=message`, where the batches were durable, and with
+        `flush=none`, where a power failure could erase the log and revive them in the journal. With
+        group flush they were never durable, so no sync is needed.
         """
         found = [
             header
@@ -277,17 +279,17 @@ class ReplicaFiles:
             self.pending.sync()
         return found
 
-    # What stands before an orphan that is published again.
+    # Markers of republished orphans.
 
     def name_of(self, orphan: BatchHeader, base: int, epoch: int, now: Instant) -> bytearray:
-        """The control batch that names it."""
+        """Build the control batch that precedes a republished orphan and identifies it."""
         name = Seal(base, base, orphan.leader_epoch, orphan.base_offset, _AGAIN)
         batch = make_seal(name, now // NS_PER_MS)
         place(batch, 0, read_header(batch).batch_length, base, epoch)
         return batch
 
     def named_by(self, header: BatchHeader) -> Identity | None:
-        """Which orphan this batch names, if it is such a control batch.  Raises LogDamaged."""
+        """Return the orphan that a batch identifies, if it is a marker. Raises LogDamaged."""
         if not may_be_seal(header):
             return None
         if header.base_offset < self.log.end_offset:
@@ -301,7 +303,7 @@ class ReplicaFiles:
         return seal.round, seal.epoch
 
     def _is_again(self, header: BatchHeader) -> bool:
-        """Whether this is an orphan that somebody published again, and so has set aside."""
+        """Return whether a batch is a republished orphan, which its first holder still keeps."""
         before = header.base_offset - 1
         name: BatchHeader | None = None
         if self.log.start_offset <= before < self.log.end_offset:
@@ -311,18 +313,18 @@ class ReplicaFiles:
         return name is not None and self.named_by(name) is not None
 
     def committed_at(self, base: int) -> BatchHeader | None:
-        """The committed batch that begins at this offset; it may hold the log's start."""
+        """Return the committed batch that starts at `base`, even if it straddles the log start."""
         if base >= self.committed:
             return None
         found = next(self.log.batches(base, max(base, self.log.start_offset) + 1), None)
         return found if found is not None and found.base_offset == base else None
 
     def begin_anew(self, offset: int, now: Instant) -> None:
-        """Forget the whole log: the next batch is this one."""
+        """Discard the whole log and restart it at `offset`."""
         self.log.reset(offset, now // NS_PER_MS)
         self.committed = max(self.committed, offset)
 
     def close(self, now: Instant) -> None:
-        """Close the files properly."""
+        """Checkpoint the high watermark and close the log."""
         self.note(now)
         self.log.close()

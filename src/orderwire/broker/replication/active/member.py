@@ -1,6 +1,6 @@
-"""A member of an active-active partition: stores, promises, copies, is done.  [R2-R5, R10]
+"""Every active-active replica's part: store batches, promise, copy, and send `Done`.
 
-The original is a member like any other, and tells itself what it tells the others.
+The leader is a member too, and sends itself the same messages. [S004:R2, R3, R4, R5, R10]
 """
 
 from collections import deque
@@ -40,19 +40,18 @@ from orderwire.kernel.errors import RemoteProtocolError
 
 
 class _Source:
-    """What one peer has to give, in ascending order."""
+    """The ranges to fetch from one peer, ascending."""
 
     def __init__(self) -> None:
         self.left: deque[Span] = deque()
-        """Not asked for yet, or not here yet."""
+        """Ranges not received yet."""
         self.pieces: deque[tuple[int, int, bytes, int, int]] = deque()
-        """First offset, the offset behind the last, and where the batch stands in what came: here,
-        and not in the log yet."""
+        """Batches received but not appended: (first offset, end offset, buffer, start, stop)."""
         self.asked = False
 
 
 class _Copying:
-    """One attempt at one round, at one member."""
+    """A member's progress in executing one attempt's copy plan."""
 
     def __init__(self, original: BrokerId, plan: SyncCopy) -> None:
         self.original = original
@@ -65,7 +64,7 @@ class _Copying:
 
 
 class Member:
-    """What every replica does for its original."""
+    """A replica's side of storing batches and of rounds."""
 
     def __init__(
         self,
@@ -81,29 +80,30 @@ class Member:
         self.settings = settings
         self.out = out
         self.closed: int | None = None
-        """Nothing is stored below this offset in the known epoch; None: no promise yet.  [R3]"""
+        """The promise: no new batch is accepted below this offset in the current epoch, so the list
+        sent to the leader stays complete. None before the first promise. [S004:R3]"""
         self.assigned_end = 0
-        """As the original said."""
+        """The highest assigned end offset that the leader has reported."""
         self._refused_stream = -1
         self._closed_for = (-1, -1)
         self._copying: _Copying | None = None
         self._copied = AssignedProducers(files.log)
-        """Idempotent producers as far as we have what they sent."""
+        """Idempotent-producer state of the batches held here, to detect gaps among eager copies."""
 
     def begin_epoch(self) -> None:
-        """A higher epoch is known: promises to the one before are void.  [R2]"""
+        """Drop the promises and the copy plan of the previous epoch. [S004:R2]"""
         self.closed = None
         self._refused_stream = -1
         self._closed_for = (-1, -1)
         self._copying = None
 
     def rejoined(self) -> None:
-        """Everything we have is committed: the next Close is the first that we promise."""
+        """Drop the promise and the copy plan, now that the log matches the leader's."""
         self.closed = None
         self._copying = None
 
     def disconnected(self, broker: BrokerId) -> None:
-        """Nothing more comes from this one, and nothing of what it sent is on its way."""
+        """Handle a closed connection: reset the leader's stream, and fail a fetch from the peer."""
         if broker == self.office.original:
             self._refused_stream = -1
         copying = self._copying
@@ -113,11 +113,14 @@ class Member:
     # Storing.
 
     def promised(self, base: int) -> bool:
-        """Whether we have promised not to store this offset any more.  [R3]"""
+        """Return whether the promise forbids a new batch at this offset. [S004:R3]"""
         return self.closed is not None and base < self.closed
 
     def store(self, records: Buffer, now: Instant, *, eager: bool = False) -> str | None:
-        """Keep assigned batches; `eager` are sent to all.  A sentence says why not."""
+        """Store batches that have offsets; return None, or the reason for refusing them.
+
+        `eager` batches go to every member, and may bypass the journal.
+        """
         base = read_header(records).base_offset
         if self.promised(base):
             return f"offset {base} is below {self.closed}, the end of a closed round"
@@ -130,13 +133,13 @@ class Member:
         return None if refused is None else refused.message
 
     def put_on_disk(self) -> None:
-        """With `flush=message` nobody hears that a request is stored before it is on disk, by
-        itself: the paper's regime.  [S004:4.4]  Raises StorageError."""
+        """With `flush=message`, sync the journal before a request is confirmed, as the paper does.
+        [S004:4.4] Raises StorageError."""
         if self.settings.flush is Flush.MESSAGE:
             self.files.pending.sync()
 
     def relay(self, source: BrokerId, message: RelayAppend, now: Instant) -> None:
-        """Store what the original gave to us.  [R1]"""
+        """As owner, store a request that the leader has forwarded. [S004:R1]"""
         header = read_header(message.records)
         base = header.base_offset
         if message.stream <= self._refused_stream:
@@ -155,7 +158,7 @@ class Member:
             self.out.tell(source, RelayStored(message.epoch, base))
 
     def copied(self, message: Copied, now: Instant) -> None:
-        """Take a copy.  Before our first promise in an epoch we cannot know what is settled."""
+        """Store an eager copy, but only after a promise has tied this log to the current epoch."""
         if self.closed is None or not self.office.in_sync:
             return
         header = read_header(message.records)
@@ -166,10 +169,9 @@ class Member:
             self._copied.note(*noted, 0)
 
     def _follows(self, noted: tuple[int, int, ProducerBatch]) -> bool:
-        """Whether we have what its producer sent before: nothing may be left that has a gap.  [I9]
+        """Return whether this replica has the producer's previous batch. [S004:I9]
 
-        A copy that came too late for one round would be missing below a later one, should both who
-        have it be lost.
+        Otherwise, if the leader and the owner both failed, this copy would commit after a gap.
         """
         producer_id, epoch, batch = noted
         first = batch.first_sequence
@@ -180,7 +182,7 @@ class Member:
         return self._copied.check(producer_id, epoch, first, batch.last_sequence) is None
 
     def _count_copies(self) -> None:
-        """What is pending counts, from the log's end on."""
+        """Rebuild `_copied` from the log and the pending batches above it."""
         self._copied = AssignedProducers(self.files.log)
         for header in self.files.pending.held(self.files.log.end_offset - 1):
             noted = sequenced(header, header.base_offset)
@@ -190,9 +192,9 @@ class Member:
     # Rounds.
 
     def collect(self, source: BrokerId, message: Collect) -> None:
-        """Say what we have.  What a lower epoch still sends is refused by now.  [R7]"""
+        """List the uncommitted batches for a new leader. Older epochs are fenced. [S004:R7]"""
         self._copying = None
-        self.closed = None  # to a recovery that went further, by what is gone: nothing is assigned
+        self.closed = None  # An earlier attempt may have reached further than this one will.
         held = self.files.held(self.files.committed)
         self.out.tell(
             source,
@@ -208,7 +210,7 @@ class Member:
         )
 
     def close(self, source: BrokerId, message: SyncClose, now: Instant) -> None:
-        """Promise, and say what we have.  [R3]"""
+        """Promise to accept no new batch in the round, and list those held. [S004:R3]"""
         attempt = (message.round, message.attempt)
         if attempt < self._closed_for:
             return
@@ -226,9 +228,9 @@ class Member:
             self._write(copying, now)
 
     def _lacks_nothing(self, source: BrokerId, message: SyncClose, held: list[Held]) -> bool:
-        """Whether we have all that the round is about: nobody can have anything else there."""
+        """Return whether this member holds every offset of the round, so needs no plan."""
         if source == self.office.me and message.attempt:
-            return False  # as original we are told soon enough
+            return False  # On a retry, the leader waits for its own plan.
         at = message.start
         for first, behind, _ in held:
             if first > at:
@@ -237,7 +239,7 @@ class Member:
         return at >= message.end and self.files.log.end_offset >= message.start
 
     def copy(self, source: BrokerId, plan: SyncCopy, now: Instant) -> None:
-        """Get what we lack and write it all into the log.  [R5]"""
+        """Execute a copy plan: orphan stale batches, fetch missing ones, and append. [S004:R5]"""
         self.closed = max(self.closed or 0, plan.end)
         for first, behind, epoch in plan.stale:
             self._let_go(first, behind, epoch, now)
@@ -245,7 +247,7 @@ class Member:
         self._write(copying, now)
 
     def _let_go(self, first: int, behind: int, epoch: int, now: Instant) -> None:
-        """What an earlier epoch gave us is not what stands there: it becomes an orphan.  [R8]"""
+        """Orphan the batches of `epoch` in this range, which a later epoch superseded. [S004:R8]"""
         files = self.files
         found: list[BatchHeader] = []
         if files.log.end_offset > first and files.log.epochs.at(first) == epoch:
@@ -261,7 +263,7 @@ class Member:
             self.out.note(Orphaned(header.base_offset, header.leader_epoch, header.count))
 
     def pull(self, source: BrokerId, message: SyncPull) -> None:
-        """Give a peer the next of what it asks for, no more than fits."""
+        """Send a peer a prefix of the ranges that it requests, up to the message size limit."""
         room = self.settings.message_bytes_max
         parts: list[bytes] = []
         for first, end in message.spans:
@@ -280,7 +282,7 @@ class Member:
         )
 
     def pulled(self, source: BrokerId, message: Pulled, now: Instant) -> None:
-        """Take what a peer gave."""
+        """Accept fetched batches. Raises RemoteProtocolError if they are not the next requested."""
         copying = self._copying
         if (
             copying is None
@@ -322,7 +324,8 @@ class Member:
         self.out.tell(copying.original, message)
 
     def _write(self, copying: _Copying, now: Instant) -> None:
-        """Write on as far as there is no gap.  [R4, R5]"""
+        """Append seals, pending and fetched batches up to the first gap; then fetch more.
+        [S004:R4, R5]"""
         files, plan = self.files, copying.plan
         while (at := files.log.end_offset) < plan.end:
             sealed = copying.seals.get(at)
@@ -361,11 +364,11 @@ class Member:
         return False
 
     def durable(self, end: int) -> bool:
-        """Whether everything below is on disk, or need not be.  [R5, G17]"""
+        """Return whether the log is as durable below `end` as `flush` requires. [S004:R5, G17]"""
         return self.files.durable_end >= end
 
     def synced(self, now: Instant) -> None:
-        """Say that we are done, once that is true."""
+        """Send `Done` once the round is in the log and durable; request an fsync if needed."""
         copying = self._copying
         if copying is None or copying.told:
             return
@@ -383,7 +386,7 @@ class Member:
         self.out.tell(copying.original, Done(plan.epoch, plan.round, plan.attempt, plan.end))
 
     def commit(self, message: Commit, now: Instant) -> None:
-        """Learn S.  [R6]"""
+        """Adopt the leader's high watermark and log start offset. [S004:R6]"""
         self.assigned_end = max(self.assigned_end, message.assigned)
         self._advance_to(message.committed, now)
         self.files.follow_start(message.log_start, now)

@@ -1,8 +1,9 @@
-"""What the replicas of an active-active partition say to each other.  [S004:4.2]
+"""The messages of the active-active protocol. [S004:4.2]
 
-Offsets that end something stand behind its last one: `end` of a round is E + 1, `committed` S + 1.
-Every message names an epoch: a lower one than the receiver knows is refused, a higher one is noted
-durably before anything else.  [R2]
+Every message has an epoch. The receiver rejects a lower one than it knows, and checkpoints a higher
+one before acting on it [S004:R2]. End offsets are exclusive, and `committed` is a high watermark. A
+round is `SyncClose`, `Closed`, `SyncCopy`, `Done` and `Commit`; a recovery round starts with
+`Collect` instead.
 """
 
 from typing import TypeAlias
@@ -13,9 +14,9 @@ from orderwire.broker.replication.links import Hello
 from orderwire.broker.replication.view import BrokerId
 
 Held = tuple[int, int, int]
-"""First offset, the offset behind the last, epoch of the batches."""
+"""(first offset, end offset, epoch) of consecutive batches that a replica holds."""
 Pull = tuple[BrokerId, int, int]
-"""Who has it, first offset, the offset behind the last."""
+"""(source replica, first offset, end offset) of a range to fetch."""
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
@@ -23,23 +24,24 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False)
 
 
 class RelayAppend(_Message, frozen=True, tag="relay"):
-    """O → member: store these batches, whose offsets are assigned.  [R1]"""
+    """Leader → owner: store these batches, whose offsets are assigned. [S004:R1]"""
 
     stream: int
-    """After a refusal everything of the same stream is refused: it was on its way.  [G16, I9]"""
+    """After a refusal, the owner refuses the rest of this stream, so that batches already in flight
+    cannot overtake the refused one. [S004:G16, I9]"""
     tells: bool
-    """Whether the original has to hear that they are stored: it has no copy itself."""
+    """Whether the leader needs a `RelayStored` before it answers acks=1."""
     records: bytes
 
 
 class RelayStored(_Message, frozen=True, tag="stored"):
-    """Member → O: the batches from this offset on are in my journal."""
+    """Owner → leader: the request that starts at `base` is stored."""
 
     base: int
 
 
 class RelayRefused(_Message, frozen=True, tag="refused"):
-    """Member → O: they are not."""
+    """Owner → leader: the request that starts at `base` was not stored."""
 
     base: int
     stream: int
@@ -47,20 +49,20 @@ class RelayRefused(_Message, frozen=True, tag="refused"):
 
 
 class Copied(_Message, frozen=True, tag="copied"):
-    """O → other members: batches that a round would make them ask for.  [R10]"""
+    """Leader → other members: an eager copy, which saves a fetch in the next round. [S004:R10]"""
 
     records: bytes
 
 
 class Collect(_Message, frozen=True, tag="collect"):
-    """O → member: a new epoch has begun; say what you have above your S.  [R7]"""
+    """New leader → member: list the batches above your high watermark. [S004:R7]"""
 
     round: int
     attempt: int
 
 
 class SyncClose(_Message, frozen=True, tag="close"):
-    """O → member: promise to store nothing below `end` any more; say what you have.  [R3]"""
+    """Leader → member: promise to accept no new batch below `end`, and list yours. [S004:R3]"""
 
     round: int
     attempt: int
@@ -69,22 +71,22 @@ class SyncClose(_Message, frozen=True, tag="close"):
 
 
 class Closed(_Message, frozen=True, tag="closed"):
-    """Member → O: promised.  [R3]"""
+    """Member → leader: the promise, and the batches that the member holds. [S004:R3]"""
 
     round: int
     attempt: int
     committed: int
     held: list[Held]
     alone: bool = False
-    """Whether I lack nothing: I write it without being told how, and Done follows.  [R5]"""
+    """Whether the member has the whole round, and sends `Done` without a `SyncCopy`. [S004:R5]"""
     known: int = 0
-    """S + 1 as I noted it: a power failure may have taken what lies below from my log."""
+    """The highest high watermark that the member knows; above its log if that lost its tail."""
     doubtful: bool = False
-    """Whether I cannot know that one has not.  [S004:4.8]"""
+    """Whether a power failure may have cut the log's tail unnoticed. [S004:4.8]"""
 
 
 class SyncCopy(_Message, frozen=True, tag="copy"):
-    """O → member: who has what you lack, and what nobody has.  [R4, R5]"""
+    """Leader → member: where to fetch the missing ranges, and which holes to seal. [S004:R4, R5]"""
 
     round: int
     attempt: int
@@ -92,13 +94,13 @@ class SyncCopy(_Message, frozen=True, tag="copy"):
     pulls: list[Pull]
     seals: list[Held]
     at_ms: int
-    """The seals' time."""
+    """The seals' timestamp, so that all members build identical batches."""
     stale: list[Held] = []
-    """What you have, and a later epoch did not find: it is not what stands there.  [R8]"""
+    """The member's batches that a later epoch has superseded. They become orphans. [S004:R8]"""
 
 
 class SyncPull(_Message, frozen=True, tag="pull"):
-    """Member → member: send me these, in order.  [R5]"""
+    """Replica → replica: request these ranges, in order. [S004:R5]"""
 
     round: int
     attempt: int
@@ -106,7 +108,7 @@ class SyncPull(_Message, frozen=True, tag="pull"):
 
 
 class Pulled(_Message, frozen=True, tag="pulled"):
-    """Member → member: the next of them, or nothing: I have not got what is next."""
+    """The response to `SyncPull`: a prefix of the ranges; empty if the first is not held."""
 
     round: int
     attempt: int
@@ -114,7 +116,7 @@ class Pulled(_Message, frozen=True, tag="pulled"):
 
 
 class CopyFailed(_Message, frozen=True, tag="failed"):
-    """Member → O: this one cannot give me what it has."""
+    """Member → leader: fetching from `source` failed."""
 
     round: int
     attempt: int
@@ -122,7 +124,7 @@ class CopyFailed(_Message, frozen=True, tag="failed"):
 
 
 class Done(_Message, frozen=True, tag="done"):
-    """Member → O: everything below `end` is in my log, durably.  [R5]"""
+    """Member → leader: the log is complete and durable below `end`. [S004:R5]"""
 
     round: int
     attempt: int
@@ -130,89 +132,89 @@ class Done(_Message, frozen=True, tag="done"):
 
 
 class Commit(_Message, frozen=True, tag="commit"):
-    """O → member: everything below `committed` is on every in-sync replica.  [R6]"""
+    """Leader → member: everything below `committed` is on every in-sync replica. [S004:R6]"""
 
     committed: int
     assigned: int
     log_start: int
     urgent: bool = True
-    """False: the link may delay it, and drop it for the next SyncClose, which also carries S."""
+    """If False, the link may delay this, or drop it for a `SyncClose`, whose `start` implies it."""
 
 
 class RoundWanted(_Message, frozen=True, tag="wanted"):
-    """Member → O: somebody waits for a round here.  [R9]"""
+    """Member → leader: a consumer's fetch is waiting for a round. [S004:R9]"""
 
 
 class Fenced(_Message, frozen=True, tag="fenced"):
-    """You are of an epoch that is over; `epoch` is the one that I know.  [R2]"""
+    """Replica → stale sender: a later epoch, this one, has begun. [S004:R2]"""
 
 
 class RejoinFetch(_Message, frozen=True, tag="rejoin"):
-    """Outsider → O: send me what is committed from this offset on.  [R8]"""
+    """Rejoining replica → leader: request the committed log from `offset` on. [S004:R8]"""
 
     offset: int
     committed: int
     held: list[Held]
-    """What it has above: a round that waits for a hole may find it there.  [R4]"""
+    """Its uncommitted batches, which may fill a hole that a round is waiting for. [S004:R4]"""
     blank: bool = False
-    """Whether I may lack what is committed, in the in-sync set or not: my disk was lost."""
+    """Whether it may lack committed records, even if the ISR still lists it."""
     lost_epoch: int = -1
-    """Of the newest loss that `committed` takes account of."""
+    """The epoch of the newest loss that `committed` reflects."""
 
 
 class CommittedLog(_Message, frozen=True, tag="log"):
-    """O → outsider: batches from `offset` on; none: you have them all."""
+    """Leader → rejoining replica: batches from `offset` on; none if it has caught up."""
 
     offset: int
     committed: int
     settled: int
-    """So far nothing will ever be otherwise: what was recovered with too few to commit it may have
-    been committed and acknowledged before."""
+    """The log is final below this offset. It exceeds `committed` if recovery found records,
+    possibly acknowledged ones, while the ISR was too small to commit them."""
     log_start: int
     records: bytes
     compacted: int = 0
-    """With `purged`, the marks of the leader's log."""
+    """With `purged`, the compaction marks of the leader's log."""
     purged: int = 0
 
 
 class InSync(_Message, frozen=True, tag="insync"):
-    """O → outsider: you are in the in-sync set, of this version."""
+    """Leader → rejoining replica: this version of the ISR already includes you."""
 
     version: int
 
 
 class CaughtUp(_Message, frozen=True, tag="caught"):
-    """Outsider → O: everything below `end` is in my log, durably, and nothing else.  [R8]"""
+    """Rejoining replica → leader: the log is durable and ends exactly at `end`. [S004:R8]"""
 
     end: int
 
 
 class OrphanOffer(_Message, frozen=True, tag="orphan"):
-    """Member → O: these batches of mine were committed without; give them new offsets.  [R8]"""
+    """Member → leader: request new offsets for these orphans. [S004:R8]"""
 
     number: int
     headers: list[bytes]
-    """The batches' headers, with the offset and the epoch that each had."""
+    """The batches' headers, with their old offsets and epochs."""
     committed: int
-    """My S + 1: below it I have looked, and it is not there."""
+    """The member's high watermark. It has checked that the orphans are not committed below it."""
 
 
 class OrphanPlace(_Message, frozen=True, tag="place"):
-    """O → member: store them at these offsets, as many of the first as there are."""
+    """Leader → member: new offsets for the first `len(bases)` orphans of the offer."""
 
     number: int
     bases: list[int]
 
 
 class OrphanKnown(_Message, frozen=True, tag="known"):
-    """O → member: the first is there already."""
+    """Leader → member: the first orphan of the offer is already committed at `base`."""
 
     number: int
     base: int
 
 
 class OrphanLater(_Message, frozen=True, tag="later"):
-    """O → member: not now: ask again behind the next round."""
+    """Leader → member: repeat the offer after the next round."""
 
     number: int
 

@@ -1,6 +1,6 @@
-"""The original of an active-active partition: takes requests, assigns offsets, hands out, answers.
+"""The leader of an active-active partition: assign offsets, forward batches and respond.
 
-It keeps nothing durably: what another original needs to know it collects.  [R1, R6, R7, G16]
+This state is in memory only. A successor rebuilds it from the ISR. [S004:R1, R6, R7, G16]
 """
 
 from orderwire.broker.error_codes import ErrorCode
@@ -41,25 +41,25 @@ from orderwire.kernel import NS_PER_MS, Instant
 
 _SESSIONS_MAX = 100_000
 _ROUND_FACTOR = 4
-"""A round covers at most so many times the bytes that start one."""
+"""A round covers at most about this multiple of `sync_max_bytes`."""
 _ROUND_REQUESTS_MAX = 50_000
 _ALL = -1
 _place = PLACE.pack_into
 
 
 class _Session:
-    """A producer and the replica that stores for it."""
+    """A producer session and its owner, the replica that stores its batches."""
 
     __slots__ = ("doubts", "member", "stream")
 
     def __init__(self) -> None:
         self.member: BrokerId | None = None
         self.doubts = 0
-        """Requests of it whose fate only a round can tell."""
+        """The number of its requests that are in doubt until a round resolves them."""
 
 
 class Original:
-    """What being original of one epoch takes."""
+    """The leader's produce path for one epoch."""
 
     def __init__(
         self,
@@ -78,32 +78,33 @@ class Original:
         self.settings = settings
         self.out = out
         self.active = False
-        """Whether the recovery round is over.  [R7]"""
+        """Whether the recovery round is over, so that writes are accepted. [S004:R7]"""
         self.next_offset = self.files.end
-        """The next to assign; known for sure once recovered."""
+        """The next offset to assign. Valid once `active`, and then never decreases."""
         self.recovered_end = self.next_offset
-        """What lies below and is not committed yet, we have not assigned ourselves."""
+        """The log end after recovery. Earlier leaders assigned the offsets below it."""
         self.assigned = AssignedList()
         self.producers = AssignedProducers(self.files.log)
         self.round_wanted = False
-        """Whether somebody waits for a round.  [R9]"""
+        """Whether a trigger has requested a round that has not opened yet. [S004:R9]"""
         self._round_bytes = _ROUND_FACTOR * settings.sync_max_bytes
-        """No round covers more."""
+        """The size limit of a round. It halves after a timeout and doubles after a commit."""
         self._parked_at = -1
-        """S at which a consumer's fetch waits."""
+        """The high watermark at which a fetch last waited. While it is current, writes trigger a
+        round."""
         self._sessions: dict[SessionKey, _Session] = {}
         self._streams: dict[BrokerId, int] = {}
         self._turn = 0
         self._orphans: dict[tuple[int, int], int] = {}
-        """Offset and epoch that an orphan had → the offset that it has now, not committed yet."""
+        """(old offset, old epoch) → new offset, for orphans that are placed but not committed."""
 
     @property
     def me(self) -> BrokerId:
-        """Our own number."""
+        """This broker's id."""
         return self.office.me
 
     def begin(self) -> None:
-        """Take requests from now on: everything before is settled.  [R7]"""
+        """Start accepting writes, now that recovery has fixed the log. [S004:R7]"""
         self.active = True
         if self.office.view is not None and self.office.view.losses:
             self.files.log.producers.may_lack()
@@ -111,9 +112,10 @@ class Original:
         self.producers = AssignedProducers(self.files.log)
 
     def end(self) -> None:
-        """Somebody else is original, or nobody: what waits is stored, and may be committed yet.
+        """Fail the pending requests on losing leadership. Their batches may still commit.
 
-        "Not leader" would say that it is not: clients would send it a second time.
+        NOT_LEADER_OR_FOLLOWER would imply that they are not stored, and clients would duplicate
+        them.
         """
         self.active = False
         refused = Refused(
@@ -127,7 +129,7 @@ class Original:
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> None:
-        """Assign offsets and hand the batches to a replica.  [R1]"""
+        """Assign offsets and forward the batches to their owner. [S004:R1]"""
         result = self._take(token, connection, records, acks, now)
         if result is not None:
             self.out.add(Answer(token, result))
@@ -138,7 +140,7 @@ class Original:
         refused = self._unready(len(records), acks)
         if refused is not None:
             return refused
-        # Clients' buffers may not be writable; what is handed on has to be ours anyway.
+        # The caller's buffer is borrowed and may be read-only.
         data = bytearray(records)
         base = self.next_offset
         admitted = admit(
@@ -158,7 +160,7 @@ class Original:
             key = ("producer", first.producer_id)
         session = self._session(key)
         if idempotent and session.doubts:
-            # What it sent before may or may not be there: a later one must not go ahead.  [I9]
+            # An earlier batch may turn out to be missing, so this one could leave a gap. [S004:I9]
             return Refused(
                 ErrorCode.NOT_ENOUGH_REPLICAS,
                 "this producer's earlier requests are unresolved until the next round; retry",
@@ -182,7 +184,7 @@ class Original:
         return None
 
     def _unready(self, size: int, acks: int) -> Refused | None:
-        """Why nothing can be taken now."""
+        """Return why a write must be refused now, or None."""
         if not self.active:
             return Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the partition is being recovered")
         if self.office.leaving is not None:
@@ -208,7 +210,7 @@ class Original:
         return None
 
     def _again(self, token: int, acks: int, first: Appended) -> Appended | Refused | None:
-        """A request that was sent before shares the fate of the first."""
+        """Handle a retry of an assigned batch: it gets the outcome of the first request."""
         entry = self.assigned.at(first.base_offset)
         if entry is None and acks == _ALL and first.last_offset >= self.files.committed:
             self.round_wanted = True
@@ -230,7 +232,8 @@ class Original:
         return session
 
     def _owner(self, session: _Session, *, sticky: bool) -> BrokerId:
-        """Who stores for this session: always the same, or whose turn it is.  [R1, G16]"""
+        """Choose the owner: the session's current one, or else the next by round-robin.
+        [S004:R1, G16]"""
         usable = [each for each in self.office.isr if each == self.me or self.links.up(each)]
         sticky = sticky or self.settings.distribution is Distribution.SESSION
         if sticky and session.member in usable:
@@ -244,7 +247,8 @@ class Original:
     def _hand_over(
         self, entry: Assigned, data: bytearray, now: Instant, *, eager: bool
     ) -> Refused | None:
-        """Store here, or send away, or both.  [R1, R10]"""
+        """Store a request locally or send it to its owner; if `eager`, to the whole ISR.
+        [S004:R1, R10]"""
         mine = entry.owner == self.me
         if mine or eager:
             reason = self.member.store(data, now, eager=eager)
@@ -262,7 +266,7 @@ class Original:
             tells = not entry.stored
             self.out.tell(entry.owner, RelayAppend(self.epoch, stream, tells, records))
         if eager:
-            # Before the close of a round that may follow at once, so over the same links.
+            # On the same links as the round's `SyncClose`, so the copies arrive first.
             copy = Copied(self.epoch, records)
             for peer in self.office.isr:
                 if peer not in (self.me, entry.owner) and self.links.up(peer):
@@ -271,8 +275,8 @@ class Original:
 
     @property
     def _waits_for_owners(self) -> bool:
-        """Whether it counts when an owner has stored what we have a copy of: with `flush=message`,
-        and where a watch may overtake what is on its way to it."""
+        """Whether the owner must confirm a batch even if the leader has a copy: with
+        `flush=message`, and if a ZooKeeper watch could overtake the batch."""
         settings = self.settings
         return settings.flush is Flush.MESSAGE or settings.coordination is Coordination.ZOOKEEPER
 
@@ -285,10 +289,10 @@ class Original:
         if self.assigned.pending_bytes >= self.settings.sync_max_bytes:
             self.round_wanted = True
 
-    # What becomes of them.
+    # Outcomes of requests.
 
     def stored(self, source: BrokerId, base: int) -> None:
-        """A member has stored what it was given: acks=1 is answered.  [S004:4.4]"""
+        """Handle the owner's confirmation, which answers acks=1. [S004:4.4]"""
         entry = self.assigned.at(base)
         if entry is not None and entry.owner == source:
             self._stored(entry)
@@ -300,7 +304,7 @@ class Original:
             self._answer(entry, (1,), Appended(entry.base, entry.end - 1))
 
     def refused(self, source: BrokerId, base: int, stream: int) -> None:
-        """A member has not: what else is on its way to it, it refuses as well.  [G16]"""
+        """Handle the owner's refusal, and start a new stream for later batches. [S004:G16]"""
         if self._streams.get(source) == stream:
             self._streams[source] = stream + 1
         entry = self.assigned.at(base)
@@ -308,13 +312,13 @@ class Original:
             self._doubt(entry)
 
     def lost(self, member: BrokerId) -> None:
-        """A member is out of reach, or of the in-sync set: what it alone has is in doubt."""
+        """Put a member's requests in doubt, because it is unreachable or has left the ISR."""
         for entry in list(self.assigned):
             if entry.owner == member and not entry.doubt:
                 self._doubt(entry)
 
     def _doubt(self, entry: Assigned) -> None:
-        """Only a round can tell now, or our own copy."""
+        """Take over a request if the leader has a copy. Otherwise leave it to the next round."""
         self.round_wanted = True
         if entry.here:
             self.member.put_on_disk()
@@ -334,13 +338,13 @@ class Original:
                 session.doubts = max(session.doubts - 1, 0)
 
     def planned(self, start: int, end: int, seals: list[Span], now: Instant) -> None:
-        """A round has found out who has what: the rest will be sealed.  [R4]"""
+        """Resolve requests once a round has its plan; fail the sealed ones. [S004:R4]"""
         failed: list[Assigned] = []
         for entry in self.assigned.below(end):
             if any(first < entry.end and entry.base < behind for first, behind in seals):
                 failed.append(entry)
             elif entry.stored or self.settings.flush is not Flush.MESSAGE:
-                # But who has it may be gone before the others have: in doubt it stays.
+                # `doubt` remains, because the holder may still fail before others copy it.
                 entry.stored = True
                 self.assigned.closed(entry)
                 self._answer(entry, (1,), Appended(entry.base, entry.end - 1))
@@ -351,7 +355,8 @@ class Original:
         back: set[int] = set()
         for entry in failed:
             self._decided(entry)
-            # Who was told that it is stored does not send it again: its successor may come.
+            # Rewind the producer's sequence only if it will retry. After an acknowledgement it
+            # sends the next batch instead.
             if entry.producer is not None and not entry.answered:
                 back.add(entry.producer[0])
             self._answer(entry, (1, _ALL), refused)
@@ -361,7 +366,7 @@ class Original:
             self.producers.go_back(producer_id, stay, now // NS_PER_MS)
 
     def committed(self, committed: int) -> None:
-        """S has moved: everything below is on every in-sync replica.  [R6]"""
+        """Answer and remove the requests below the new high watermark. [S004:R6]"""
         producers: set[int] = set()
         below = self.assigned.below(committed)
         if below:
@@ -378,17 +383,17 @@ class Original:
                 self.producers.settle(producer_id)
 
     def _answer_all(self, entry: Assigned) -> None:
-        """acks=all is told only now.  [I1]"""
+        """Acknowledge a committed request. acks=all is never acknowledged earlier. [S004:I1]"""
         self._answer(entry, (1, _ALL), Appended(entry.base, entry.end - 1))
 
     def give_up(self) -> None:
-        """We lack something that is committed, and nobody shows it to us: who has it is to be
-        original.  We do not contend again before we have it.  [R7, S004:9.10]"""
+        """Resign because this log lacks committed records. The replica becomes blank, so that it is
+        not elected again before it has caught up. [S004:R7, 9.10]"""
         self.files.kept.lose_log()
         self.out.extend(self.office.resign())
 
     def too_few(self) -> None:
-        """The in-sync set is below its minimum: nobody can say when S moves on.  [S004:4.4]"""
+        """Fail the acks=all requests, because the ISR is too small to commit them. [S004:4.4]"""
         refused = Refused(
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             f"{len(self.office.isr)} replicas are in sync; min.insync.replicas is "
@@ -403,8 +408,7 @@ class Original:
             self.out.add(Answer(token, result))
 
     def round_end(self) -> int:
-        """E + 1 of a round that opens now: what is assigned, but no more than it can copy in its
-        time."""
+        """Return the end offset for a new round, limited so that it can finish in time."""
         size = 0
         limit = self._round_bytes
         for number, entry in enumerate(self.assigned):
@@ -414,32 +418,32 @@ class Original:
         return self.next_offset
 
     def late(self, end: int) -> None:
-        """A round to here took too long: the next covers half of that, and those behind it twice as
-        much each, or else who comes back is never done."""
+        """Halve the round size after the round up to `end` timed out. Otherwise a backlog could
+        make every round too large for a member that has just rejoined."""
         covered = sum(entry.size for entry in self.assigned if entry.base < end)
         self._round_bytes = max(min(covered, self._round_bytes) // 2, 1)
 
     def answered_below(self, end: int) -> bool:
-        """Whether it is known of every request below what became of it."""
+        """Return whether every request below `end` is confirmed or in doubt."""
         oldest = self.assigned.oldest_open
         return oldest is None or oldest.base >= end
 
     def wanted(self) -> None:
-        """A consumer's fetch waits at S: with what is assigned, or with what comes next.  [R9]"""
+        """Request a round for a waiting fetch: now, or with the next write. [S004:R9]"""
         if self.settings.sync_on_fetch:
             self._parked_at = self.files.committed
             if self.next_offset > self.files.committed:
                 self.round_wanted = True
 
     def next_slow(self) -> Instant | None:
-        """When a member has had a batch for too long without a word.  [R5]"""
+        """Return when the oldest unconfirmed request times out. [S004:R5]"""
         oldest = self.assigned.oldest_open
         if oldest is None:
             return None
         return self.office.postponed(Instant(oldest.at + self.settings.round_timeout_ns))
 
     def slow(self, now: Instant) -> set[BrokerId]:
-        """Members that have."""
+        """Return the owners that have not confirmed a request within the round timeout."""
         due = self.next_slow()
         if due is None or now < due:
             return set()
@@ -449,7 +453,7 @@ class Original:
     # Orphans.
 
     def orphan(self, source: BrokerId, offer: OrphanOffer, now: Instant) -> None:
-        """Give orphans new offsets, up to the first that is there already, or may be.  [R8]"""
+        """Assign new offsets to orphans, up to the first that is or may be in the log. [S004:R8]"""
         self._orphans = {
             each: at for each, at in self._orphans.items() if self.assigned.at(at) is not None
         }
@@ -460,7 +464,7 @@ class Original:
             base = self._place_orphan(source, offer, header, start, now)
             if base is None:
                 break
-            if base < 0:  # as −1 − the offset
+            if base < 0:  # Already committed, at −1 − base.
                 if not bases:
                     self.out.tell(source, OrphanKnown(self.epoch, offer.number, -1 - base))
                     return
@@ -475,7 +479,7 @@ class Original:
     def _place_orphan(
         self, source: BrokerId, offer: OrphanOffer, header: BatchHeader, start: int, now: Instant
     ) -> int | None:
-        """Where it stands now; −1 − the offset where it stood before; None when it has to wait."""
+        """Return an orphan's new offset, −1 − its offset if it is committed, or None to retry."""
         base = self.next_offset
         identity = (header.base_offset, header.leader_epoch)
         committed = self.files.committed
@@ -483,8 +487,8 @@ class Original:
             identity in self._orphans
             or not self.active
             or source not in self.office.isr
-            # It has looked through all that is committed: what is not, we know ourselves,
-            # but for what we recovered and too few are in sync to commit: the orphan may be there.
+            # Rule out a duplicate: the member has searched the committed log, and this leader knows
+            # what it assigned. Neither covers recovered, uncommitted records.
             or offer.committed != committed
             or committed < self.recovered_end
             or (header.base_offset >= committed and start > committed)
@@ -499,7 +503,7 @@ class Original:
             )
             if isinstance(verdict, Appended) and verdict.base_offset >= committed:
                 return None
-            # What was told to be stored and then sealed is remembered, and is not there.
+            # The producer table also remembers acknowledged batches that were later sealed.
             if isinstance(verdict, Appended) and self._is_at(header, verdict.base_offset):
                 return -1 - verdict.base_offset
         end = base + 1 + header.last_offset_delta + 1
@@ -509,7 +513,7 @@ class Original:
         return base
 
     def _is_at(self, header: BatchHeader, base: int) -> bool:
-        """Whether the same batch of the same producer is committed there."""
+        """Return whether the same batch of the same producer is committed at `base`."""
         found = self.files.committed_at(base)
         return found is not None and (
             (found.producer_id, found.producer_epoch, found.base_sequence)

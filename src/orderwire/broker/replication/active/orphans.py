@@ -1,8 +1,7 @@
-"""Batches that a replica had and the others committed without.  [R8]
+"""Storage for orphans: batches that a replica held but the committed log left out. [S004:R8]
 
-Each is set aside before the replica lets go of it elsewhere, and taken off once it has new
-offsets that are committed, or is known to be there already.  A crash between loses nothing; the
-batch is then published again, and the sequence of an idempotent producer shows that it was.
+An orphan is stored here before it is removed elsewhere, and stays until it is known to be
+committed. A crash therefore loses nothing, and `republish` detects a repeated attempt.
 """
 
 from orderwire.broker.log import Storage, StorageError
@@ -24,31 +23,31 @@ def _identity(header: BatchHeader) -> _Identity:
 
 
 class Orphans:
-    """The orphans of one partition at one replica, in the order they were set aside."""
+    """One replica's orphans, in the order in which they were found."""
 
     def __init__(self, storage: Storage) -> None:
-        """Open them.  Raises StorageError."""
+        """Open the store. Raises StorageError."""
         self._store = BatchStore(storage, _NAME)
         self._known = {_identity(header) for _, header in self._store}
         self.found = 0
-        """Set aside since the start, and taken off again."""
+        """Orphans added since opening. `settled` counts those removed."""
         self.settled = 0
 
     @property
     def recovery(self) -> StoreRecovery:
-        """What opening them found."""
+        """The problems found on opening."""
         return self._store.recovery
 
     @property
     def kept_bytes(self) -> int:
-        """Of the batches that are set aside."""
+        """The size of the stored orphans."""
         return self._store.kept_bytes
 
     def __len__(self) -> int:
         return len(self._store)
 
     def set_aside(self, batch: Buffer) -> bool:
-        """Keep a batch as it was, durably after `sync`; False when it is there already."""
+        """Store a batch unchanged, durably after `sync`; return False if it is already here."""
         identity = _identity(read_header(batch))
         if identity in self._known:
             return False
@@ -58,27 +57,27 @@ class Orphans:
         return True
 
     def waiting(self) -> list[tuple[Place, BatchHeader]]:
-        """Every orphan: where it stands, and its header with the old offset and epoch."""
+        """Return each orphan's location and its header, with the old offset and epoch."""
         return list(self._store)
 
     def read(self, place: Place) -> bytes:
-        """Fetch one.  Raises LogDamaged."""
+        """Read an orphan. Raises LogDamaged."""
         return self._store.read(place)
 
     def take_off(self, place: Place, header: BatchHeader) -> None:
-        """Let one go: it is committed elsewhere, or not wanted.  Durable after `sync`."""
+        """Remove an orphan that is committed or that the policy drops. Durable after `sync`."""
         self._store.drop(place)
         self._known.discard(_identity(header))
         self.settled += 1
 
     def begin_sync(self) -> StoreSync | None:
-        """Collect what is not durable yet; None when all is."""
+        """Return the pending fsync, or None."""
         return self._store.begin_sync()
 
     def end_sync(self, work: StoreSync, error: StorageError | None) -> None:
-        """Take note of what has run."""
+        """Complete an fsync, successful or not."""
         self._store.end_sync(work, error)
 
     def sync(self) -> None:
-        """Return when all that was set aside and taken off is durable.  Raises StorageError."""
+        """Block until all additions and removals are durable. Raises StorageError."""
         self._store.sync()

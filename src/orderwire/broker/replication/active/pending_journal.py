@@ -1,7 +1,7 @@
-"""Batches that wait above the main log's end for a round to settle them.  [S004:9.5]
+"""The journal of batches that have offsets above the log end and wait for a round. [9.5]
 
-Arrival order, offsets not contiguous.  Moved into the main log they are only forgotten: after a
-restart those below the log's end are forgotten again.  Orphans are dropped for good.
+Offsets may have gaps but never overlap. A batch that moves to the log needs no tombstone, because
+opening skips everything below the log end. An orphaned batch gets one.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -31,12 +31,12 @@ _NAME = "pending"
 
 
 class PendingJournal:
-    """The batches of one partition at one replica that have offsets but are not committed."""
+    """One replica's pending batches, indexed by offset."""
 
     def __init__(
         self, storage: Storage, bytes_max: int, log_end: int, *, file_bytes: int = FILE_BYTES
     ) -> None:
-        """Open it, beside a main log that ends here.  Raises StorageError."""
+        """Open the journal of a log that ends at `log_end`. Raises StorageError."""
         self._store = BatchStore(storage, _NAME, file_bytes)
         self._bytes_max = bytes_max
         self._bases: list[int] = []
@@ -46,32 +46,32 @@ class PendingJournal:
                 self._store.forget(place)
                 continue
             for older in list(self.overlapping(header.base_offset, header.last_offset)):
-                self._forget(older.base_offset)  # what came later is what was kept
+                self._forget(older.base_offset)  # The later write wins.
             self._take(place, header)
 
     @property
     def recovery(self) -> StoreRecovery:
-        """What opening it found."""
+        """The problems found on opening."""
         return self._store.recovery
 
     @property
     def kept_bytes(self) -> int:
-        """Of the batches that wait."""
+        """The size of the pending batches."""
         return self._store.kept_bytes
 
     @property
     def end_offset(self) -> int:
-        """One behind the highest offset that it holds; 0 when it is empty."""
+        """The offset after the last pending batch; 0 if there is none."""
         return self._entries[self._bases[-1]][1].last_offset + 1 if self._bases else 0
 
     def __len__(self) -> int:
         return len(self._bases)
 
     def append(self, batch: Buffer) -> BatchHeader | Refused:
-        """Keep one batch that carries its offset and epoch.
+        """Store one batch that has its offset and epoch.
 
-        Refused when it is not whole, holds an offset that another one holds, or there is no room.
-        Raises StorageError; nothing is kept then.
+        It is refused if it is corrupt, overlaps another or exceeds the size limit. On StorageError,
+        nothing is stored.
         """
         if len(batch) < HEADER_BYTES:
             return _torn(len(batch))
@@ -85,10 +85,7 @@ class PendingJournal:
     def append_all(
         self, records: memoryview, batches: list[tuple[int, BatchHeader]]
     ) -> Refused | None:
-        """Keep these of the batches there, in one write, all or none; ascending.
-
-        As `append`.
-        """
+        """Store the listed batches, which must ascend, in one write, all or none, like `append`."""
         size = 0
         free_from = self.end_offset
         behind = -1
@@ -124,16 +121,16 @@ class PendingJournal:
         return None
 
     def at(self, base_offset: int) -> BatchHeader | None:
-        """The batch that begins at this offset."""
+        """Return the batch that starts at this offset."""
         found = self._entries.get(base_offset)
         return None if found is None else found[1]
 
     def covering(self, offset: int) -> BatchHeader | None:
-        """The batch that holds this offset."""
+        """Return the batch that contains this offset."""
         return next(self.overlapping(offset, offset), None)
 
     def overlapping(self, first: int, last: int) -> Iterator[BatchHeader]:
-        """Every batch that holds one of these offsets, ascending."""
+        """Yield the batches with an offset from `first` to `last`, inclusive, ascending."""
         at = max(bisect_right(self._bases, first) - 1, 0)
         for number in range(at, len(self._bases)):
             base = self._bases[number]
@@ -144,22 +141,19 @@ class PendingJournal:
                 yield header
 
     def held(self, above: int, up_to: int | None = None) -> list[BatchHeader]:
-        """The batches that begin above one offset and, when there is one, end at or before another.
-
-        Ascending.
-        """
+        """Return the batches that start above `above` and end at or below `up_to`, ascending."""
         found = [self._entries[base][1] for base in self._bases[bisect_right(self._bases, above) :]]
         if up_to is None:
             return found
         return [header for header in found if header.last_offset <= up_to]
 
     def read(self, base_offset: int) -> bytes:
-        """Fetch the batch that begins at this offset.  Raises KeyError, LogDamaged."""
+        """Read the batch that starts at this offset. Raises KeyError, LogDamaged."""
         return self._store.read(self._entries[base_offset][0])
 
     def read_run(self, start: int, end: int, bytes_max: int) -> bytes:
-        """Fetch batches side by side from this offset on, all below `end`: at most so many bytes,
-        but at least one; empty when there is none.  Raises LogDamaged."""
+        """Read consecutive batches in [start, end), up to `bytes_max` but at least one; empty if
+        none starts at `start`. Raises LogDamaged."""
         places: list[Place] = []
         size = 0
         for number in range(bisect_left(self._bases, start), len(self._bases)):
@@ -174,28 +168,28 @@ class PendingJournal:
         return self._store.read_all(places)
 
     def forget_below(self, offset: int) -> None:
-        """Let go of batches that begin below: the main log has its place for them, durably."""
+        """Drop the batches that start below `offset`, up to which the log must be durable."""
         at = bisect_left(self._bases, offset)
         for base in self._bases[:at]:
             self._store.forget(self._entries.pop(base)[0])
         del self._bases[:at]
 
     def drop(self, base_offset: int) -> None:
-        """Let go of one batch for good, durably after the next sync: it is an orphan.  [R8]"""
+        """Remove an orphaned batch permanently; durable after the next sync. [S004:R8]"""
         place, _ = self._entries.pop(base_offset)
         del self._bases[bisect_left(self._bases, base_offset)]
         self._store.drop(place)
 
     def begin_sync(self) -> StoreSync | None:
-        """Collect what is not durable yet; None when all is."""
+        """Return the pending fsync, or None."""
         return self._store.begin_sync()
 
     def end_sync(self, job: StoreSync, error: StorageError | None = None) -> None:
-        """Take note of a job that has run, or failed."""
+        """Complete an fsync, successful or not."""
         self._store.end_sync(job, error)
 
     def sync(self) -> None:
-        """Return when everything is durable.  Raises StorageError."""
+        """Block until everything is durable. Raises StorageError."""
         self._store.sync()
 
     def _take(self, place: Place, header: BatchHeader) -> None:

@@ -1,5 +1,6 @@
-"""A replica outside the in-sync set: fetches what is committed, keeps what is equal, sets the rest
-aside, and asks to be let in.  [R8, G13]
+"""Catch-up of a replica outside the ISR. [S004:R8, G13]
+
+It fetches the committed log, keeps the batches that match, orphans the rest, and asks to join.
 """
 
 from orderwire.broker.log import LogDamaged
@@ -22,7 +23,7 @@ from orderwire.kernel import Instant
 
 
 class Rejoining:
-    """The way back."""
+    """A replica's side of rejoining the ISR."""
 
     def __init__(
         self,
@@ -39,17 +40,17 @@ class Rejoining:
         self.settings = settings
         self.out = out
         self._at: int | None = None
-        """Everything before is what is committed; None: not under way."""
+        """The log matches the leader's below this offset. None unless a catch-up is in progress."""
         self._asked_at: Instant | None = None
         self._end: int | None = None
-        """We have all that is committed below, and say so when it is durable."""
+        """The offset to report in `CaughtUp` once the log is durable below it."""
 
     def stop(self) -> None:
-        """Begin from scratch the next time."""
+        """Abandon the catch-up. The next one restarts at the high watermark."""
         self._at = self._end = self._asked_at = None
 
     def step(self, now: Instant) -> None:
-        """Ask the original, when there is one and we are outside."""
+        """Start or retry the catch-up if this replica is blank or outside the ISR."""
         view = self.office.view
         original = self.office.original
         inside = self.office.in_sync and not self.files.kept.is_blank
@@ -66,7 +67,7 @@ class Rejoining:
             self._ask(original, now)
 
     def next_deadline(self) -> Instant | None:
-        """When we ask again."""
+        """Return when the request is repeated."""
         if self._asked_at is None:
             return None
         return Instant(self._asked_at + self.settings.round_timeout_ns)
@@ -87,11 +88,11 @@ class Rejoining:
         self.out.tell(original, message)
 
     def in_sync(self) -> None:
-        """We are in the in-sync set already; the view is still to come."""
+        """Stop fetching: the leader reports ISR membership before the view does."""
         self._at = self._end = None
 
     def take(self, source: BrokerId, message: CommittedLog, now: Instant) -> None:
-        """Take committed batches.  [R8]"""
+        """Merge committed batches into the log, then fetch more or finish. [S004:R8]"""
         if self._at is None or message.offset != self._at or self.office.in_sync:
             return
         self._asked_at = now
@@ -101,7 +102,7 @@ class Rejoining:
             self.files.log.accept_copy(self._at, message.compacted, message.purged)
         for at, header in walk(message.records):
             batch = message.records[at : at + header.size_bytes]
-            while self._at <= header.last_offset:  # a filler may span many of our batches
+            while self._at <= header.last_offset:  # A filler may span many local batches.
                 if is_filler(header):
                     batch = clip_filler(header, self._at, header.last_offset + 1)
                 self._compare(read_header(batch), batch, now)
@@ -117,7 +118,7 @@ class Rejoining:
         self.synced(now)
 
     def synced(self, now: Instant) -> None:
-        """Say that we have everything, once it is durable."""
+        """Send `CaughtUp` once the log is durable; request an fsync if needed."""
         if self._end is None or self.office.in_sync:
             return
         if not self.member.durable(self._end):
@@ -129,22 +130,23 @@ class Rejoining:
             self.files.doubtful = False
             self.out.tell(original, CaughtUp(self.files.known_epoch, self._end))
         self._asked_at = now
-        # What it commits meanwhile it sends without being asked.
+        # The leader pushes whatever it has committed meanwhile.
         self._at, self._end = self._end, None
 
     def _compare(self, header: BatchHeader, batch: bytes, now: Instant) -> None:
-        """The same batch stays; what differs, and all behind it, is set aside."""
+        """Keep a local batch that matches the committed one. Otherwise orphan the conflicting
+        batches and append the committed one."""
         log = self.files.log
         assert self._at is not None
         if header.base_offset < self._at and log.start_offset == log.end_offset:
-            self.files.begin_anew(header.base_offset, now)  # the start lies inside what we lost
+            self.files.begin_anew(header.base_offset, now)  # The log starts inside this batch.
         elif header.base_offset < log.end_offset:
             mine = next(log.batches(self._at, self._at + 1))
             if mine == header or _differ_by_compaction(mine, header):
                 self._at = min(mine.last_offset, header.last_offset) + 1
                 return
             self._set_aside(header.base_offset, now)
-            if log.end_offset != header.base_offset:  # the log's start lay inside
+            if log.end_offset != header.base_offset:  # The log starts inside this batch.
                 self.files.begin_anew(header.base_offset, now)
         else:
             pending = self.files.pending
@@ -161,13 +163,13 @@ class Rejoining:
         self._at = log.end_offset
 
     def _begin_anew(self, message: CommittedLog, now: Instant) -> None:
-        """The original has deleted what would come next: begin where its log begins."""
+        """Restart the log at the leader's start offset, because retention has overtaken it."""
         log, pending = self.files.log, self.files.pending
         start = above = message.log_start
         for header in [*log.batches(max(start, log.start_offset), start + 1), *pending.held(-1)]:
             if header.last_offset < start:
                 pending.drop(header.base_offset)
-            elif header.base_offset < start:  # half of it is deleted, half is not
+            elif header.base_offset < start:  # It straddles the start offset.
                 above = header.base_offset
         self._set_aside(above, now)
         base = next((header.base_offset for _, header in walk(message.records)), message.log_start)
@@ -187,7 +189,8 @@ class Rejoining:
 
 
 def _differ_by_compaction(one: BatchHeader, other: BatchHeader) -> bool:
-    """Whether overlapping batches had the same records: an epoch assigns each offset once."""
+    """Return whether overlapping batches had the same records before compaction. An epoch assigns
+    each offset only once."""
     if one.leader_epoch != other.leader_epoch:
         return False
     if is_placeholder(one) or is_placeholder(other):

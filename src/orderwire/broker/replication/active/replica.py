@@ -1,9 +1,8 @@
-"""A replica of an active-active partition: the paper's protocol, completed.  [S004:4.2]
+"""An active-active replica: the paper's protocol, with its gaps closed. [S004:4.2]
 
-The original assigns offsets and hands batches to all members in turn; each stores its share; a
-round makes all have all, and only that is read.  The parts: `member` (every replica),
-`original` and `rounds` (the original), `rejoin` and
-`republish` (who was away).  This file knows which epoch it is and who does what.
+The leader assigns offsets and spreads the batches over the ISR. A round then copies every batch to
+every member and commits it. This module fences epochs and dispatches to `member` (every replica),
+`leader` and `rounds` (the leader), and `rejoin` and `republish` (a replica that returns).
 """
 
 from typing import Any, cast
@@ -54,15 +53,15 @@ from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 
 _WANTED_GAP_NS = 10 * NS_PER_MS
-"""A member passes a consumer's wish for a round on at most so often."""
+"""Least interval at which a member forwards its consumers' requests for a round."""
 _ORDERS = (RelayAppend, SyncClose, Collect, SyncCopy, SyncPull, Commit, CommittedLog, Copied)
-"""What an original or a peer of a lower epoch must be told that it is over."""
+"""Messages whose sender gets `Fenced` back if their epoch is stale. Others are just dropped."""
 _WITHIN_A_ROUND = frozenset((RelayAppend, Copied, SyncClose, Closed, Done))
 """The most frequent messages. Unless they end a round, they make no further step possible."""
 
 
 class ActiveActiveReplica:
-    """One partition at one broker."""
+    """The active-active implementation of `Replica`."""
 
     def __init__(
         self,
@@ -72,7 +71,7 @@ class ActiveActiveReplica:
         settings: ReplicationSettings,
         now: Instant,
     ) -> None:
-        """Open what is there.  Raises LogDamaged, StorageError."""
+        """Open or create the files. Raises LogDamaged, StorageError."""
         self.me = me
         self.settings = settings
         self.log = PartitionLog.open(storage, log_config, now // NS_PER_MS, cuts_damage=False)
@@ -91,71 +90,71 @@ class ActiveActiveReplica:
         self.rejoining = Rejoining(self.member, self.office, self.links, settings, self.out)
         self.republisher = Republisher(self.member, self.office, self.links, settings, self.out)
         self.original: Original | None = None
-        """While we are."""
+        """The leader's state. It and `rounds` are set exactly while this replica leads."""
         self.rounds: Rounds | None = None
         self._now = now
         self._wanted_at: Instant | None = None
         self._locked_at: Instant = now
 
-    # Parts, each in a method of its own: tests put others in their place.
+    # Factories, which mutation tests override.
 
     def open_files(self, storage: Storage) -> ReplicaFiles:
-        """What lies beside the log."""
+        """Open the journal, the orphans and the checkpoint."""
         return ReplicaFiles(storage, self.log, self.settings)
 
     def make_member(self) -> Member:
-        """What every replica does."""
+        """Create the part that every replica runs."""
         return Member(self.files, self.office, self.links, self.settings, self.out)
 
     def make_original(self, epoch: int) -> Original:
-        """What an original does."""
+        """Create the leader's state for an epoch."""
         return Original(epoch, self.member, self.office, self.links, self.settings, self.out)
 
     def make_rounds(self, original: Original, now: Instant) -> Rounds:
-        """How an original gets everybody to agree."""
+        """Create the leader's round coordinator, which starts the recovery round."""
         return Rounds(original, now)
 
     def is_over(self, epoch: int) -> bool:
-        """Whether an epoch is refused.  [R2]"""
+        """Return whether an epoch is fenced by a later one. [S004:R2]"""
         return epoch < self.files.known_epoch
 
-    # What others see.
+    # State.
 
     @property
     def high_watermark(self) -> int:
-        """S + 1.  [R6]"""
+        """The offset after the last committed record. [S004:R6]"""
         return self.files.committed
 
     @property
     def view(self) -> PartitionView | None:
-        """The newest view we were told."""
+        """The newest view received."""
         return self.office.view
 
     @property
     def takes_produce(self) -> bool:
-        """Whether we are original, and recovered."""
+        """Whether this replica is a recovered leader."""
         return self.original is not None and self.original.active
 
     @property
     def is_blank(self) -> bool:
-        """Whether we do not know that we ever had what was committed."""
+        """Whether the log may lack committed records."""
         return self.files.kept.is_blank
 
     @property
     def serves_fetch(self) -> bool:
-        """Whether we are in sync, as far as we know.  [S004:4.7]"""
+        """Whether the newest view has this replica in the ISR. [S004:4.7]"""
         return self.office.in_sync
 
     @property
     def assigned_end(self) -> int:
-        """One behind the last offset that we know to be assigned."""
+        """The offset after the last one known to be assigned."""
         known = max(self.files.end, self.member.assigned_end)
         return known if self.original is None else max(known, self.original.next_offset)
 
-    # What ZooKeeper says.
+    # ZooKeeper.
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
-        """Take what ZooKeeper says."""
+        """Apply a view: its epoch, recorded losses, leader and ISR."""
         before = self.office.isr
         epoch_before = self.office.epoch
         effects = self.office.viewed(view, now)
@@ -184,7 +183,7 @@ class ActiveActiveReplica:
         return self._finish(now)
 
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
-        """Go on with other settings; what runs already keeps its deadline."""
+        """Apply new settings. Deadlines that are already running do not change."""
         settings = self.settings.changed_to(settings)
         self.settings = self.member.settings = settings
         self.rejoining.settings = self.republisher.settings = settings
@@ -196,14 +195,14 @@ class ActiveActiveReplica:
         return self._finish(now)
 
     def session_lost(self, now: Instant) -> Effects:
-        """Stop being original at once.  [S004:4.6]"""
+        """Step down at once. [S004:4.6]"""
         self.office.lose()
         if self.original is not None:
             self._depose("the ZooKeeper session is lost")
         return self._finish(now)
 
     def _begin_office(self, epoch: int, now: Instant) -> None:
-        """We are elected: recover first.  [R7]"""
+        """Start leading, with a recovery round. [S004:R7]"""
         self.out.note(Elected(epoch))
         self.original = self.make_original(epoch)
         self.rounds = self.make_rounds(self.original, now)
@@ -215,7 +214,7 @@ class ActiveActiveReplica:
         self.out.note(Deposed(original.epoch, reason))
 
     def _begin_epoch(self, epoch: int) -> None:
-        """Promise to refuse lower epochs, and forget what was promised in them.  [R2]"""
+        """Adopt a higher epoch: fence the lower ones, and drop promises made in them. [S004:R2]"""
         self.files.kept.raise_epoch(epoch)
         self.member.begin_epoch()
         self.rejoining.stop()
@@ -227,13 +226,13 @@ class ActiveActiveReplica:
     # Connections.
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
-        """Say hello: the peer's replica may be open, or not yet."""
+        """Start the handshake. The peer's replica may not be open yet."""
         self.links.connected(broker)
         self.out.tell(broker, Hello(self.files.known_epoch, answer=True))
         return self._finish(now)
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
-        """What was on its way is lost."""
+        """Abandon every exchange with this peer, because messages in flight are lost."""
         self.links.disconnected(broker, now)
         self.member.disconnected(broker)
         self.republisher.disconnected(broker)
@@ -249,7 +248,7 @@ class ActiveActiveReplica:
         return []
 
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
-        """As original, go on without it."""
+        """As leader, stop waiting for a broker whose process has exited."""
         self.links.ended(broker)
         return self._finish(now, woken=True)
 
@@ -258,7 +257,7 @@ class ActiveActiveReplica:
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
-        """Take a request's batches.  [R1]"""
+        """Accept a request's batches, if this replica leads. [S004:R1]"""
         if self.original is None:
             refused = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
             self.out.add(Answer(token, refused))
@@ -267,12 +266,12 @@ class ActiveActiveReplica:
         return self._finish(now)
 
     def forget(self, token: int) -> None:
-        """Nobody waits for this answer any more."""
+        """Drop the response to a request whose client no longer waits."""
         if self.original is not None:
             self.original.assigned.forget(token)
 
     def wanted(self, now: Instant) -> Effects:
-        """A consumer's fetch waits at S.  [R9]"""
+        """Request a round for a fetch that waits at the high watermark. [S004:R9]"""
         original = self.office.original
         if self.original is not None:
             self.original.wanted()
@@ -287,13 +286,13 @@ class ActiveActiveReplica:
         return self._finish(now)
 
     def start_moved(self, now: Instant) -> Effects:
-        """Tell the members where our log begins."""
+        """Send the new log start offset to the members."""
         if self.rounds is not None and self.takes_produce:
             self.rounds.tell_all_committed()
         return self._finish(now)
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
-        """Give the epoch up, once a round has committed all and everybody is answered."""
+        """Start a leadership transfer, which completes once every write is committed."""
         if self.takes_produce:
             self.office.leave(to, now)
         return self._finish(now)
@@ -316,17 +315,17 @@ class ActiveActiveReplica:
         return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
-        """Whether, as recovered leader, we are in contact with a member."""
+        """As recovered leader, return whether a member is reachable."""
         return self.takes_produce and (member == self.me or self.links.up(member))
 
     def locked(self, now: Instant) -> Effects:
-        """Somebody made a child of `lock`: a request, and a sign of life.  [G2, G11]"""
+        """Treat a new child of the `lock` znode as a request for a round. [S004:G2, G11]"""
         if self.original is not None:
             self.original.round_wanted = True
         return self._finish(now)
 
     def sync_end_seen(self, end: int, epoch: int, round_number: int, now: Instant) -> Effects:
-        """The paper's way to begin a round: `syncEnd` is the close.  [R3, S004:4.6]"""
+        """Treat a write to `syncEnd` as a `SyncClose`, as the paper does. [S004:R3, 4.6]"""
         original = self.office.original
         if (
             self.settings.coordination is Coordination.ZOOKEEPER
@@ -342,8 +341,8 @@ class ActiveActiveReplica:
     # Messages.
 
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
-        """Take a message of another replica.  Raises RemoteProtocolError."""
-        new = not self.links.up(source)  # whoever was waited for, whatever it knows
+        """Handle a message from another replica. Raises RemoteProtocolError."""
+        new = not self.links.up(source)  # Even a stale message brings a peer up.
         known = self.files.known_epoch
         over = message.epoch < known
         self._receive(source, message, now)
@@ -368,7 +367,7 @@ class ActiveActiveReplica:
             if message.answer:
                 self.out.tell(source, Hello(self.files.known_epoch, answer=False))
             return
-        if isinstance(message, RejoinFetch):  # whoever was away knows an old epoch
+        if isinstance(message, RejoinFetch):  # A returning replica has an old epoch.
             if self.rounds is not None:
                 self.rounds.rejoin(source, message, now)
             return
@@ -409,7 +408,7 @@ class ActiveActiveReplica:
             case OrphanLater():
                 self.republisher.later(message, now)
             case Fenced():
-                pass  # its epoch is noted
+                pass  # Its epoch was adopted above.
             case _:
                 return False
         return True
@@ -441,28 +440,28 @@ class ActiveActiveReplica:
                     f"unexpected replication message {type(message).__name__}"
                 )
 
-    # The disk.
+    # Disk.
 
     def begin_sync(self, now: Instant) -> FilesSync | None:
-        """Collect what is not durable yet."""
+        """Return the writes that are not durable yet."""
         return self.files.begin_sync()
 
     def end_sync(self, work: SyncWork, now: Instant, error: StorageError | None = None) -> Effects:
-        """Take note of work that has run: we may be done, or have everything."""
+        """Complete an fsync, which may allow `Done` or `CaughtUp` to be sent."""
         self.files.end_sync(cast(FilesSync, work), error)
         if error is None:
             self.member.synced(now)
             self.rejoining.synced(now)
         return self._finish(now)
 
-    # Time.
+    # Timers.
 
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
         return self._finish(now, woken=True)
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` is next due."""
         times = [
             self.office.next_deadline(),
             self.rejoining.next_deadline(),
@@ -474,7 +473,7 @@ class ActiveActiveReplica:
         return min((each for each in times if each is not None), default=None)
 
     def _lock_at(self) -> Instant | None:
-        """When we ask for a round, as every secondary of the paper does.  [S004:3b]"""
+        """Return when this follower next requests a round through ZooKeeper. [S004:3b]"""
         if (
             self.settings.coordination is Coordination.ZOOKEEPER
             and self.original is None
@@ -486,9 +485,9 @@ class ActiveActiveReplica:
         return None
 
     def _finish(self, now: Instant, *, steps: bool = True, woken: bool = False) -> Effects:
-        """Do what became possible, and hear what we tell ourselves, until nothing is left.
+        """Handle messages to this replica and run each part, until none has more to do.
 
-        Without `steps` only the latter: what comes of an epoch that is over makes nothing due.
+        With `steps` False the parts are not run, because a stale message enables nothing.
         """
         self._now = max(self._now, now)
         lock_at = self._lock_at()
@@ -511,10 +510,8 @@ class ActiveActiveReplica:
                 self._leave(now)
                 return self.out.take()
 
-    # The rest.
-
     def status(self) -> dict[str, Any]:
-        """What `orderwire cluster status` shows."""
+        """Return the fields of `orderwire cluster status`."""
         view = self.view
         status: dict[str, Any] = {
             "role": "original" if self.original is not None else "member",
@@ -543,5 +540,5 @@ class ActiveActiveReplica:
         return status
 
     def close(self) -> None:
-        """Close the files properly."""
+        """Checkpoint the high watermark and close the log."""
         self.files.close(self._now)

@@ -1,10 +1,8 @@
-"""Orphans get new offsets through the original, or are known to be there.  [R8]
+"""Republish orphans at new offsets, unless they are already committed. [S004:R8]
 
-As many are offered at once as a round may carry; the next when what became of these is known.
-
-An orphan that is published again stands behind a control batch that names it by the offset and the
-epoch which it had: no other batch ever had both.  So every replica sees in the log itself that it
-is there, whoever else had it too, and whatever happens in between.
+One offer to the leader is outstanding at a time. A republished orphan follows a marker: a control
+batch with its old offset and epoch, which no other batch ever had. The log itself thus shows every
+replica that holds the same orphan, also after a crash, that it has been republished.
 """
 
 import msgspec
@@ -31,14 +29,14 @@ from orderwire.kernel import NS_PER_MS, Instant
 
 _LATER_NS = 50 * NS_PER_MS
 OFFERED_MAX = 1_000
-"""Orphans in one offer; together no more than `sync_max_bytes`, but for a single larger one."""
+"""Most orphans per offer. Their size is limited to `sync_max_bytes`, unless one alone is larger."""
 
 _Key = tuple[int, int, int]
 """An idempotent producer's id, epoch and first sequence."""
 
 
 class Republisher:
-    """One replica's orphans on their way back into the log."""
+    """Offers one replica's orphans to the leader, and removes them once they are committed."""
 
     def __init__(
         self,
@@ -56,38 +54,38 @@ class Republisher:
         self.out = out
         self._number = 0
         self._offered: tuple[BrokerId, list[tuple[Place, BatchHeader]]] | None = None
-        """The original has been asked, and has not said that it is settled."""
+        """The outstanding offer: the leader that received it, and its orphans."""
         self._offered_at: Instant = Instant(0)
         self._later = -1
-        """Not again before S has passed this, or it is time."""
+        """The next offer waits until the high watermark exceeds this, or until `_later_at`."""
         self._later_at: Instant = Instant(0)
         self._keys: dict[_Key, int] = {}
-        """Of orphans: where they are committed, −1 for nowhere; as far as `_scanned`."""
+        """For each idempotent orphan, its committed offset below `_scanned`, or −1."""
         self._published: dict[Identity, tuple[int, int]] = {}
-        """What the log says was published again: where, and the batch's checksum."""
+        """The republished orphans found in the log, each with its new offset and checksum."""
         self._scanned = -1
         self._placed: set[Identity] = set()
-        """Orphans that this epoch's original has given new offsets, committed or not."""
+        """Orphans that this epoch's leader has given new offsets, committed or not."""
 
     def disconnected(self, broker: BrokerId) -> None:
-        """What the original was asked, it does not answer any more."""
+        """Abandon an offer to a leader that has disconnected."""
         if self._offered is not None and self._offered[0] == broker:
             self._offered = None
 
     def view_changed(self) -> None:
-        """What an original did not want from an outsider it may want now."""
+        """Allow an immediate retry, because this replica may have joined the ISR."""
         self._later = -1
 
     def begin_epoch(self) -> None:
-        """Another original: ask it."""
+        """Forget the offers to the previous leader."""
         self._offered = None
         self._later = -1
         self._placed.clear()
 
     def step(self, now: Instant) -> None:
-        """Offer the next orphan, when there is somebody to offer it to."""
+        """Apply the orphan policy: remove the committed orphans and offer the next ones."""
         if self._answer_due is not None and now >= self._answer_due:
-            self._offered = None  # whom we asked did not know yet that it is original
+            self._offered = None  # The receiver may not have known yet that it leads.
         orphans = self.files.orphans
         if not len(orphans) or self.settings.orphan_policy is OrphanPolicy.QUARANTINE:
             return
@@ -116,7 +114,7 @@ class Republisher:
             self._offer(original, offered, now)
 
     def next_deadline(self) -> Instant | None:
-        """When the next one may be offered."""
+        """Return when the offer times out, or the next one may be sent."""
         if self._answer_due is not None:
             return self._answer_due
         if self._later >= 0 and len(self.files.orphans) and self._asked() is not None:
@@ -125,15 +123,15 @@ class Republisher:
 
     @property
     def _answer_due(self) -> Instant | None:
-        """Until when we wait for an answer; what comes later is refused by its number."""
+        """When the offer times out. A later response is recognised by its number and refused."""
         if self._offered is None:
             return None
         return Instant(self._offered_at + self.settings.round_timeout_ns)
 
     def _asked(self) -> BrokerId | None:
-        """Who could be asked now."""
+        """Return the leader if an offer may be sent now, otherwise None."""
         if self.files.log.config.compacts:
-            return None  # at a new offset, an orphan would override later values of its keys
+            return None  # At a new offset, an orphan would override later values of its keys.
         original = self.office.original
         if not self.office.in_sync or original is None or self._offered is not None:
             return None
@@ -153,7 +151,7 @@ class Republisher:
         )
 
     def later(self, message: OrphanLater, now: Instant) -> None:
-        """Ask again behind the next round, or in a while."""
+        """Retry the offer after the next commit or a short delay."""
         if self._offered is not None and message.number == self._number:
             self._wait(now)
 
@@ -163,20 +161,20 @@ class Republisher:
         self._later_at = Instant(now + _LATER_NS)
 
     def known(self, message: OrphanKnown) -> None:
-        """The first is committed already."""
+        """Remove the first orphan of the offer, which is already committed."""
         if self._offered is not None and message.number == self._number:
             at, header = self._offered[1][0]
             self._offered = None
             self._finish([(at, header, message.base, True)])
 
     def place(self, source: BrokerId, message: OrphanPlace, now: Instant) -> None:
-        """Store them at their new offsets, each behind what names it.  [R8]"""
+        """Store the offered orphans at their new offsets, each after its marker. [S004:R8]"""
         epoch = message.epoch
         offered = None
         reason: str | None = "it was offered to another leader"
         if self._offered is not None and message.number == self._number:
             offered, reason = self._offered[1], None
-            self._wait(now)  # whether they are committed the log will tell
+            self._wait(now)  # A later scan shows whether they were committed.
         for number, base in enumerate(message.bases):
             if offered is not None and reason is None:
                 at, header = offered[number]
@@ -192,7 +190,7 @@ class Republisher:
                 self.out.tell(source, RelayRefused(epoch, base, -1, reason))
 
     def _scan(self) -> None:
-        """Look at what was committed since the last time, or at all of it for new orphans."""
+        """Search newly committed batches for the orphans, or the whole log after a new orphan."""
         files = self.files
         keys = {_key(header) for _, header in files.orphans.waiting() if header.base_sequence >= 0}
         if self._scanned < 0 or not keys <= self._keys.keys():
@@ -213,9 +211,10 @@ class Republisher:
             self._scanned = files.committed
 
     def _known(self, header: BatchHeader) -> tuple[int, bool] | None:
-        """Where it is committed, and whether because somebody had published it again.
+        """Return where an orphan is committed and whether it was republished, or None.
 
-        What stood below the log's start is deleted, all of this too.
+        An orphan below the log start counts as committed, because retention would have deleted it,
+        unless this epoch's leader has already given it new offsets.
         """
         published = self._published.get((header.base_offset, header.leader_epoch))
         if published is not None and published[1] == header.crc:
@@ -233,8 +232,10 @@ class Republisher:
         return None if base < 0 else (base, False)
 
     def _finish(self, done: list[tuple[Place, BatchHeader, int, bool]]) -> None:
-        """Let go of those that are there: where, and whether without our doing.  One that is back
-        after a power failure the log knows."""
+        """Remove and report committed orphans, given as (location, header, offset, duplicate).
+
+        No sync is needed: if a power failure revives one, the log still shows it as committed.
+        """
         for at, header, _, _ in done:
             self.files.orphans.take_off(at, header)
             self._placed.discard((header.base_offset, header.leader_epoch))

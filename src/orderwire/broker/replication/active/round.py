@@ -1,6 +1,6 @@
-"""One round as its original sees it: who has promised, who has what, who is done.  [R3-R7]
+"""The leader's record of one round: promises, held batches and the copy plan.
 
-Pure book-keeping; `rounds` says what to do when.
+`rounds` decides when each step happens. [S004:R3, R4, R5, R6, R7]
 """
 
 import msgspec
@@ -13,19 +13,20 @@ from orderwire.kernel import NS_PER_MS, Instant
 
 _REPEAT_NS = 100 * NS_PER_MS
 _REPEATS = 4
-"""Of a round's time, the first repetition comes after one part of so many."""
+"""A request for promises is first repeated after the round timeout divided by this."""
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """Who copies what from whom, and what nobody has."""
+    """The holes to seal, and the ranges that each member must fetch."""
 
     seals: list[Held]
     pulls: dict[BrokerId, list[Pull]]
-    """By the member that pulls."""
+    """Keyed by the member that fetches."""
 
 
 class Round:
-    """A round, through all its attempts."""
+    """A round over the offsets [start, end). Each attempt collects `closed` from all members, is
+    then `planned`, and collects `done`."""
 
     def __init__(
         self, number: int, start: int, end: int, members: tuple[BrokerId, ...], *, recovery: bool
@@ -34,50 +35,52 @@ class Round:
         self.attempt = 0
         self.start = start
         self.end = end
-        """E + 1; a recovery finds it out."""
+        """The end offset. In a recovery it is −1 until the members have listed their batches."""
         self.recovery = recovery
         self.members = members
         self.closed: dict[BrokerId, list[Held]] = {}
         self.committed: dict[BrokerId, int] = {}
-        """S + 1 as each knows it."""
+        """Each member's high watermark."""
         self.known: dict[BrokerId, int] = {}
-        """The same as each has noted it; its log may have lost that since."""
+        """The highest high watermark that each member knows, even if its log is now shorter."""
         self.doubtful: set[BrokerId] = set()
-        """Who cannot know that its log has not."""
+        """Members whose log may have lost its tail unnoticed."""
         self.stale: dict[BrokerId, list[Held]] = {}
-        """What each has that a later epoch did not find."""
+        """Each member's batches that a later epoch has superseded."""
         self.losing = False
-        """Whether it waits until a loss is written down."""
+        """Whether the round is waiting for ZooKeeper to record a loss."""
         self.alone: set[BrokerId] = set()
-        """Who lacks nothing, and writes it without being told how."""
+        """Members that have the whole round and need no plan."""
         self.done: set[BrokerId] = set()
         self.planned = False
         self.deadline: Instant = Instant(0)
-        """When who has not answered leaves."""
+        """When the members that have not responded are removed from the ISR."""
         self.repeat_at: Instant = Instant(0)
-        """When who has not promised is asked again; and how long that is."""
+        """When the request is next repeated to members that have not promised."""
         self.repeat_ns = 0
         self.holes_since: Instant | None = None
-        """Since when it waits for somebody who may have what is missing.  [R4]"""
+        """Since when the round has waited for a replica that may fill a hole. [S004:R4]"""
         self.avoid: set[tuple[BrokerId, BrokerId]] = set()
-        """(a, b): a cannot get anything from b."""
+        """(member, source) pairs for which a fetch has failed."""
 
     def asked(self, now: Instant, settings: ReplicationSettings) -> None:
-        """All have been asked for their promises: who is silent is asked again, at ever longer
-        intervals.  Watches may be missed; over connections nothing is, but by a replica that is
-        closed for a moment.  Who is slow has more to do by every repetition.  [G14]"""
+        """Start the timer that repeats the request for promises. [S004:G14]
+
+        A watch can be missed. A message is dropped only by a replica that is briefly closed, so RPC
+        repeats later. Repeats back off, because each adds work for a slow member.
+        """
         self.repeat_ns = _REPEAT_NS
         if settings.coordination is Coordination.RPC:
             self.repeat_ns = max(_REPEAT_NS, settings.round_timeout_ns // _REPEATS)
         self.repeat_at = Instant(now + self.repeat_ns)
 
     def asked_again(self, now: Instant) -> None:
-        """Wait twice as long."""
+        """Double the interval until the next repeat."""
         self.repeat_ns *= 2
         self.repeat_at = Instant(now + self.repeat_ns)
 
     def again(self, members: tuple[BrokerId, ...]) -> None:
-        """Begin another attempt with these.  [R5]"""
+        """Start a new attempt with these members, and discard all responses. [S004:R5]"""
         self.attempt += 1
         self.members = members
         self.closed.clear()
@@ -92,13 +95,13 @@ class Round:
 
     @property
     def awaited(self) -> list[BrokerId]:
-        """Whose answer is missing."""
+        """The members that have not responded in the current phase."""
         have: set[BrokerId] | dict[BrokerId, list[Held]]
         have = self.done if self.planned else self.closed
         return [each for each in self.members if each not in have]
 
     def blank(self) -> set[BrokerId]:
-        """Who lacks something below S: its disk was lost.  [S004:9.10]"""
+        """Return the members that lack committed offsets, having lost data. [9.10]"""
         return {
             member
             for member, committed in self.committed.items()
@@ -106,12 +109,15 @@ class Round:
         }
 
     def held_end(self) -> int:
-        """One behind the highest offset that anybody has.  [R7]"""
+        """Return the offset after the last batch that any member holds. [S004:R7]"""
         return max([self.start, *(held[-1][1] for held in self.closed.values() if held)])
 
     def sift(self) -> None:
-        """Leave out what lies behind something of a later epoch: that epoch's original did not find
-        it.  Power failures bring such back, of journals that were not synced."""
+        """Move superseded batches from `closed` to `stale`.
+
+        A batch is superseded if it ends above the start of a later epoch's batch, because that
+        epoch's leader recovered without it. A power failure can revive it in an unsynced journal.
+        """
         least: dict[int, int] = {}
         for held in self.closed.values():
             for first, _, epoch in held:
@@ -129,19 +135,20 @@ class Round:
                 self.closed[member] = [run for run in held if run not in stale]
 
     def reach(self) -> int:
-        """One behind the last offset up to which those that answered lack nothing."""
+        """Return the first offset from `start` on that no responding member holds."""
         have = union(run[:2] for held in self.closed.values() for run in held)
         end = max([self.start, *(behind for _, behind in have)])
         gaps = missing(self.start, end, have)
         return gaps[0][0] if gaps else end
 
     def holes(self) -> list[Span]:
-        """What nobody who promised has.  [R4]"""
+        """Return the ranges of the round that no responding member holds. [S004:R4]"""
         have = union(run[:2] for held in self.closed.values() for run in held)
         return missing(self.start, self.end, have)
 
     def epoch_behind(self, offset: int, epoch: int) -> int:
-        """Of the next batch that somebody has from this offset on; else the round's own."""
+        """Return the epoch for a seal that ends at `offset`: that of the next batch, else `epoch`.
+        Epochs must not decrease along a log."""
         behind = [
             (first, of)
             for held in self.closed.values()
@@ -151,7 +158,7 @@ class Round:
         return min(behind)[1] if behind else epoch
 
     def plan(self, epoch: int, sealed: list[Span]) -> Plan:
-        """Say for each member what it lacks, and who has it; `sealed` are the holes."""
+        """Choose a source for every range that a member lacks. `sealed` lists the holes."""
         seals = [(first, end, self.epoch_behind(end, epoch)) for first, end in sealed]
         have = {member: union(run[:2] for run in held) for member, held in self.closed.items()}
         pulls: dict[BrokerId, list[Pull]] = {}
@@ -173,11 +180,11 @@ class Round:
 
 
 class Joining:
-    """A replica outside the in-sync set that has what was committed a while ago.  [R8]"""
+    """A replica outside the ISR that has caught up with a recent high watermark. [S004:R8]"""
 
     def __init__(self, end: int, until: Instant) -> None:
         self.end = end
-        """It has everything below."""
+        """Its log is complete below this offset."""
         self.until = until
-        """No round opens before, so that it can catch up."""
+        """No round opens before this time, so that it can catch up fully."""
         self.sent = -1

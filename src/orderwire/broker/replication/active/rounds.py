@@ -1,6 +1,6 @@
-"""Drives the rounds of an active-active partition: opens, counts, shrinks, commits, lets in.
+"""The leader's round coordinator: open and commit rounds, and shrink and expand the ISR.
 
-Only an original has one, for its epoch.  [R3-R9, G1-G3, G6, G19]
+[S004:R3, R4, R5, R6, R7, R8, R9, G1, G2, G3, G6, G19]
 """
 
 from orderwire.broker.flush import Flush
@@ -43,11 +43,11 @@ _READER_NS = 60_000 * NS_PER_MS
 _RETRY_NS = 2 * NS_PER_MS
 """Pause before another attempt after a failed copy."""
 _RECOVERY_FACTOR = 10
-"""A recovery may have to copy everything that waited for rounds."""
+"""Round timeouts allowed for a recovery's copying, whose size is not limited like a round's."""
 
 
 class Rounds:
-    """All rounds of one epoch, one at a time."""
+    """The rounds of one epoch. At most one is open, and the first is the recovery round."""
 
     def __init__(self, original: Original, now: Instant) -> None:
         self.original = original
@@ -59,28 +59,28 @@ class Rounds:
         self.out = original.out
         self.round: Round | None = None
         self.count = 0
-        """Rounds that were committed."""
+        """The number of committed rounds."""
         self.sealed = 0
-        """Offsets that nobody had."""
+        """The number of sealed offsets."""
         self.readers: dict[BrokerId, Instant] = {}
         """When a fetch last waited at each member."""
         self._told_start = -1
-        """The log start that all members were sent."""
+        """The log start offset last sent to all members."""
         self._number = 0
         self._next_at = Instant(now + self.settings.sync_min_gap_ns)
-        """The next round starts no sooner."""
+        """The earliest start of the next round."""
         self._ended_at: Instant = now
         self._retry_at: Instant | None = None
         self._joining: dict[BrokerId, Joining] = {}
         self._offers: dict[BrokerId, list[Held]] = {}
         self._asked: dict[BrokerId, RejoinFetch] = {}
-        """Who wants in while a round runs."""
+        """Rejoin requests that are deferred until the open round ends."""
         self._reported: set[BrokerId] = set()
-        """Outsiders that said what they have since this round opened."""
+        """Replicas outside the ISR that have listed their batches since this round opened."""
         self.recovered_end = 0
-        """Offsets from here on are of our epoch."""
+        """The end of the recovery round. This epoch assigned all offsets from here on."""
         self._fetching: BrokerId | None = None
-        """The outsider that was asked for what is missing, until when."""
+        """The replica outside the ISR from which a hole is being fetched, until `_fetch_until`."""
         self._fetch_until: Instant = now
         self._drain_end: int | None = None
         self.links.look_anew()
@@ -88,22 +88,23 @@ class Rounds:
 
     @property
     def epoch(self) -> int:
-        """The epoch whose rounds these are."""
+        """The leader's epoch."""
         return self.original.epoch
 
     @property
     def sync_end(self) -> int:
-        """E + 1 of the open round; S + 1 while there is none."""
+        """The end offset of the open round, or the high watermark if there is none."""
         return self.files.committed if self.round is None else max(self.round.end, self.round.start)
 
     @property
     def settled(self) -> int:
-        """Whoever wants in has to have everything below: with too few in sync, what was recovered
-        is not committed (yet, or not known to be), and stays as it is.  [R7, R8]"""
+        """The offset that a replica must reach to join the ISR. It includes recovered records that
+        the ISR was too small to commit, because an earlier leader may have committed them.
+        [S004:R7, R8]"""
         return max(self.files.committed, self.recovered_end)
 
     def lag(self) -> dict[BrokerId, int | None]:
-        """How many committed offsets each replica lacks; None: nobody knows."""
+        """Return how many committed offsets each replica lacks; None if that is unknown."""
         view = self.office.view
         assert view is not None
         lag: dict[BrokerId, int | None] = {}
@@ -113,12 +114,11 @@ class Rounds:
             lag[each] = 0 if each in view.isr else behind
         return lag
 
-    # What is due.
+    # Scheduling.
 
     def step(self, now: Instant, *, woken: bool) -> None:
-        """Do what can be done now.  Only who is `woken` finds others too late: in the middle of
-        what has come, their answers may be what comes next.
-        """
+        """Make all possible progress. Members time out only on a timer (`woken`): while messages
+        are being handled, the next one may be the missing response."""
         if woken:
             self._remove_late(now)
         self._let_in(now)
@@ -129,7 +129,7 @@ class Rounds:
             self._drive(self.round, now, woken=woken)
 
     def next_deadline(self, now: Instant) -> Instant | None:
-        """When something is due."""
+        """Return when `step` is next due."""
         times: list[Instant | None] = [self._retry_at]
         waits = self.office.changing or self._needs_all
         for each in self.office.isr:
@@ -165,7 +165,8 @@ class Rounds:
         )
 
     def _may_open(self, now: Instant) -> bool:
-        """[R9] Somebody wants a round, or it is time; but they begin some way apart."""
+        """Return whether a round is due. Joining replicas delay it, so that they catch up.
+        [S004:R9]"""
         if not self._has_work() or now < self._next_at:
             return False
         if any(now < each.until for each in self._joining.values()):
@@ -176,9 +177,10 @@ class Rounds:
     # Opening.
 
     def _drained(self) -> bool:
-        """Whether what the round will cover has arrived: a watch may overtake it.  [G1]
+        """Return whether the next round's batches have all reached their owners or failed.
 
-        Over one connection it cannot; and what is refused, its producer has to send again.
+        A ZooKeeper watch can overtake a batch, which its owner would then refuse. A `SyncClose` on
+        the same connection cannot. [S004:G1]
         """
         if self.settings.coordination is Coordination.RPC:
             return True
@@ -187,13 +189,13 @@ class Rounds:
         return self.original.answered_below(self._drain_end)
 
     def _take_end(self) -> int:
-        """Where the next round ends.  Who wants one from now on wants another."""
+        """Fix the next round's end offset. Later triggers request another round."""
         end = self.original.round_end()
         self.original.round_wanted = end < self.original.next_offset
         return end
 
     def closers(self) -> tuple[BrokerId, ...]:
-        """Who has to promise, and to be done: the whole in-sync set.  [R6, R7]"""
+        """Return the replicas that must promise and send `Done`: the whole ISR. [S004:R6, R7]"""
         return self.office.isr
 
     def _open(self, *, recovery: bool, now: Instant) -> None:
@@ -213,7 +215,7 @@ class Rounds:
         self._begin_attempt(running, now)
 
     def _begin_attempt(self, running: Round, now: Instant) -> None:
-        """Ask for promises.  [R3, R7]"""
+        """Request the members' promises. [S004:R3, R7]"""
         running.asked(now, self.settings)
         running.holes_since = None
         self._retry_at = None
@@ -238,7 +240,7 @@ class Rounds:
             self.out.tell(each, message)
 
     def _again(self, running: Round, now: Instant) -> None:
-        """Another attempt, with who is in sync now.  [R5]"""
+        """Restart the round with the current ISR. [S004:R5]"""
         running.again(self.closers())
         running.deadline = Instant(now + self.settings.round_timeout_ns)
         self._begin_attempt(running, now)
@@ -261,7 +263,7 @@ class Rounds:
             self._remove(set(running.awaited) - {self.office.me}, "its round took too long", now)
 
     def closed(self, source: BrokerId, message: Closed, now: Instant) -> None:
-        """A member has promised.  [R3]"""
+        """Record a member's promise, and plan the round once all have promised. [S004:R3]"""
         running = self._current(message.round, message.attempt)
         if running is None or running.planned or source not in running.members:
             return
@@ -272,10 +274,10 @@ class Rounds:
             running.doubtful.add(source)
         if message.alone:
             running.alone.add(source)
-        if running.recovery:  # what somebody has seen committed is committed
+        if running.recovery:  # Any member's high watermark is proof of a commit.
             running.start = max(running.start, message.committed)
         if running.alone.issuperset(running.members) and not running.recovery:
-            running.planned = True  # nothing to seal or copy
+            running.planned = True  # Nothing to seal or copy.
             self.original.planned(running.start, running.end, [], now)
             if not running.awaited:
                 self._finish(running, now)
@@ -283,7 +285,7 @@ class Rounds:
             self._plan(running, now)
 
     def _plan(self, running: Round, now: Instant) -> None:
-        """Find the holes, and say who copies what.  [R4, R5]"""
+        """Find the holes, and send each member its seals and sources. [S004:R4, R5]"""
         blank = running.blank()
         if self.office.me in blank:
             self.round = None
@@ -291,7 +293,7 @@ class Rounds:
             return
         if blank:
             self._remove(blank, "it has lost what is committed", now)
-            return  # another attempt follows, without these
+            return  # The ISR change restarts the round.
         if running.recovery:
             running.sift()
             running.end = running.held_end()
@@ -305,7 +307,7 @@ class Rounds:
             running.holes_since = None
             running.deadline = Instant(now + self.settings.round_timeout_ns)
         running.planned = True
-        if running.recovery:  # nobody knows how much it is
+        if running.recovery:  # Its size is not limited.
             running.deadline = Instant(now + _RECOVERY_FACTOR * self.settings.round_timeout_ns)
         plan = running.plan(self.epoch, sealed)
         for first, end, _ in plan.seals:
@@ -314,7 +316,7 @@ class Rounds:
         self.original.planned(running.start, running.end, sealed, now)
         for member in running.members:
             if member in running.alone:
-                continue  # it has everything, so nothing is sealed, and writes already
+                continue  # It has the whole round and is already writing.
             message = SyncCopy(
                 self.epoch,
                 running.number,
@@ -330,18 +332,18 @@ class Rounds:
             self._finish(running, now)
 
     def _known(self, running: Round) -> int:
-        """S + 1 as anybody has ever noted it."""
+        """Return the highest high watermark known to ZooKeeper or to any member."""
         view = self.office.view
         assert view is not None
         return max(view.sync_start, running.start, *running.known.values(), 0)
 
     def _loss_is_told(self, running: Round, now: Instant) -> bool:
-        """Whether nothing that is committed is lost, or it is written down that S goes back.
+        """Return whether recovery may continue: nothing is lost, or the loss is on record.
 
-        All of the in-sync set have answered.  Where nobody waits for a disk and none of them can
-        know what it had, more may be gone than anybody noted.  [S004:4.8]
+        All members have responded. If all are doubtful, records may be lost that no checkpoint
+        covers, so a loss is recorded then, too. [S004:4.8]
         """
-        unclean = self.office.unclean  # then what we have behind S others may never have had
+        unclean = self.office.unclean  # Then uncommitted records cannot be trusted.
         reach, known = running.start if unclean else running.reach(), self._known(running)
         doubtful = self.epoch > 0 and running.doubtful >= set(running.members)
         if known <= reach and not doubtful and not unclean:
@@ -352,8 +354,8 @@ class Rounds:
 
     @property
     def _needs_all(self) -> bool:
-        """Whether what is committed may be with those alone that have not answered: then nobody is
-        removed.  Without `flush` a loss is the price that was chosen."""
+        """Whether committed records may be only on members that have not responded to recovery. No
+        member is removed then, except with `flush=none`, which accepts such a loss."""
         running = self.round
         return (
             running is not None
@@ -364,7 +366,8 @@ class Rounds:
         )
 
     def _may_seal(self, running: Round, now: Instant) -> bool:
-        """Whether nobody is waited for who may have what is missing.  [R4]"""
+        """Return whether holes may be sealed, rather than wait for a replica outside the ISR.
+        [S004:R4]"""
         view = self.office.view
         assert view is not None
         outside = set(view.replicas) - set(view.isr) - self._reported
@@ -377,9 +380,10 @@ class Rounds:
         return now >= running.holes_since + self.settings.hole_timeout_ns
 
     def _fetch(self, running: Round, holes: list[Span], now: Instant) -> bool:
-        """Get from an outsider what nobody in sync has; returns whether one is asked.  [R4]
+        """Request holes from a replica outside the ISR; return whether one is being fetched.
+        [S004:R4]
 
-        Only what our epoch assigned: there, offset and epoch name a batch.
+        Only batches of this epoch qualify, because an older one may have been superseded.
         """
         if self._fetching is not None and now < self._fetch_until:
             return True
@@ -394,34 +398,34 @@ class Rounds:
                     running.holes_since = now
                 self._fetching = broker
                 self._fetch_until = Instant(now + self.settings.round_timeout_ns)
-                self._offers[broker] = []  # once is enough, unless it tells again
+                self._offers[broker] = []  # Try each offer once.
                 message = SyncPull(self.epoch, running.number, running.attempt, spans)
                 self.out.tell(broker, message)
                 return True
         return False
 
     def fetched(self, source: BrokerId, message: Pulled, now: Instant) -> bool:
-        """Take what an outsider had; returns whether we had asked for it."""
+        """Store batches fetched for a hole; return whether this leader had requested them."""
         running = self._current(message.round, message.attempt)
         if running is None or running.holes_since is None or source != self._fetching:
             return False
         self._fetching = None
         if message.records:
             self.files.keep(message.records)
-            self._again(running, now)  # now we have it
+            self._again(running, now)  # The leader now holds them.
         return True
 
     def copy_failed(self, source: BrokerId, message: CopyFailed, now: Instant) -> None:
-        """Two members cannot reach each other, or one has lost what it had."""
+        """Schedule another attempt that avoids the source from which a member could not fetch."""
         running = self._current(message.round, message.attempt)
         if running is None or not running.planned:
             return
         running.avoid.add((source, message.source))
-        if self._retry_at is None:  # who has a way to it may have it by then
+        if self._retry_at is None:  # By then a reachable member may have the batches.
             self._retry_at = Instant(now + _RETRY_NS)
 
     def done(self, source: BrokerId, message: Done, now: Instant) -> None:
-        """A member has everything, durably.  [R5]"""
+        """Record that a member has the whole round on disk. [S004:R5]"""
         running = self._current(message.round, message.attempt)
         if running is None or source not in running.members:
             return
@@ -437,10 +441,10 @@ class Rounds:
             return None
         return running
 
-    # The end.
+    # Committing.
 
     def _finish(self, running: Round, now: Instant) -> None:
-        """Every in-sync replica has it: commit, unless they are too few.  [R6, S004:4.4]"""
+        """End a round that all members have. Commit unless the ISR is too small. [S004:R6, 4.4]"""
         self.round = None
         self._ended_at = now
         self._retry_at = None
@@ -461,11 +465,11 @@ class Rounds:
             self.out.add(Unlock())
 
     def _commit(self, committed: int, number: int, now: Instant) -> None:
-        """S := E.  [R6]"""
+        """Advance the high watermark, answer the producers and notify the members. [S004:R6]"""
         if self.files.commit(committed, now):
             self.out.add(Advance(self.files.committed))
             self.out.note(Committed(self.epoch, number, self.files.committed))
-            # Where a round began by `syncEnd`, that is written already.
+            # A round that was opened through `syncEnd` has written it already.
             written = self.settings.coordination is Coordination.ZOOKEEPER and self.original.active
             end = None if written else self.files.committed
             self.out.add(SetSync(self.files.committed, end, self.epoch, number))
@@ -479,11 +483,11 @@ class Rounds:
                 self.tell_committed(each, urgent=not (routine and idle))
 
     def tell_all_committed(self) -> None:
-        """Let every member know S, and where our log begins.  [R6]"""
+        """Send the high watermark and the log start offset to all members. [S004:R6]"""
         self.tell_committed(*(each for each in self.office.isr if each != self.office.me))
 
     def tell_committed(self, *members: BrokerId, urgent: bool = True) -> None:
-        """Let members know them."""
+        """Send the high watermark and the log start offset to these members."""
         message = Commit(
             self.epoch,
             self.files.committed,
@@ -494,10 +498,10 @@ class Rounds:
         for each in members:
             self.out.tell(each, message)
 
-    # Who is in sync.
+    # ISR membership.
 
     def viewed(self, before: tuple[BrokerId, ...], now: Instant) -> None:
-        """The in-sync set is what we wanted, or not."""
+        """Handle a new view. If the ISR differs from `before`, the open round restarts."""
         isr, view = self.office.isr, self.office.view
         assert view is not None
         for removed in {*self._joining, *self._asked, *self._offers} - {*view.replicas}:
@@ -515,7 +519,7 @@ class Rounds:
                 self._again(self.round, now)
 
     def heard(self, broker: BrokerId, now: Instant) -> None:
-        """A member is there (again): what it had promised before, it may not know any more."""
+        """Resynchronise a member that is up again. A restart may have erased its promise."""
         if broker not in self.office.isr:
             return
         if self.original.active:
@@ -527,7 +531,7 @@ class Rounds:
             self._ask(running, broker)
 
     def disconnected(self, broker: BrokerId) -> None:
-        """A peer is out of reach."""
+        """Forget an unreachable peer, and put its requests in doubt."""
         self._joining.pop(broker, None)
         self._asked.pop(broker, None)
         self._offers.pop(broker, None)
@@ -536,7 +540,7 @@ class Rounds:
         self.original.lost(broker)
 
     def _remove_late(self, now: Instant) -> None:
-        """Who has been out of reach for too long, or leaves batches lie.  [R5]"""
+        """Remove the members that are unreachable or do not confirm batches in time. [S004:R5]"""
         late = {
             each
             for each in self.office.isr
@@ -548,7 +552,7 @@ class Rounds:
         self._remove(self.original.slow(now) & set(self.office.isr), "it does not store", now)
 
     def _remove(self, members: set[BrokerId], reason: str, now: Instant) -> None:
-        """Ask for an in-sync set without these.  [R5]"""
+        """Request an ISR without these members. [S004:R5]"""
         if not members or self.office.changing or self._needs_all:
             return
         isr = tuple(each for each in self.office.isr if each not in members)
@@ -556,10 +560,10 @@ class Rounds:
         for each in sorted(members):
             self.out.note(MemberRemoved(self.epoch, each, reason))
 
-    # Who wants in.  [R8]
+    # Rejoining. [S004:R8]
 
     def rejoin(self, source: BrokerId, message: RejoinFetch, now: Instant) -> None:
-        """An outsider asks for what is committed."""
+        """Serve a rejoining replica's request for the committed log."""
         view = self.office.view
         assert view is not None
         if source in view.isr:
@@ -571,18 +575,18 @@ class Rounds:
         if source not in view.replicas:
             return
         if view.losses and message.lost_epoch < view.losses[-1].epoch:
-            return  # ZooKeeper will tell it how far S went back; it asks again
+            return  # It retries once its view has the loss.
         self._offers[source] = message.held
         self._reported.add(source)
         running = self.round
         if not self.original.active or (running is not None and message.held):
-            # Once it knows what is committed it lets go of what it has: the round may need that.
+            # A response would make it orphan batches that the open round may need.
             self._asked[source] = message
             if running is not None and running.holes_since is not None:
                 self._plan(running, now)
             return
         if self.files.committed < message.committed <= self.files.log.end_offset:
-            self._commit(message.committed, self._number, now)  # somebody has seen it committed
+            self._commit(message.committed, self._number, now)  # It saw this commit.
         self._joining.pop(source, None)
         self._send_committed(source, message.offset)
         if running is not None and running.holes_since is not None:
@@ -603,17 +607,17 @@ class Rounds:
         self.out.tell(to, message)
 
     def caught_up(self, source: BrokerId, message: CaughtUp, now: Instant) -> None:
-        """An outsider has all that was committed when it asked."""
+        """Record that a replica outside the ISR has caught up to `message.end`."""
         view = self.office.view
         if view is None or source in view.isr or source not in view.replicas:
             return
         if not self.original.active or not self.links.up(source):
             return
-        # It gets what was committed meanwhile, and no round opens before it has told.
+        # Pause rounds for a while. Otherwise it might never reach a moving high watermark.
         self._joining[source] = Joining(message.end, Instant(now + self.settings.round_timeout_ns))
 
     def _let_in(self, now: Instant) -> None:
-        """Add who has everything that is committed, between rounds.  [R8]"""
+        """Between rounds, admit caught-up replicas, or send them what they lack. [S004:R8]"""
         for broker in [each for each, one in self._joining.items() if one.until <= now]:
             del self._joining[broker]
         if self.round is not None or self.office.changing or not self._joining:

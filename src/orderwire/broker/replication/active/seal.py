@@ -1,7 +1,7 @@
-"""The batch that stands where nobody in sync has anything: a control batch of a type of our own.
+"""The seal: a control batch of Orderwire's own type that fills offsets without records.
 
-Every tested client steps over it, at the end of a log too.  It is the same byte for byte wherever
-it is made.  [S004:R4, S004:8.3]
+Every tested client skips it, even at the end of a log. All replicas build identical bytes.
+[S004:R4, 8.3]
 """
 
 from struct import Struct
@@ -14,25 +14,25 @@ from orderwire.broker.wire.records import Record, build_batch, records_of_batch
 from orderwire.kernel.errors import RemoteProtocolError
 
 _KEY = Struct(">hh").pack(0, 0x4F57)
-"""Version and type, "OW": clients know types 0 and 1 only."""
+"""The control record's version and type, "OW". Clients know only types 0 and 1."""
 _VALUE = Struct(">iq")
 
 
 class Seal(msgspec.Struct, frozen=True, gc=False):
-    """Why a run of offsets holds nothing."""
+    """The content of a seal for the offsets `first` to `last`, inclusive."""
 
     first: int
     last: int
     epoch: int
-    """Of the round that found it out; also the batch's."""
+    """The epoch of the round that found the hole."""
     round: int
     reason: str
 
 
 def make_seal(seal: Seal, at_ms: int) -> bytearray:
-    """Build the batch for these offsets; `at_ms` is its time, in milliseconds since 1970.
+    """Build a seal with the timestamp `at_ms`, in milliseconds since 1970.
 
-    Its record stands at the last of them: kafkajs goes on behind the last record that it sees.
+    Its record has the last offset, because kafkajs resumes after the last record that it sees.
     """
     assert seal.first <= seal.last, f"a seal of {seal.first} … {seal.last}"
     value = _VALUE.pack(seal.epoch, seal.round) + seal.reason.encode()
@@ -46,12 +46,12 @@ def make_seal(seal: Seal, at_ms: int) -> bytearray:
 
 
 def may_be_seal(header: BatchHeader) -> bool:
-    """Whether it is worth reading the batch to see if it is a seal."""
+    """Return whether a batch could be a seal, from its header alone."""
     return bool(header.attributes & CONTROL) and header.count == 1
 
 
 def read_seal(batch: Buffer, at: int = 0) -> Seal | None:
-    """What a seal says; None when the batch is no seal."""
+    """Decode a seal; return None for any other batch."""
     header = read_header(batch, at)
     if not may_be_seal(header):
         return None

@@ -1,13 +1,13 @@
-"""Runs of offsets: who has which, and what nobody has."""
+"""Set operations on offset ranges."""
 
 from collections.abc import Iterable
 
 Span = tuple[int, int]
-"""First offset, and the offset behind the last."""
+"""(first offset, end offset); the end is exclusive."""
 
 
 def union(spans: Iterable[Span]) -> list[Span]:
-    """Sorted, without overlaps, joined where they touch."""
+    """Return the spans sorted, with overlapping and adjacent ones merged."""
     joined: list[Span] = []
     for start, end in sorted(spans):
         if start >= end:
@@ -21,7 +21,7 @@ def union(spans: Iterable[Span]) -> list[Span]:
 
 
 def missing(start: int, end: int, have: Iterable[Span]) -> list[Span]:
-    """What of these offsets is in none of the spans, which are sorted and do not overlap."""
+    """Return the parts of [start, end) outside `have`, which must be sorted and disjoint."""
     gaps: list[Span] = []
     at = start
     for first, behind in have:
@@ -38,7 +38,7 @@ def missing(start: int, end: int, have: Iterable[Span]) -> list[Span]:
 
 
 def common(one: Iterable[Span], other: Iterable[Span]) -> list[Span]:
-    """What is in both; each is sorted and does not overlap itself."""
+    """Return the intersection of two sorted, disjoint lists of spans."""
     found: list[Span] = []
     left, right = list(one), list(other)
     i = j = 0
@@ -55,7 +55,7 @@ def common(one: Iterable[Span], other: Iterable[Span]) -> list[Span]:
 
 
 def without(spans: Iterable[Span], taken: Iterable[Span]) -> list[Span]:
-    """What is in the first and not in the other; each is sorted and does not overlap itself."""
+    """Return `spans` minus `taken`. Each must be sorted and disjoint."""
     left: list[Span] = []
     others = list(taken)
     at = 0
