@@ -1,4 +1,4 @@
-"""A broker's port to its cluster, over ZooKeeper: what replicas and requests ask, one at a time."""
+"""Adapt the broker's callback-based cluster interface to the coroutines of `ClusterZookeeper`."""
 
 import asyncio
 import contextlib
@@ -48,13 +48,14 @@ from orderwire.kernel import LocalProtocolError, OrderwireError
 _LOG = logging.getLogger(__name__)
 
 PRODUCER_ID_BLOCK = 1_000
-"""Ids that a broker reserves at a time; after a crash the rest of a block is never used."""
+"""Producer ids reserved at a time. A block's unused ids are skipped, never reused."""
 WAITING_MAX = 10_000
-"""Producers that wait for an id."""
+"""Limit on producer id requests that wait for a block."""
 
 
 class ZookeeperDriver:
-    """The `Driver` of a broker that is a member of a cluster."""
+    """The `Driver` of a cluster member. Each `done` callback runs once, unless it is closed
+    first."""
 
     def __init__(
         self,
@@ -68,7 +69,7 @@ class ZookeeperDriver:
         metadata: LocalMetadata | None = None,
         dynamic: SharedConfig | None = None,
     ) -> None:
-        """`kept` has the session of the process that was this broker before, if it is no more."""
+        """`kept` stores the session key, so that a restart can close the previous session."""
         self._ensemble = ensemble
         self._me = me
         self._incarnation = incarnation
@@ -82,14 +83,15 @@ class ZookeeperDriver:
         self._tasks: set[asyncio.Task[None]] = set()
         self._addressed: Mapping[BrokerId, BrokerData] | None = None
         self._addresses: tuple[BrokerAddress, ...] = ()
-        """Of the brokers in `_addressed`."""
+        """Cached result of `brokers`, valid while `_addressed` is the current mapping."""
         self._ids = range(0)
+        """The unused part of the reserved block of producer ids."""
         self._reserving = False
         self._id_waiting: deque[Callable[[int | Refusal], None]] = deque()
 
     @property
     def cluster_id(self) -> str:
-        """The same at every broker; empty before `start`."""
+        """The id shared by all brokers; empty before `start`."""
         return "" if self._zookeeper is None else self._zookeeper.cluster_id
 
     async def start(
@@ -100,9 +102,9 @@ class ZookeeperDriver:
         listeners: Mapping[str, tuple[str, int]] | None = None,
         rack: str | None = None,
     ) -> None:
-        """Register this broker and read what there is.
+        """Register this broker and read the cluster's metadata.
 
-        Raises BrokerIdTaken, ZookeeperUnavailable, ZookeeperRefused and Malformed.
+        Raises BrokerIdTaken, MetadataMismatch, ZookeeperUnavailable, ZookeeperRefused, Malformed.
         """
         servers = Ensemble.parse(self._ensemble).servers
         client = await routable(client, servers, "--advertise")
@@ -127,24 +129,24 @@ class ZookeeperDriver:
         )
         self._dynamic.follow(self._zookeeper.config)
         await self._zookeeper.open()
-        self._dynamic.current()  # do not start with unreadable settings
+        self._dynamic.current()  # Raises if the stored settings are corrupt.
         if self._access is not None and self._access.digest is not None:
             scope = self._zookeeper.config.scope
             await scope.retry(lambda: protect_cluster(scope.client), STARTUP_TIMEOUT_NS)
         self._reserve_soon()
 
     def knows_every_topic(self) -> bool:
-        """Whether all topics there are have been told."""
+        """Whether every topic in ZooKeeper has been reported to the broker."""
         return self._zookeeper is not None and self._zookeeper.topics.is_complete
 
     async def secure(self, guard: Guard, settled: Callable[[], None]) -> None:
-        """Let a guard know the cluster's users and rules, now and from now on."""
+        """Load the cluster's users and ACLs into a guard, and keep it current."""
         assert self._zookeeper is not None
         self._security = ClusterSecurity(self._zookeeper.config, self._zookeeper.users, settled)
         await self._security.tell(guard)
 
     async def close(self) -> None:
-        """End the session."""
+        """Cancel pending requests and close the session."""
         self._dynamic.close()
         if self._security is not None:
             self._security.close()
@@ -156,11 +158,11 @@ class ZookeeperDriver:
                 self._kept.forget()
 
     def is_sure(self) -> bool:
-        """Whether our session lives for certain."""
+        """Whether the session lease is valid."""
         return self._zookeeper is not None and self._zookeeper.is_sure()
 
     def is_upgraded(self) -> bool:
-        """Whether no broker runs release 0.1.0."""
+        """Whether no broker, live or stopped, last ran release 0.1.0."""
         zookeeper = self._zookeeper
         return zookeeper is not None and zookeeper.sessions > 0 and not zookeeper.outdated.names()
 
@@ -170,9 +172,9 @@ class ZookeeperDriver:
         return zookeeper is not None and self.is_upgraded() and zookeeper.levels.are_current()
 
     def brokers(self) -> Sequence[BrokerAddress]:
-        """Every broker that lives, ascending."""
+        """Return the registered brokers by ascending id."""
         known = self._known()
-        if known is not self._addressed:  # it is replaced, never changed
+        if known is not self._addressed:  # The mapping is replaced, never mutated.
             self._addressed = known
             self._addresses = tuple(
                 BrokerAddress(
@@ -188,7 +190,8 @@ class ZookeeperDriver:
         return self._addresses
 
     def peers(self) -> Mapping[BrokerId, Peer]:
-        """Where the other brokers' internal listeners are."""
+        """Return the other brokers' internal listeners, and warn of any missing client
+        listeners."""
         peers = {}
         for broker, data in self._known().items():
             if broker != self._me:
@@ -215,21 +218,21 @@ class ZookeeperDriver:
         return {} if self._zookeeper is None else self._zookeeper.brokers
 
     def view(self, topic: Topic, index: int) -> PartitionView | None:
-        """The newest view of a partition."""
+        """Return a partition's latest view, or None if it has not been read."""
         if self._zookeeper is None:
             return None
         partitions = self._zookeeper.partitions.get(topic.topic_id, ())
         return partitions[index].view if index < len(partitions) else None
 
     def process_ended(self, broker: BrokerId, incarnation: str) -> None:
-        """Let nobody wait for the session of a broker whose process has ended."""
+        """Depose an exited broker without waiting for its session to expire."""
         if self._zookeeper is not None:
             self._zookeeper.process_ended(broker, incarnation)
 
     # -- changes ----------------------------------------------------------------------------
 
     def create(self, topic: Topic, done: Done) -> None:
-        """Make a topic."""
+        """Create a topic."""
         if self._zookeeper is not None:
             self._change(self._zookeeper.topics.create(topic), done)
 
@@ -239,12 +242,12 @@ class ZookeeperDriver:
             self._change(self._zookeeper.topics.delete(topic), done)
 
     def change(self, topic: Topic, done: Done) -> None:
-        """Put this in place of the topic of the same id."""
+        """Update the topic with the same id."""
         if self._zookeeper is not None:
             self._change(self._zookeeper.topics.change(topic), done)
 
     def learn(self, topics: Sequence[str], done: Callable[[], None]) -> None:
-        """Hear of every topic, and of these anew; without ZooKeeper of none."""
+        """Refresh the topic list and the named topics. Calls `done` even if ZooKeeper is down."""
 
         async def learnt() -> None:
             try:
@@ -282,7 +285,7 @@ class ZookeeperDriver:
             _LOG.error("a cluster metadata update failed", exc_info=task.exception())
 
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
-        """Hand out an id of our block, or reserve another."""
+        """Allocate a producer id, waiting for a new block if necessary."""
         if self._ids:
             first, self._ids = self._ids[0], self._ids[1:]
             done(first)
@@ -321,7 +324,7 @@ class ZookeeperDriver:
                 self.producer_id(done)
 
     def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
-        """Have ZooKeeper do it; views follow."""
+        """Queue a replica's effect. The outcome arrives as a view."""
         if self._zookeeper is None:
             return
         match effect:
@@ -364,5 +367,5 @@ def _listeners(data: BrokerData) -> dict[str, tuple[str, int]]:
 
 
 def _by_zookeeper(topic: Topic) -> bool:
-    """Whether rounds go by znodes; the broker's default is not asked, it is a topic's choice."""
+    """Whether znodes drive a topic's rounds. Only the topic's own config can select this."""
     return topic.configs.get("orderwire.coordination") == Coordination.ZOOKEEPER.value

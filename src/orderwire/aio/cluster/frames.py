@@ -1,7 +1,7 @@
-"""What brokers of a cluster say to each other over one connection.
+"""The wire format of inter-broker links.
 
-A frame is a length (u32), a kind (u8) and its content.  A replica's message has the topic's id and
-the partition before it, and is MessagePack; its record bytes are written once, into the frame.
+A frame is a little-endian u32 length, a u8 kind and the content; the length includes the kind. A
+replication frame holds a topic id, a partition index and a MessagePack message.
 """
 
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ from orderwire.kernel.errors import RemoteProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 
 FRAME_BYTES_MAX = 128 << 20
-"""Longest frame without its length; a batch may be as long as a request."""
+"""Limit on the length field. One batch may be as large as a Produce request."""
 HELLO_BYTES_MAX = 1 << 10
 LENGTH_BYTES = 4
 HEADER = Struct("<IB")
@@ -32,15 +32,14 @@ class FrameKind(IntEnum):
     HELLO = 0
     """The first frame of either side."""
     PING = 1
-    """That the sender lives; with any content, that one of its links is congested."""
+    """A heartbeat. With any content, it reports that one of the sender's links is congested."""
     STATUS = 2
-    """Asks for, or tells, a broker's status; of an administrator only."""
+    """An admin client's status request, or the JSON response."""
     ASK = 3
-    """Asks something of a partition."""
+    """A request about a partition, outside the replication protocols."""
     TOLD = 4
-    """Answers that."""
     ACTIVE_STANDBY = 16
-    """A message between replicas, by the protocol that they keep."""
+    """This and all higher kinds carry the messages of one replication mode each."""
     ACTIVE_ACTIVE = 17
     LANES = 18
 
@@ -51,43 +50,43 @@ MESSAGE_KINDS = {
     Mode.ACTIVE_ACTIVE_LANES: FrameKind.LANES,
 }
 ADMINISTRATOR = -1
-"""Who says hello without being a broker."""
+"""The broker id with which an admin client identifies itself."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """Who speaks, and to whom."""
+    """The handshake, which identifies both ends of a link."""
 
     version: int
     cluster_id: str
     source: int
-    """The speaker's broker id, or ADMINISTRATOR."""
+    """The sender's broker id, or ADMINISTRATOR."""
     incarnation: str
-    """Of the speaker's process; new at every start."""
+    """Identifies the sender's process, and changes at every start."""
     connection: int
-    """Counts the dialling broker's connections to this one: a later one takes an older's place."""
+    """Increases with each attempt of the connecting broker, and is echoed. The highest one wins."""
     target: int
-    """Whom the speaker means to speak to; an administrator says ADMINISTRATOR: whoever it is."""
+    """The intended broker, which detects a reused address. ADMINISTRATOR accepts any broker."""
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What one broker asks another."""
+    """A request to another broker."""
 
     number: int
-    """The answer repeats it."""
+    """The correlation id."""
     question: Question
     topic_id: bytes
     index: int
     value: int
     detail: bytes = b""
-    """Of questions about transactions."""
+    """Further arguments of transaction requests."""
 
 
 class Told(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What is answered."""
+    """The response to the request with the same `number`."""
 
     number: int
     result: int
-    """When there is no error."""
+    """Valid only if `error` is 0."""
     error: int
     message: str
     data: bytes = b""
@@ -99,7 +98,7 @@ _hello_decoder = msgspec.msgpack.Decoder(Hello)
 
 
 def plain_frame(kind: FrameKind, content: bytes = b"") -> bytes:
-    """Return a frame that has no replica's message."""
+    """Encode a control frame, which has no topic id and partition."""
     return HEADER.pack(1 + len(content), kind) + content
 
 
@@ -109,7 +108,7 @@ def hello_frame(hello: Hello) -> bytes:
 
 
 def content_of(message: msgspec.Struct) -> bytes:
-    """Return the content of a frame that has no replica's message."""
+    """Encode the content of a control frame."""
     return _encoder.encode(message)
 
 
@@ -118,7 +117,7 @@ _told_decoder = msgspec.msgpack.Decoder(Told)
 
 
 def read_request(kind: int, content: memoryview) -> Ask | Told:
-    """Read what a broker asks or answers beside its replicas.  Raises RemoteProtocolError."""
+    """Decode a request or a response. Raises RemoteProtocolError."""
     try:
         if kind == FrameKind.ASK:
             return _ask_decoder.decode(content)
@@ -130,7 +129,7 @@ def read_request(kind: int, content: memoryview) -> Ask | Told:
 
 
 def read_hello(content: memoryview) -> Hello:
-    """Raises RemoteProtocolError."""
+    """Decode a handshake and check its version. Raises RemoteProtocolError."""
     try:
         hello = _hello_decoder.decode(content)
     except UNREADABLE as error:
@@ -145,7 +144,7 @@ def read_hello(content: memoryview) -> Hello:
 def message_frame(
     kind: FrameKind, topic_id: bytes, index: int, message: msgspec.Struct
 ) -> bytearray:
-    """Return a frame with a replica's message."""
+    """Encode a replication message directly into its frame, so that records are copied once."""
     frame = bytearray(_ADDRESS.size)
     _encoder.encode_into(message, frame, _ADDRESS.size)
     _ADDRESS.pack_into(frame, 0, len(frame) - LENGTH_BYTES, kind, topic_id, index)
@@ -153,10 +152,10 @@ def message_frame(
 
 
 class Codec:
-    """Reads replicas' messages; each protocol has its own."""
+    """Decodes replication frames."""
 
     def __init__(self, messages: Mapping[FrameKind, Any]) -> None:
-        """`messages` has the union of message types of each kind."""
+        """`messages` maps each frame kind to the union of its message types."""
         self._decoders: dict[int, Any] = {
             kind: msgspec.msgpack.Decoder(union) for kind, union in messages.items()
         }

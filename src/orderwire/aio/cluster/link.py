@@ -1,4 +1,4 @@
-"""One connection between two brokers: frames in and out, bounded both ways."""
+"""One framed connection between brokers, with bounded buffers, pings and congestion detection."""
 
 import asyncio
 import contextlib
@@ -26,16 +26,16 @@ from orderwire.aio.net.renewal import watch_peer
 from orderwire.kernel.errors import RemoteProtocolError
 
 BACKLOG_BYTES_MAX = 256 << 20
-"""Bytes that wait for a peer that does not read; more break the connection."""
+"""Limit on unsent bytes. Exceeding it closes the link, so a stalled peer cannot exhaust memory."""
 HELLO_WAIT_S = 5.0
-"""How long a connection may take to say who it is."""
+"""Timeout of the handshake."""
 PING_S = 0.5
 _PING_LATE_S = 1.25
 """A ping this late is queued behind the data that arrives. Older brokers ping once per second."""
 SILENCE_S = 10.0
-"""A connection that brings nothing for so long is closed: a broker sends pings more often."""
+"""Close a link after receiving nothing for this long. Must far exceed `PING_S`."""
 DEFER_S = 0.01
-"""Longest that a deferred frame waits."""
+"""Maximum delay of a deferred frame."""
 TURN_S = 0.01
 """A link processes frames for this long per event-loop iteration."""
 _STANDING_BYTES = 8 << 10
@@ -45,13 +45,14 @@ _BUFFER_BYTES_MAX = 10 << 20
 
 
 class Link(BufferedProtocol):
-    """Says hello, takes frames, sends frames.
+    """Performs the handshake, then sends and receives frames.
 
-    `opened(link)` is called when there is a connection, and may close it; `greeted(link, hello)`
-    follows the peer's hello and may refuse it by RemoteProtocolError; `received(link, kind,
-    content)` each later frame, its content only lent; `settled()` each read; `ended(link, why)` the
-    end, once. `congested(link)` is called at each ping while frames are queued for longer than
-    `PING_S` although data moves, and `saturated(link)` if a queue was there at the last ping too.
+    `opened` runs on connection and may close the link. `greeted` gets the peer's Hello and may
+    reject it with RemoteProtocolError. `received` gets each later frame, whose content is valid
+    only during the call. `settled` follows each read, and `ended` runs once, with the reason.
+
+    At each ping, `congested` runs if data moves but is queued for longer than `PING_S`, and
+    `saturated` if the send queue held at least 8 KiB at this ping and the previous one.
     """
 
     def __init__(
@@ -66,13 +67,13 @@ class Link(BufferedProtocol):
         congested: Callable[["Link"], None] = lambda link: None,
         saturated: Callable[["Link"], None] = lambda link: None,
     ) -> None:
-        """`hello` is said at once by who dials; who is called answers with `greet`."""
+        """The connecting side passes `hello`; the accepting side passes None and calls `greet`."""
         self.hello: Hello | None = None
-        """What the peer said of itself."""
+        """The peer's Hello; None until it arrives."""
         self.host = ""
-        """Where it is."""
+        """The peer's IP address."""
         self.greeted_or_ended = asyncio.Event()
-        """Set when the peer has said hello, or will not any more."""
+        """Set when the peer's Hello was handled or the connection has closed."""
         self._mine = hello
         self._opened = opened
         self._greeted = greeted
@@ -90,11 +91,12 @@ class Link(BufferedProtocol):
         self._out: list[bytes | bytearray] = []
         self._out_bytes = 0
         self.deferred: dict[Hashable, Callable[[], bytearray]] = {}
-        """Frames that a later one may make unnecessary; the owner removes them then."""
+        """Frames that a later message may supersede, in which case the owner removes them."""
         self._release: asyncio.TimerHandle | None = None
         self._is_paused = False
         self._why = "closed by the other side"
         self._heard = self._pinged = self._loop.time()
+        """When any bytes, and when a ping, last arrived."""
         self._written = 0
         self._written_before = self._delivered_before = 0
         """Bytes written, and acknowledged by the peer's host, at the previous ping."""
@@ -102,13 +104,13 @@ class Link(BufferedProtocol):
 
     @property
     def dialled(self) -> bool:
-        """Whether we called the peer."""
+        """Whether this side opened the connection."""
         return self._mine is not None
 
-    # -- asyncio's calls --------------------------------------------------------------------
+    # -- asyncio callbacks ------------------------------------------------------------------
 
     def connection_made(self, transport: BaseTransport) -> None:
-        """Say hello if we dialled."""
+        """Start the handshake timeout, and send our Hello if we connected."""
         self._transport = cast(Transport, transport)
         peer = self._transport.get_extra_info("peername") or ("",)
         self.host = str(peer[0])
@@ -122,7 +124,7 @@ class Link(BufferedProtocol):
         watch_peer(transport.get_extra_info("ssl_object"), self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell that it is over."""
+        """Report the end, preferring the reason given to `close`."""
         if self._timer is not None:
             self._timer.cancel()
         self._transport = None
@@ -132,11 +134,11 @@ class Link(BufferedProtocol):
         self._ended(self, self._why)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where the next bytes go."""
+        """Return the free part of the receive buffer."""
         return self._buffer.free_space()
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Take every whole frame."""
+        """Dispatch the complete frames; a protocol error closes the link."""
         self._heard = self._loop.time()
         try:
             self._take_frames(nbytes)
@@ -152,7 +154,7 @@ class Link(BufferedProtocol):
                 self._transport.resume_reading()
 
     def eof_received(self) -> bool:
-        """The peer sends no more: it is over."""
+        """Close the link: half-open connections are not used."""
         return False
 
     def _take_frames(self, nbytes: int) -> None:
@@ -179,14 +181,14 @@ class Link(BufferedProtocol):
                     self._loop.call_soon(self._resume)
                     return
 
-    # -- the owner's calls ------------------------------------------------------------------
+    # -- sending ----------------------------------------------------------------------------
 
     def greet(self, hello: Hello) -> None:
-        """Answer a hello."""
+        """Respond to the peer's Hello."""
         self._write(hello_frame(hello))
 
     def send(self, frame: bytes | bytearray) -> None:
-        """Queue a frame; `flush` sends what is queued.  Too much that waits breaks the link."""
+        """Queue a frame until `flush`. Closes the link above `BACKLOG_BYTES_MAX`."""
         if self._transport is None:
             return
         self._out.append(frame)
@@ -211,7 +213,7 @@ class Link(BufferedProtocol):
         self.flush()
 
     def flush(self) -> None:
-        """Send what is queued."""
+        """Write the queued frames, joining small ones to save system calls."""
         if not self._out:
             return
         out, self._out = self._out, []
@@ -223,20 +225,20 @@ class Link(BufferedProtocol):
                 self._write(frame)
 
     def _write(self, data: bytes | bytearray) -> None:
-        """Send, unless the connection has ended and we have yet to be told: uvloop would raise."""
+        """Write unless the transport is closing: uvloop raises even before `connection_lost`."""
         if self._transport is not None and not self._transport.is_closing():
             self._written += len(data)
             self._transport.write(data)
 
     def close(self, why: str) -> None:
-        """End it at once."""
+        """Abort the connection and discard unsent frames."""
         if self._transport is not None:
             self._why = why
             self._out.clear()
             self._transport.abort()
 
     def _look(self) -> None:
-        """See that the peer speaks, and show that we live."""
+        """Enforce the handshake and idle timeouts, send a ping, and report congestion."""
         if self._transport is None:
             return
         if self._timer is not None:

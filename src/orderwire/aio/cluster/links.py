@@ -1,4 +1,4 @@
-"""The connections of one broker to the others of its cluster: the lower id of a pair dials."""
+"""A broker's links to its peers. Of each pair, the broker with the lower id connects."""
 
 import asyncio
 import logging
@@ -36,32 +36,32 @@ from orderwire.kernel.errors import RemoteProtocolError
 _LOG = logging.getLogger(__name__)
 
 STRANGERS_MAX = 64
-"""Connections that have not said who they are, or are administrators'."""
+"""Limit on links that serve no broker: those in the handshake, closing, or of admin clients."""
 _PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 _DIAL_WAIT_S = 3.0
 _BACKLOG = 256
 _REFUSALS = 3
-"""Refused connections in a row that prove the end of a process."""
+"""Consecutive refused connections that are taken as proof that a process has exited."""
 _REFUSED_S = 0.01
-"""From one of them to the next question."""
+"""Pause after a refused probe."""
 _PROBES = 20
 _PROBE_S = 0.03
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """Another broker, as its znode tells."""
+    """A peer's internal listener and incarnation, from its registration."""
 
     host: str
     port: int
-    """Of its internal listener."""
     incarnation: str
 
 
 class ClusterLinks:
-    """At most one link to each other broker.
+    """Keeps at most one link to each registered peer.
 
-    `connected` and `disconnected` are called in turn for each broker; `received(source, topic id,
-    partition, message)` in between may raise RemoteProtocolError: it ends the link.
+    For each peer, `connected` and `disconnected` alternate. Between them, messages arrive in order
+    and without gaps. `received(source, topic id, partition, message)` may raise
+    RemoteProtocolError, which closes the link.
     """
 
     def __init__(
@@ -83,9 +83,9 @@ class ClusterLinks:
         saturated: Callable[[BrokerId], None] = lambda broker: None,
     ) -> None:
         self.malformed: Counter[str] = Counter()
-        """Links ended as a peer's fault, by its address."""
+        """Links closed for a protocol error, by remote host."""
         self.ends: Counter[str] = Counter()
-        """Why links have ended."""
+        """Closed links and failed connection attempts, by reason."""
         self._me = me
         self._cluster_id = cluster_id
         self._incarnation = incarnation
@@ -98,13 +98,14 @@ class ClusterLinks:
         self._process_ended = process_ended
         self._probes: set[asyncio.Task[None]] = set()
         self._doubted: dict[BrokerId, Peer] = {}
-        """Those whose link has ended, until we know that their process lives."""
+        """Peers whose link broke, until they reconnect or a probe fails to prove their exit."""
         self._settled = settled
         self._status = status
         self._congested = congested
         self._saturated = saturated
         self._peers: dict[BrokerId, Peer] = {}
         self._links: dict[BrokerId, Link] = {}
+        """Established links. Each one's Hello matches the peer's incarnation in `_peers`."""
         self._strangers: set[Link] = set()
         self._dialling: dict[BrokerId, asyncio.Task[None]] = {}
         self._next = count(1).__next__
@@ -112,11 +113,11 @@ class ClusterLinks:
         self._closing = False
         self._told: msgspec.Struct | None = None
         self._told_frame: bytes | bytearray = b""
-        """What was told last in this turn, to whomever, and its frame."""
+        """The last message since `flush` and its frame, so that a fan-out is encoded once."""
         self.address = ("", 0)
 
     async def listen(self, host: str, port: int) -> None:
-        """Take connections.  Raises OSError."""
+        """Start the internal listener. Raises OSError."""
         if self._tls is not None:
             self._server = TlsListener(
                 self._tls.server,
@@ -136,7 +137,7 @@ class ClusterLinks:
         self.address = (str(name[0]), int(name[1]))
 
     async def close(self) -> None:
-        """End every connection."""
+        """Close all links and the listener."""
         self._closing = True
         for task in [*self._dialling.values(), *self._probes]:
             task.cancel()
@@ -147,13 +148,14 @@ class ClusterLinks:
             await accept_no_more(self._server)
 
     def restart(self, why: str) -> None:
-        """End every link and make another: nothing of what is on its way arrives."""
+        """Reconnect to every peer. Unsent messages are discarded, and both sides see a
+        disconnect."""
         for broker in list(self._links):
             self._drop(broker, why)
             self._dial(broker)
 
     def know(self, peers: Mapping[BrokerId, Peer]) -> None:
-        """Take which other brokers there are; links to those that have gone end."""
+        """Set the registered peers, and close links to those that have left or restarted."""
         for broker, link in list(self._links.items()):
             peer = peers.get(broker)
             if peer is None or link.hello is None or peer.incarnation != link.hello.incarnation:
@@ -165,10 +167,11 @@ class ClusterLinks:
     def tell(
         self, to: BrokerId, kind: FrameKind, topic_id: bytes, index: int, message: msgspec.Struct
     ) -> None:
-        """Send a message if there is a link; without one it is lost, as in a connection's end.
+        """Queue a replication message, or drop it if there is no link.
 
-        The same object told to several is one frame. A message that only advances a follower's
-        high watermark is deferred, because the partition's next records or round carry it too.
+        A message object must belong to one partition, because its frame is cached by identity. A
+        message that only advances a follower's high watermark is deferred, because the partition's
+        next records or round carry it too.
         """
         link = self._links.get(to)
         if link is None:
@@ -188,7 +191,7 @@ class ClusterLinks:
         link.send(self._told_frame)
 
     def ask(self, to: BrokerId, kind: FrameKind, message: Ask | Told) -> bool:
-        """Send something beside the replicas' messages; False when there is no link."""
+        """Queue a request or response after the deferred frames; False if there is no link."""
         link = self._links.get(to)
         if link is None:
             return False
@@ -198,19 +201,18 @@ class ClusterLinks:
         return True
 
     def flush(self) -> None:
-        """Send what was told."""
+        """Write the queued frames of every link."""
         self._told, self._told_frame = None, b""
         for link in list(self._links.values()):
             link.flush()
 
     @property
     def reached(self) -> list[BrokerId]:
-        """Brokers that are connected, ascending."""
+        """The connected peers, in ascending order."""
         return sorted(self._links)
 
     def may_have_ended(self, broker: BrokerId) -> bool:
-        """Whether its link has ended, and perhaps its process: that is seen at once, its session
-        lasts a while."""
+        """Whether a peer is suspected to have exited, although its session has not expired yet."""
         doubted = self._doubted.get(broker)
         return doubted is not None and self._peers.get(broker) == doubted
 
@@ -228,7 +230,7 @@ class ClusterLinks:
             self._dialling[broker] = task
 
     async def _call(self, broker: BrokerId) -> None:
-        """Try until there is a link, or the broker has gone."""
+        """Retry until a link is established or the peer is no longer registered."""
         loop = asyncio.get_running_loop()
         attempt = 0
         try:
@@ -278,7 +280,7 @@ class ClusterLinks:
         return False
 
     def _opened(self, link: Link) -> None:
-        """Somebody is there; who has called is a stranger until it says who it is."""
+        """Count a new connection as unidentified until its handshake names a peer."""
         if self._closing:
             link.close("we are closing")
         elif not link.dialled and len(self._strangers) >= STRANGERS_MAX:
@@ -289,14 +291,15 @@ class ClusterLinks:
     # -- links ------------------------------------------------------------------------------
 
     def _greeted(self, link: Link, hello: Hello) -> None:
-        """Take the link in, or refuse it by RemoteProtocolError."""
+        """Validate a handshake. Raises RemoteProtocolError if it is for another broker or
+        cluster."""
         if hello.source == ADMINISTRATOR:
             link.greet(self._hello(ADMINISTRATOR, hello.connection))
             return
         broker = BrokerId(hello.source)
         peer = self._peers.get(broker)
         if not self._cluster_id():
-            link.close("not a member yet")  # it will try again
+            link.close("not a member yet")  # The connecting side retries.
             return
         if hello.cluster_id != self._cluster_id() or hello.target != self._me:
             raise RemoteProtocolError(
@@ -304,7 +307,7 @@ class ClusterLinks:
                 f"is broker {self._me} of {self._cluster_id()!r}"
             )
         if peer is None or peer.incarnation != hello.incarnation:
-            link.close("not known in this incarnation (yet)")  # it will try again
+            link.close("not known in this incarnation (yet)")  # Our metadata may lag.
             return
         before = self._links.get(broker)
         if before is not None:
@@ -316,7 +319,7 @@ class ClusterLinks:
         self._strangers.discard(link)
         self._links[broker] = link
         self._doubted.pop(broker, None)
-        if self._me > broker:  # it has dialled
+        if self._me > broker:  # The peer connected, and awaits our Hello.
             link.greet(self._hello(broker, hello.connection))
         self._connected(broker)
 
@@ -330,7 +333,7 @@ class ClusterLinks:
             link.flush()
             return
         if self._links.get(BrokerId(source)) is not link:
-            return  # it is being closed
+            return  # The link was dropped and is closing.
         if kind == FrameKind.PING:
             self._congested(BrokerId(source))
             return
@@ -352,10 +355,10 @@ class ClusterLinks:
             self._saturated(BrokerId(link.hello.source))
 
     def _drop(self, broker: BrokerId, why: str) -> None:
-        """End a link, and tell at once."""
+        """Close a link, and report the disconnect without waiting for `connection_lost`."""
         link = self._links.pop(broker, None)
         if link is not None:
-            self._strangers.add(link)  # until it has ended
+            self._strangers.add(link)  # Until `_ended`.
             link.close(why)
             self._disconnected(broker)
 
@@ -375,7 +378,7 @@ class ClusterLinks:
             peer = self._peers.get(broker)
             if self._closing:
                 peer = None
-            if peer is not None:  # who is told that the link has ended asks
+            if peer is not None:  # Set first: `disconnected` may call `may_have_ended`.
                 self._doubted[broker] = peer
             self._disconnected(broker)
             self._settled()
@@ -386,10 +389,10 @@ class ClusterLinks:
                 task.add_done_callback(self._probes.discard)
 
     async def _probe(self, broker: BrokerId, peer: Peer) -> None:
-        """After a link has ended: see whether the process has, too.
+        """Detect a crashed peer sooner than its ZooKeeper session expires.
 
-        Its listener lives as long as it does, so a host that refuses the connection has no such
-        process any more; who does not answer may be slow, and its session decides.
+        The listener is open for the life of the process, so refused connections show that it has
+        exited. A timeout shows nothing, and leaves the decision to the session.
         """
         ended = await self._refuses(peer)
         if self._peers.get(broker) != peer or broker in self._links:
@@ -401,7 +404,7 @@ class ClusterLinks:
             self._process_ended(broker, peer.incarnation)
 
     async def _refuses(self, peer: Peer) -> bool:
-        """Whether nobody listens there any more."""
+        """Whether the peer's host consistently refuses connections to its listener."""
         refusals = 0
         for _ in range(_PROBES):
             try:
@@ -414,7 +417,7 @@ class ClusterLinks:
                 pause_s = _REFUSED_S
             except (OSError, TimeoutError):
                 return False
-            else:  # of a process that is ending the listener may be the last to go
+            else:  # An exiting process may close its listener last, so keep probing.
                 writer.transport.abort()
                 refusals = 0
                 pause_s = _PROBE_S
@@ -423,6 +426,6 @@ class ClusterLinks:
 
 
 def peer_of(internal: str, incarnation: str) -> Peer:
-    """Read an internal listener's HOST:PORT.  Raises LocalProtocolError."""
+    """Parse an internal listener's HOST:PORT. Raises LocalProtocolError."""
     host, port = split_address(internal)
     return Peer(host, port, incarnation)

@@ -1,4 +1,8 @@
-"""Check ZooKeeper against a broker's data directory, and keep the directory's record current."""
+"""Check ZooKeeper against a broker's data directory, and keep the directory's record current.
+
+Each save increments a checkpoint in ZooKeeper first and on disk second. A ZooKeeper whose
+checkpoint is below the directory's has therefore lost data, and the broker must not act on it.
+"""
 
 import asyncio
 import contextlib
@@ -83,6 +87,7 @@ class LocalMetadata:
         self.record = record
         self.on_mismatch: Callable[[MetadataMismatch], None] | None = None
         self.mismatch: MetadataMismatch | None = None
+        """Permanent once set: every later connection and save fails."""
         self.space: DiskSpace | None = None
         """Frees space for the record when the disk is full."""
         self.has_peers = False
@@ -92,9 +97,12 @@ class LocalMetadata:
         self._confirmed_path = f"{self._path}/{node_id}"
         """Holds a checkpoint that has reached the disk, so a directory below it was restored."""
         self._on_disk = record.checkpoint
+        """The checkpoint in the saved record; never above `record.checkpoint`."""
         self._joined = self._restore_checked = False
         self._changes = self._attempted = self._saved = 0
+        """Change counters: `_saved` <= `_attempted` <= `_changes`. A failed write is an attempt."""
         self._changed_at: dict[str, dict[int, int]] = {}
+        """`_changes` at each partition's last change, which tells whether its leader must save."""
         self._due = asyncio.Event()
         self._saving = asyncio.Lock()
         self._writing: asyncio.Future[None] | None = None

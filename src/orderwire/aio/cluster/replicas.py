@@ -1,4 +1,4 @@
-"""Which replica keeps which mode, and what its messages are."""
+"""Map each replication mode to its replica class and message types."""
 
 import logging
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
-"""Users and rules of a cluster, in ZooKeeper: every broker hears of every change.
+"""Store a cluster's users and ACLs in ZooKeeper, and pass every change to the broker's guard.
 
-`config/secret`, `config/users/<name>` with the name percent-encoded, and the znodes of `AclStore`.
+The znodes are `config/secret`, `config/users/<percent-encoded name>` and those of `AclStore`.
 """
 
 import asyncio
@@ -33,18 +33,18 @@ STARTUP_TIMEOUT_NS = 60 * NS_PER_S
 _LOG = logging.getLogger(__name__)
 _SECRET = "secret"
 _CHANGES_MAX = 1_000
-"""Changes that are under way."""
+"""Limit on changes in flight."""
 
 _Texts = dict[str, str]
 
 
 class ClusterSecurity:
-    """A SecurityStore; `tell` before the broker listens."""
+    """The `SecurityStore` of a cluster member. Call `tell` before accepting clients."""
 
     def __init__(
         self, config: ZnodeFolder, users: ZnodeFolder, settled: Callable[[], None]
     ) -> None:
-        """`settled` follows every change that has been answered."""
+        """`settled` runs after each change's `done`, to send the response."""
         self._config = config
         self._acls = AclStore(config)
         self._users = users
@@ -53,15 +53,15 @@ class ClusterSecurity:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def tell(self, guard: Guard) -> None:
-        """Let a guard know all there is, and every change from now on.
+        """Load the users and ACLs into a guard, and keep it current.
 
-        Raises AclsDamaged, and what ZooKeeper raises.
+        Raises AclsDamaged and the ZooKeeper client's errors.
         """
         guard.store = self
         self._guard = guard
         self._told_users(set(self._users.znodes))
         self._users.listeners.append(self._told_users)
-        if guard.dormant:  # it needs neither the secret nor ACLs, so startup waits for nothing
+        if guard.dormant:  # It needs neither the secret nor ACLs, so do not delay the startup.
             return
         await self._config.scope.retry(lambda: self._load(guard), STARTUP_TIMEOUT_NS)
         self._config.listeners.append(self._told_config)
@@ -80,7 +80,7 @@ class ClusterSecurity:
         guard.told_rules(await self._acls.load())
 
     def close(self) -> None:
-        """Leave off what is under way."""
+        """Cancel the changes in flight."""
         for task in list(self._tasks):
             task.cancel()
 
@@ -111,7 +111,7 @@ class ClusterSecurity:
     # -- changes ----------------------------------------------------------------------------
 
     def put_user(self, name: str, texts: Mapping[str, str], done: Done) -> None:
-        """Replace a user's credentials, at every broker."""
+        """Replace a user's credentials on all brokers. Empty `texts` delete the user."""
         self._begin(self._put_user(quote(name, safe=""), texts), done)
 
     async def _put_user(self, name: str, texts: Mapping[str, str]) -> None:
@@ -124,7 +124,7 @@ class ClusterSecurity:
             await self._users.read()
 
     def change_rules(self, change: Change, done: Done) -> None:
-        """Replace the rules, at every broker; `change` sees what others have changed before."""
+        """Change the ACLs on all brokers. `change` is applied to the latest stored rules."""
         self._begin(self._acls.change(change), done)
 
     def _begin(self, work: Coroutine[Any, Any, None], done: Done) -> None:

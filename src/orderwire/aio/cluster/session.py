@@ -1,7 +1,7 @@
-"""The key of a broker's ZooKeeper session, kept in its data directory.
+"""Store the key of a broker's ZooKeeper session in its data directory.
 
-Whoever starts the broker again over the same directory, whose lock says that the process before is
-no more, ends that one's session by it instead of waiting until ZooKeeper misses it.
+After a crash, the next process uses the key to close the old session instead of waiting for it to
+expire. That is safe because the directory's lock proves that the old process has exited.
 """
 
 import contextlib
@@ -27,19 +27,19 @@ class _Kept(msgspec.Struct, frozen=True):
 
 
 class KeptSession:
-    """The file, for its owner's eyes only: who has the key has the session.
+    """The key file. Only its owner can read it, because the key gives control of the session.
 
-    Without it a start takes longer, and nothing is wrong: what fails here is only told.
+    The file only speeds up a restart, so I/O errors are not raised.
     """
 
     def __init__(self, directory: Path, ensemble: str) -> None:
-        """`directory` is locked by us.  A key of another ensemble is no use, and is not shown to
-        this one."""
+        """The caller has locked `directory`. A key is never sent to a different ensemble."""
         self._path = directory / _FILE
         self._ensemble = ensemble
 
     def read(self) -> SessionKey | None:
-        """Return the key that was kept last; None when there is none that could be used."""
+        """Return the saved key, or None if it is unreadable or not for this directory and
+        ensemble."""
         try:
             kept = msgspec.json.decode(self._path.read_bytes(), type=_Kept)
             location = self._location()
@@ -52,12 +52,12 @@ class KeptSession:
         return (kept.session, kept.password) if ours else None
 
     def _location(self) -> str:
-        """Distinguish the directory from its copies, whose locks say nothing about its broker."""
+        """Identify the directory: a copy's lock does not prove that the broker has exited."""
         stat = self._path.parent.stat()
         return f"{socket.gethostname()}:{stat.st_dev}:{stat.st_ino}"
 
     def keep(self, key: SessionKey) -> None:
-        """Put this key in place of the one before."""
+        """Replace the saved key."""
         try:
             kept = _Kept(self._ensemble, *key, self._location())
             write_atomically(self._path, msgspec.json.encode(kept), sync=False, mode=0o600)
@@ -65,6 +65,6 @@ class KeptSession:
             _LOG.warning("%s cannot be written: %s", self._path, error)
 
     def forget(self) -> None:
-        """The session was ended properly."""
+        """Delete the key after a clean shutdown."""
         with contextlib.suppress(OSError):
             self._path.unlink()

@@ -1,4 +1,4 @@
-"""What the brokers of a cluster say of themselves, asked over their internal listeners."""
+"""Query brokers' status through their internal listeners."""
 
 import asyncio
 import contextlib
@@ -21,7 +21,7 @@ from orderwire.broker.coordination.layout import (
 )
 
 STATUS_WAIT_S = 5.0
-"""How long a broker may take to answer."""
+"""Timeout for connecting and receiving the response."""
 
 
 async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, Any]:
@@ -63,7 +63,7 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
 
 
 async def find_brokers(client: ZookeeperClient) -> dict[int, BrokerData]:
-    """Return the brokers that live, ascending.  Raises Malformed, ZookeeperUnavailable."""
+    """Return the registered brokers by ascending id. Raises Malformed, ZookeeperUnavailable."""
     found: dict[int, BrokerData] = {}
     try:
         names = await client.children(BROKERS)

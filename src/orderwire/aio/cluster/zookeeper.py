@@ -1,13 +1,13 @@
-"""A broker's place in its cluster, over one ZooKeeper session.  [S004:4.6]
+"""A broker's ZooKeeper session: registration, metadata watches and the session lease.  [S004:4.6]
 
-async with ClusterZookeeper("zk:2181", BrokerId(1), broker, member) as cluster:
-    await cluster.topics.create(topic)       # every broker's member hears `topic_changed`
-    cluster.carry_out(topic, 0, Elect(-1))   # … and then `viewed`
+There is no controller: every broker watches all metadata, and replicas change their partition's
+znodes by compare-and-set. `Member` callbacks run on the event loop, in the order of the reads.
 
-Everything is told in the loop, in the order in which it was read.  When the session may have ended
-by our own clock, `session_in_doubt` is told at once, and again when ZooKeeper has answered in it.
-When it has ended, `session_lost` is told; then all that was known is read again in a new session,
-in which this broker is original of nothing.
+Leadership is an ephemeral znode, so it ends with the session. A broker that is cut off cannot
+observe that, and therefore holds a lease of 90 % of the session timeout, counted from the sending
+of its last answered request. An expired lease is reported as `session_in_doubt`, and is renewed if
+ZooKeeper responds in the same session. After `session_lost` the broker leads no partition; it
+registers in a new session and reads everything again.
 """
 
 import asyncio
@@ -66,43 +66,41 @@ _LOG = logging.getLogger(__name__)
 _CLUSTER_ID_BYTES = 16
 _CLUSTER_ID_CHARACTERS_MAX = 64
 _BEATS = 8
-"""How often in a session's length ZooKeeper is asked whether it is there."""
+"""Heartbeats per session timeout."""
 
 
 class BrokerIdTaken(OrderwireError):
-    """Another broker that lives has this id."""
+    """Another live broker is registered with this id."""
 
 
 _FINAL = (BrokerIdTaken, ZookeeperRefused, Malformed)
-"""What a start fails with at once."""
+"""Errors that fail the startup at once, because retrying would not help."""
 
 
 class ClusterTimes(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When ZooKeeper is asked, and how long for, in nanoseconds."""
+    """Timeouts and intervals of the ZooKeeper session, in nanoseconds."""
 
     join_ns: int = 60 * NS_PER_S
-    """How long a broker that starts tries to register."""
+    """Timeout for registering at startup."""
     predecessor_ns: int = 25 * NS_PER_S
-    """How long it waits for a predecessor of its id to be gone, before it is refused: a session's
-    length and more, after a crash."""
+    """Wait for another registration of our id to expire. Must exceed the session timeout."""
     end_ns: int = 3 * NS_PER_S
-    """How long it tries to end that one's session, where the key is known."""
+    """Timeout for closing the previous process's session, if its key is known."""
     change_ns: int = 15 * NS_PER_S
-    """How long a change of a topic may take."""
+    """Timeout for creating, changing or deleting a topic."""
     lazy_ns: int = 1 * NS_PER_S
-    """`syncStart` and `syncEnd` that are written lazily are written this often, those of many
-    partitions together."""
+    """Interval between batched writes of `syncStart` and `syncEnd`."""
     sure_permille: int = 900
-    """Of the session's length: after such a silence it is in doubt.  [S004:4.6]"""
+    """The lease, in thousandths of the session timeout. It must end before the session can."""
     silent_permille: int = 666
-    """After such a silence another connection is tried."""
+    """Reconnect after this share of the session timeout without a response."""
 
 
 class Member(Seer, Protocol):
-    """Who is told: a broker."""
+    """The broker's callbacks for metadata and session changes."""
 
     def topic_changed(self, topic: Topic) -> None:
-        """A topic is there, or has more partitions or other configs than before."""
+        """A topic was created, or its partitions, replicas or configs changed."""
         ...
 
     def topic_gone(self, topic_id: bytes) -> None:
@@ -110,20 +108,20 @@ class Member(Seer, Protocol):
         ...
 
     def brokers_changed(self) -> None:
-        """`ClusterZookeeper.brokers` says something else than before."""
+        """A registration or a decommissioning mark changed."""
         ...
 
     def session_in_doubt(self, in_doubt: bool) -> None:
-        """The session may have ended, so that others are original; or it has not."""
+        """The lease expired, so other brokers may lead our partitions; False when that ends."""
         ...
 
     def session_lost(self) -> None:
-        """The session has ended: we are original of nothing."""
+        """The session ended, and with it all our leaderships."""
         ...
 
 
 class ClusterZookeeper:
-    """Registers one broker, tells it what ZooKeeper says, and does what its replicas ask for."""
+    """Registers a broker, reports metadata changes to it, and applies its replicas' effects."""
 
     def __init__(
         self,
@@ -141,31 +139,29 @@ class ClusterZookeeper:
         keep: Callable[[SessionKey], None] | None = None,
         metadata: LocalMetadata | None = None,
     ) -> None:
-        """`by_zookeeper` says of which topics `lock` and `syncEnd` are watched.
+        """Raises LocalProtocolError for an invalid broker id.
 
-        `keep(key)` is called for each session in which we are registered: who starts this broker
-        again gives the last one as `predecessor`, and need not wait until ZooKeeper misses it.  So
-        it has to be certain that the process before is no more, as a locked data folder says.  The
-        key is a secret.
+        `by_zookeeper` selects the topics whose `lock` and `syncEnd` znodes are watched. With
+        `metadata`, every connection is checked against the broker's data directory.
 
-        With `metadata`, every connection is checked against the broker's data directory.
-
-        Raises LocalProtocolError.
+        `keep` receives the secret key of each registered session. Pass the last one as
+        `predecessor` after a restart, to close that session instead of waiting for it to expire.
+        The previous process must have exited, which the data directory's lock proves.
         """
         if not 0 <= me <= BROKER_ID_MAX:
             raise LocalProtocolError(f"broker id {me}; expected 0 … {BROKER_ID_MAX}")
         self.me = me
         self.broker = broker
         self.brokers: dict[BrokerId, BrokerData] = {}
-        """Those that live, ascending."""
+        """Registered brokers by ascending id. Replaced on every change, never mutated."""
         self.cluster_id = ""
-        """The same for every broker, for ever; known once opened."""
+        """Immutable and shared by all brokers; empty until `open`."""
         self.client = VerifiedClient(ensemble, client, access=access, on_session=self._on_session)
         self.scope = SessionScope(self.client, limits)
         self.partitions: dict[bytes, list[FollowedPartition]] = {}
-        """By topic id, then index."""
+        """By topic id, then partition index. A topic's list only grows."""
         self.sessions = 0
-        """Sessions in which we were registered."""
+        """Number of sessions in which we have registered."""
         self._member = member
         self._by_zookeeper = by_zookeeper
         self._predecessor = predecessor
@@ -182,31 +178,30 @@ class ClusterZookeeper:
             change_ns=self._times.change_ns,
             metadata=metadata,
         )
-        """Make, change and delete topics here."""
         self.config = ZnodeFolder(self.scope, CONFIG, self._config_told)
-        """`acls`, among others: put, remove, and listen to changes."""
+        """ACLs, dynamic settings and decommissioning marks."""
         self.users = ZnodeFolder(self.scope, USERS)
-        """Credentials by user's name, opaque."""
+        """Opaque credentials by user name."""
         self._joined: asyncio.Future[None] | None = None
+        """The outcome of the first registration, which `open` awaits."""
         self._joining: asyncio.Task[None] | None = None
         self._upkeep: list[asyncio.Task[None]] = []
         self._hung_up_ns = 0
+        """`client.heard_ns` at the last forced reconnect, so that each outage forces only one."""
         self._in_doubt = False
         self._registered_in: int | None = None
+        """Id of the last registered session. Also read by the thread of `publish_disk`."""
         self._published: tuple[tuple[int, str], Any] | None = None
         """The session and disk state of the last `publish_disk`, and its result."""
         self.marks = LazyMarks(self.scope)
-        """What is written lazily."""
         self._metadata = metadata
         if metadata is not None:
             self.client.verify = metadata.verify
             self.config.listeners.append(self._security_changed)
             self.users.listeners.append(self._security_changed)
 
-    # -- life -------------------------------------------------------------------------------
-
     async def open(self) -> None:
-        """Register, and read who and which topics are there; views follow by themselves.
+        """Register, and read the brokers and topics. Partition views arrive asynchronously.
 
         Raises BrokerIdTaken, MetadataMismatch, ZookeeperUnavailable, ZookeeperRefused, Malformed.
         """
@@ -238,7 +233,7 @@ class ClusterZookeeper:
             task.add_done_callback(_report)
 
     async def _tell_of_waiting(self) -> None:
-        """Say what a start waits for that takes long."""
+        """Periodically log why the startup is blocked."""
         while True:
             await asyncio.sleep(self.client.settings.reply_ns / NS_PER_S)
             if self.client.session is not Session.CONNECTED:
@@ -250,20 +245,20 @@ class ClusterZookeeper:
                 )
 
     async def _end_predecessor(self) -> None:
-        """Go on with the session of a process that is no more, and close it."""
+        """Resume the previous process's session and close it, to delete its ephemeral znodes."""
         key, self._predecessor = self._predecessor, None
         if key is None:
             return
         client = self.client
         short = msgspec.structs.replace(client.settings, reply_ns=self._times.end_ns)
-        with contextlib.suppress(ZookeeperUnavailable, ZookeeperRefused):  # Then it is waited for.
+        with contextlib.suppress(ZookeeperUnavailable, ZookeeperRefused):  # It will expire.
             async with ZookeeperClient(
                 client.ensemble, short, access=self._access, key=key
             ) as before:
                 await before.exists("/")
 
     async def close(self) -> None:
-        """Leave: the session ends, and with it all that this broker is."""
+        """Close the session, which ends our registration and all our leaderships."""
         tasks = [*self._upkeep, *([self._joining] if self._joining is not None else [])]
         self._upkeep, self._joining = [], None
         for task in tasks:
@@ -293,8 +288,8 @@ class ClusterZookeeper:
         await self.close()
 
     def is_sure(self, now_ns: int | None = None) -> bool:
-        """Whether our session lives for certain, by the monotonic clock: others have not taken over
-        yet.  Cheap; for a process that may have been stopped without noticing."""
+        """Whether the lease is valid. Reads the clock, so it is right even after a process
+        pause."""
         if now_ns is None:
             now_ns = time.monotonic_ns()
         return self.scope.live and now_ns < self._sure_until_ns()
@@ -302,14 +297,14 @@ class ClusterZookeeper:
     def _sure_until_ns(self) -> int:
         return self.client.heard_ns + self.client.session_ns * self._times.sure_permille // 1_000
 
-    # -- what may be asked ------------------------------------------------------------------
+    # -- requests ---------------------------------------------------------------------------
 
     def carry_out(
         self, topic: Topic, index: int, effect: Coordinated, *, lazily: bool = False
     ) -> None:
-        """Do what the partition's replica here asks for; nothing without a session.
+        """Queue a replica's effect, or drop it if we are not registered.
 
-        `lazily` lets a SetSync wait, and later ones replace it.
+        With `lazily`, a SetSync waits for the next batch, and a later one may replace it.
         """
         partitions = self.partitions.get(topic.topic_id, [])
         if self.scope.live and index < len(partitions):
@@ -319,7 +314,7 @@ class ClusterZookeeper:
                 partitions[index].carry_out(effect)
 
     def process_ended(self, broker: BrokerId, incarnation: str) -> None:
-        """Let nobody wait for the session of a broker whose process has ended."""
+        """Depose an exited leader wherever we are in the ISR, before its session expires."""
         for partition in self._every_partition():
             view = partition.view
             if view is not None and view.original == broker and self.me in view.isr:
@@ -341,9 +336,10 @@ class ClusterZookeeper:
             self._published = (session, state), result
 
     async def take_producer_ids(self, count: int) -> int:
-        """Reserve so many producer ids that nobody ever had; return the first.
+        """Reserve `count` consecutive producer ids that are unique in the cluster; return the
+        first.
 
-        Raises ZookeeperUnavailable (then they may be lost), ZookeeperRefused, Malformed.
+        Raises ZookeeperUnavailable (the ids may be skipped), ZookeeperRefused, Malformed.
         """
         while True:
             try:
@@ -372,10 +368,10 @@ class ClusterZookeeper:
             case Session.LOST:
                 self._lose("the session ended")
             case Session.SUSPENDED:
-                pass  # `_beat` knows how long that may last.
+                pass  # The session may survive; `_beat` enforces the lease.
 
     def _lose(self, why: str) -> None:
-        """Forget all that went with the session, and tell."""
+        """Discard the session's pending work and views, and notify the broker."""
         if self._joining is not None:
             self._joining.cancel()
             self._joining = None
@@ -397,7 +393,7 @@ class ClusterZookeeper:
             self._member.session_in_doubt(in_doubt)
 
     async def _join(self) -> None:
-        """Register in the session that has begun, and read everything."""
+        """Register in a new session and start the watches. Retries after a transient error."""
         try:
             await self._register()
         except (
@@ -457,7 +453,7 @@ class ClusterZookeeper:
             await self._metadata.join(client, self.cluster_id)
 
     async def _registered(self) -> bool:
-        """Make our znode; False while another's is there."""
+        """Create our ephemeral registration. False means that another session's was in the way."""
         client, path = self.client, broker_path(self.me)
         try:
             await client.create(path, encode(self.broker), ephemeral=True)
@@ -469,18 +465,18 @@ class ClusterZookeeper:
             key = client.session_key
             if key is None:
                 raise ZookeeperUnavailable("the connection was lost")
-            if znode.owner == key[0]:  # The answer to our first attempt was lost.
+            if znode.owner == key[0]:  # The response to an earlier attempt was lost.
                 return True
             with contextlib.suppress(Malformed):
                 other = decode(BrokerData, path, znode.data)
-                if other.incarnation == self.broker.incarnation:  # Of a session that we gave up.
+                if other.incarnation == self.broker.incarnation:  # From our abandoned session.
                     await client.delete(path)
         except NoZnode:
             pass
         return False
 
     async def _refuse(self, path: str) -> None:
-        """Raises BrokerIdTaken, unless the other has gone."""
+        """Raise BrokerIdTaken, unless the other registration has gone."""
         with contextlib.suppress(NoZnode):
             znode = await self.client.get(path)
             who = znode.data[:200]
@@ -493,7 +489,7 @@ class ClusterZookeeper:
             )
 
     async def _cluster(self) -> str:
-        """Return the cluster's id; the first broker of all draws it."""
+        """Return the cluster id. The first broker generates it."""
         drawn = urlsafe_b64encode(secrets.token_bytes(_CLUSTER_ID_BYTES)).rstrip(b"=")
         with contextlib.suppress(ZnodeExists):
             await self.client.create(CLUSTER_ID, drawn)
@@ -503,10 +499,10 @@ class ClusterZookeeper:
         return data.decode("ascii")
 
     async def _beat(self) -> None:
-        """Notice by our own clock when ZooKeeper is silent, and when the session may be over.
+        """Send heartbeats, check the lease, and replace an unresponsive connection.
 
-        It may as well not be: a ZooKeeper that waits for its disk is silent to everybody, and keeps
-        all sessions.  So who only doubts gives nothing up, and nobody has to be elected.
+        An expired lease does not make the broker resign. A ZooKeeper that stalls on its disk
+        answers no broker but keeps all sessions, and resigning would re-elect every leader.
         """
         client, times = self.client, self._times
         while True:
@@ -539,7 +535,7 @@ class ClusterZookeeper:
             await asyncio.sleep(self._times.lazy_ns / NS_PER_S)
             self.marks.flush()
 
-    # -- what is there ----------------------------------------------------------------------
+    # -- metadata ---------------------------------------------------------------------------
 
     def _folders(self) -> tuple[ZnodeFolder, ...]:
         return (
@@ -555,7 +551,7 @@ class ClusterZookeeper:
         return [each for partitions in self.partitions.values() for each in partitions]
 
     def _again(self) -> None:
-        """The connection was broken, and with it every watch: read all again."""
+        """Read everything again after a reconnect, which loses all watches."""
         for folder in self._folders():
             folder.again()
         for partition in self._every_partition():
@@ -625,7 +621,7 @@ class ClusterZookeeper:
 
 
 def _report(task: "asyncio.Task[None]") -> None:
-    """Tell of a fault of ours at once, not when the task is waited for."""
+    """Report an unexpected exception now, instead of when `close` awaits the task."""
     if not task.cancelled() and task.exception() is not None:
         context = {"message": "a ZooKeeper task failed", "exception": task.exception()}
         task.get_loop().call_exception_handler(context)

@@ -20,7 +20,7 @@ _TOPIC_BYTES_MAX = TRANSACTION_BYTES_MAX - 1_000
 
 
 class Assignments:
-    """All methods raise the client's errors and Malformed."""
+    """An admin client for reassignments. Methods raise the client's errors and Malformed."""
 
     def __init__(self, client: ZookeeperClient) -> None:
         self._client = client
@@ -70,14 +70,14 @@ class Assignments:
         raise ZookeeperUnavailable(f"{path} keeps changing; try again")
 
     async def members(self) -> set[int]:
-        """Return the brokers that have ever joined, as far as they left a checkpoint."""
+        """Return the ids of the brokers that have joined and saved a checkpoint."""
         paths = [
             path.rsplit("/", 2) for path in await descendants(self._client, layout.CHECKPOINTS)
         ]
         return {int(node) for folder, _, node in paths if folder == layout.CHECKPOINTS}
 
     async def outdated(self) -> set[int]:
-        """Return the brokers that last ran an older release."""
+        """Return the brokers that last ran release 0.1.0."""
         return set(map(int, await self._children(layout.OUTDATED)))
 
     async def decommissioned(self) -> set[int]:

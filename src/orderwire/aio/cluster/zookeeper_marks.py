@@ -1,7 +1,7 @@
-"""`syncStart` and `syncEnd` of many partitions, written together and seldom.  [R6, S004:4.6]
+"""Write the sync marks, `syncStart` and `syncEnd`, of many partitions in batches.  [S004:4.6]
 
-A round's commit needs none of them: they tell who looks from outside how far a partition is.  So
-the newest of each partition waits until the next flush, and one transaction takes those of many.
+When rounds use direct messages, a commit does not depend on the marks [S004:R6], which are only
+hints. So only each partition's latest marks are written, at the next flush.
 """
 
 import asyncio
@@ -18,34 +18,33 @@ from orderwire.broker.coordination.commands import Operation
 from orderwire.broker.replication.effects import SetSync
 
 TOGETHER_MAX = 64
-"""Partitions in one transaction, each with at most four operations that have other marks."""
+"""Partitions per transaction. Each adds up to two writes and their leadership checks."""
 
 
 class _Marks:
-    """What one partition's original wants to be there."""
+    """One partition's unwritten marks."""
 
     __slots__ = ("end", "start")
 
     def __init__(self) -> None:
         self.start: SetSync | None = None
-        """Whose `start` is the newest."""
+        """The latest effect that sets `syncStart`."""
         self.end: SetSync | None = None
-        """Whose `end` is."""
+        """The latest effect that sets `syncEnd`."""
 
     def take(self, effect: SetSync) -> None:
-        """What comes later takes the place of what came before."""
         if effect.start is not None:
             self.start = effect
         if effect.end is not None:
             self.end = effect
 
     def behind(self, older: "_Marks") -> None:
-        """Take from what could not be written what nothing newer replaces."""
+        """Restore the marks of a failed write, unless newer ones have arrived."""
         self.start = self.start or older.start
         self.end = self.end or older.end
 
     def wishes(self) -> list[SetSync]:
-        """As few as say it."""
+        """Return one effect if it set both marks, and otherwise one per mark."""
         start, end = self.start, self.end
         if start is not None and start is end:
             return [start]
@@ -58,41 +57,41 @@ class _Marks:
 
 
 class LazyMarks(Worker):
-    """The marks of all partitions of one broker."""
+    """Coalesces and writes the sync marks of all partitions that a broker leads."""
 
     def __init__(self, scope: SessionScope) -> None:
         super().__init__(scope)
         self.written = 0
-        """Transactions."""
+        """Transactions attempted."""
         self._marks: dict[FollowedPartition, _Marks] = {}
         self._due = 0
-        """So many of them, in their order, are to be written now."""
+        """How many entries of `_marks`, oldest first, the current flush has yet to write."""
 
     def take(self, partition: FollowedPartition, effect: SetSync) -> None:
-        """Write it with the next flush, unless another takes its place."""
+        """Queue marks for the next flush, replacing the partition's earlier ones."""
         self._marks.setdefault(partition, _Marks()).take(effect)
 
     def flush(self) -> None:
-        """Write what waits."""
+        """Start writing the queued marks."""
         self._due = len(self._marks)
         self.kick()
 
     def pending(self) -> bool:
-        """Whether something is to be written now."""
+        """Whether a flush is incomplete."""
         return self._due > 0 and bool(self._marks)
 
     def missed(self) -> None:
-        """What was not written waits again, and is due."""
+        """After a failed step, flush everything that is queued."""
         self._due = len(self._marks)
 
     def abandon(self) -> None:
-        """The session is over, and with it what we were original of."""
+        """Discard the marks: our leaderships ended with the session."""
         super().abandon()
         self._marks.clear()
         self._due = 0
 
     async def step(self) -> None:
-        """Write those of some partitions."""
+        """Write one batch."""
         chosen = list(self._marks)[: min(self._due, TOGETHER_MAX)]
         taken = {partition: self._marks.pop(partition) for partition in chosen}
         self._due -= len(taken)
@@ -106,7 +105,7 @@ class LazyMarks(Worker):
             raise
 
     async def _write(self, taken: dict[FollowedPartition, _Marks]) -> bool:
-        """Write all of it at one moment; or leave out whose epoch is over, and say False."""
+        """Try one transaction. If a partition fails it, remove that one and return False."""
         operations: list[Operation] = []
         owners: list[FollowedPartition] = []
         for partition, marks in list(taken.items()):
@@ -136,5 +135,5 @@ async def _learn(partition: FollowedPartition, marks: _Marks) -> None:
     for wish in marks.wishes():
         try:
             await partition.learn_sync_start(wish.epoch)
-        except NoZnode:  # the topic has gone, and the transaction will say so
+        except NoZnode:  # The topic was deleted; `_write` leaves the partition out.
             return

@@ -1,4 +1,8 @@
-"""One partition's znodes: followed, and changed as its replica here asks.  [S004:4.6]"""
+"""Watch one partition's znodes, and apply the local replica's effects to them.  [S004:4.6]
+
+The znode `original` names the leader. `broker.coordination.partition` builds the transactions, each
+conditional on the state last read, so a stale broker's write fails.
+"""
 
 import asyncio
 import contextlib
@@ -49,15 +53,16 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_S
 
 EFFECTS_MAX = 256
-"""What one replica may have asked for that is not done yet."""
+"""Limit on a partition's queued effects. Further ones are dropped, and the view is reported
+again."""
 FIRST_TURN_S = PRECEDENCE_NS / NS_PER_S
-"""A released name: `Office` now decides how long an election waits."""
+"""Unused; kept as a released name. `broker.replication.leadership` times elections."""
 _READS_MAX = 16
-"""Readings in a row that are torn by changes before ZooKeeper is left in peace for a moment."""
+"""Consecutive inconsistent reads of the view before pausing."""
 
 
 class Depose(msgspec.Struct, frozen=True):
-    """A broker's process of this incarnation has ended: it is original no longer."""
+    """Remove the leader znode of a broker incarnation whose process has exited."""
 
     broker: BrokerId
     incarnation: str
@@ -69,23 +74,23 @@ Coordinated: TypeAlias = (
 
 
 class Seer(Protocol):
-    """Who is told of partitions."""
+    """Callbacks for changes of a partition's znodes."""
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
-        """The view is new, has changed, or follows an attempt of ours."""
+        """The view changed, or one of our updates was attempted and this is the outcome."""
         ...
 
     def locked(self, topic_id: bytes, index: int) -> None:
-        """Somebody made a child of `lock`."""
+        """A replica requested a round by creating a child of `lock`."""
         ...
 
     def sync_end_seen(self, topic_id: bytes, index: int, end: int, epoch: int, round: int) -> None:
-        """`syncEnd` was written."""
+        """`syncEnd` has a new value."""
         ...
 
 
 class FollowedPartition(Worker):
-    """Keeps one view; a replica's effects are carried out one after the other."""
+    """Keeps a partition's view current, and applies effects one at a time, in order."""
 
     def __init__(
         self,
@@ -99,15 +104,16 @@ class FollowedPartition(Worker):
         by_zookeeper: bool,
         metadata: LocalMetadata | None = None,
     ) -> None:
-        """`by_zookeeper`: rounds are agreed on by `lock` and `syncEnd`, which are watched then."""
+        """With `by_zookeeper`, `lock` and `syncEnd` drive the rounds, so they are watched too."""
         super().__init__(scope)
         self.topic = topic
         self.paths = PartitionPaths(topic.name, index)
         self.view: PartitionView | None = None
+        """The last view reported in this session."""
         self.refused = 0
-        """Attempts of ours that came too late."""
+        """Updates that lost a compare-and-set, or were already known to be stale."""
         self.dropped = 0
-        """Effects that were more than can wait."""
+        """Effects dropped because the queue was full."""
         self._seer = seer
         self._metadata = metadata
         self._me = me
@@ -115,21 +121,23 @@ class FollowedPartition(Worker):
         self.index = index
         self._by_zookeeper = by_zookeeper
         self._seen: Seen | None = None
+        """The state last read or written in this session, with the versions for compare-and-set."""
         self._lost: tuple[Znode | None, Znode | None] = (None, None)
         """The `isr` znode, and the `lost` znode that was read after it."""
         self._gone = False
+        """The znodes are missing, so the worker idles until `again`."""
         self._view_due = True
         self._owed = False
-        """The view is told even if it is the last again: an attempt of ours was made."""
+        """Report the next view even if unchanged: the replica awaits the outcome of an update."""
         self._sync_due = self._lock_due = by_zookeeper
         self._sync_told: SyncMark | None = None
         self._locks_told: set[str] = set()
         self._effects: deque[Coordinated] = deque()
         self._sync_start = (-1, -1)
-        """An epoch of ours, and the `syncStart` that is there in it: nobody else writes one."""
+        """(epoch, `syncStart`). Valid throughout an epoch that we lead: only the leader writes."""
 
     def carry_out(self, effect: Coordinated) -> None:
-        """Do it after what was asked for before."""
+        """Queue an effect after the earlier ones."""
         if len(self._effects) >= EFFECTS_MAX:
             self.dropped += 1
             self.missed()
@@ -148,14 +156,14 @@ class FollowedPartition(Worker):
             self.again()
 
     def again(self) -> None:
-        """Read everything again: nothing is watched any more."""
+        """Read everything again, which also sets the watches again."""
         self._gone = False
         self._view_due = True
         self._sync_due = self._lock_due = self._by_zookeeper
         self.kick()
 
     def abandon(self) -> None:
-        """The session is over: what was asked for in it is forgotten."""
+        """Discard the effects and the state of a session that has ended."""
         super().abandon()
         self._effects.clear()
         self._seen = self.view = self._sync_told = None
@@ -163,24 +171,23 @@ class FollowedPartition(Worker):
         self.again()
 
     def close(self) -> None:
-        """The topic is no more."""
+        """Stop, because the topic was deleted."""
         self.abandon()
         self._gone = True
 
     def pending(self) -> bool:
-        """Whether there is something to read or to do."""
+        """Whether a read or an effect is pending."""
         return not self._gone and bool(
             self._view_due or self._effects or self._lock_due or self._sync_due
         )
 
     def missed(self) -> None:
-        """Read again, and tell the view."""
+        """After a failed step, read again and report the view, so that the replica can retry."""
         self._view_due = self._owed = True
         self._sync_due = self._lock_due = self._by_zookeeper
 
     async def step(self) -> None:
-        """Read or do one thing.  Without its znodes the partition is left in peace: its topic has
-        been deleted, which we shall be told."""
+        """Do one read or effect. A missing znode means that the topic is being deleted."""
         try:
             await self._step()
         except NoZnode:
@@ -195,7 +202,7 @@ class FollowedPartition(Worker):
             try:
                 await self._do(effect, self._seen)
             except (ZookeeperUnavailable, ZookeeperRefused):
-                if isinstance(effect, SetSync | Unlock):  # The rest is asked for by a view again.
+                if isinstance(effect, SetSync | Unlock):  # The next view triggers the others again.
                     self._effects.appendleft(effect)
                 raise
         elif self._lock_due:
@@ -204,10 +211,10 @@ class FollowedPartition(Worker):
         elif self._sync_due:
             self._sync_due = False
             await self._read_sync_end()
-        else:  # The epoch cannot be read: nothing of it can be changed.
+        else:  # No valid state was read, so there are no versions to compare and set.
             self._effects.clear()
 
-    # -- what is there ----------------------------------------------------------------------
+    # -- reads ------------------------------------------------------------------------------
 
     async def _read_view(self) -> None:
         client, paths = self.scope.client, self.paths
@@ -220,6 +227,7 @@ class FollowedPartition(Worker):
             now = seen(paths, epoch, original, isr)
             if now is not None and now.epoch >= 0:
                 now = await self._with_history(now, epoch, original, isr)
+            # A failed get sets no watch, so watch for a missing leader znode with `exists`.
             if now is None or (
                 original is None and await client.exists(paths.original, self._view_hint)
             ):
@@ -251,9 +259,9 @@ class FollowedPartition(Worker):
             return None
 
     def _is_past(self, now: Seen) -> bool:
-        """Whether the original is us in a session that we gave up, or that a process before us had.
+        """Whether a leader znode with our id belongs to an earlier session.
 
-        As `brokers/<id>` is ours, whoever that was is no more.
+        We hold `brokers/<id>`, so that session's owner no longer leads, and its znode can go.
         """
         key = self.scope.client.session_key
         if key is None:
@@ -306,7 +314,7 @@ class FollowedPartition(Worker):
         self._sync_due = True
         self.kick()
 
-    # -- what is asked for ------------------------------------------------------------------
+    # -- effects ----------------------------------------------------------------------------
 
     async def _do(self, effect: Coordinated, now: Seen) -> None:
         client, paths = self.scope.client, self.paths
@@ -350,7 +358,7 @@ class FollowedPartition(Worker):
                 if not await self._set_sync(now, effect):
                     self._view_due = True
             case Lock():
-                with contextlib.suppress(ZnodeExists):  # Then it is a heartbeat.
+                with contextlib.suppress(ZnodeExists):  # The round is already requested.
                     await client.create(paths.lock_of(self._me), ephemeral=True)
             case Unlock():
                 await self._unlock()
@@ -358,7 +366,7 @@ class FollowedPartition(Worker):
                 assert_never(effect)
 
     async def _change(self, operations: tuple[Operation, ...] | None) -> list[Any] | None:
-        """Do all of it; None when somebody was earlier."""
+        """Run a transaction and return its results; None if it is stale or loses a race."""
         if operations is not None:
             with contextlib.suppress(MultiRefused):
                 return list(await self.scope.client.multi(*operations))
@@ -372,7 +380,7 @@ class FollowedPartition(Worker):
             self._delete(f"{paths.lock}/{name}") for name in names
         ]
         await asyncio.gather(*deletions)
-        self._tell_locks(names)  # One that came last wants another round.
+        self._tell_locks(names)  # A lock that we had not seen yet requests another round.
         self._locks_told.clear()
 
     async def _delete(self, path: str) -> None:
@@ -380,7 +388,7 @@ class FollowedPartition(Worker):
             await self.scope.client.delete(path)
 
     async def _set_sync(self, now: Seen, wish: SetSync) -> bool:
-        """Write them, and never a `syncStart` below the one that is there; whether it was done."""
+        """Write the sync marks without moving `syncStart` back; return whether that succeeded."""
         await self.learn_sync_start(wish.epoch)
         done = await self._change(set_sync(self.paths, now, self._me, wish, self._least(wish)))
         if done is not None:
@@ -388,27 +396,26 @@ class FollowedPartition(Worker):
         return done is not None
 
     async def learn_sync_start(self, epoch: int) -> None:
-        """Read the `syncStart` that is there, once an epoch: what is written in it, we write.
-
-        Raises NoZnode.
-        """
+        """Read `syncStart` once per epoch. Raises NoZnode."""
         if self._sync_start[0] != epoch:
             znode = await self.scope.client.get(self.paths.sync_start)
             self._sync_start = epoch, SyncMark.decode(self.paths.sync_start, znode.data).offset
 
     def marks(self, wish: SetSync) -> tuple[Operation, ...] | None:
-        """What writes these as ours, of an epoch that was learnt; None when it is known to be over.
-        `marked` follows when it is done."""
+        """Return the operations that write sync marks, or None if we no longer lead that epoch.
+
+        Call `learn_sync_start` before this, and `marked` once the transaction has committed.
+        """
         if self._gone or self._seen is None or self._sync_start[0] != wish.epoch:
             return None
         return set_sync(self.paths, self._seen, self._me, wish, self._least(wish))
 
     def marked(self, wish: SetSync) -> None:
-        """They are there."""
+        """Update the cached `syncStart` after a successful write."""
         if wish.start is not None:
             self._sync_start = wish.epoch, max(self._least(wish), wish.start)
 
     def _least(self, wish: SetSync) -> int:
-        """The `syncStart` that is there in this epoch."""
+        """Return the stored `syncStart`, or -1 if it was not read in the effect's epoch."""
         epoch, least = self._sync_start
         return least if epoch == wish.epoch else -1

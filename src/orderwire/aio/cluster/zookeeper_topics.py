@@ -1,4 +1,4 @@
-"""The topics of a cluster: followed, and made, changed and deleted by compare-and-set."""
+"""Watch a cluster's topics, and create, change and delete them by compare-and-set."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class TopicRefused(OrderwireError):
-    """A topic cannot be made, changed or deleted; `failure` says why."""
+    """ZooKeeper's state does not allow a topic operation; `failure` is the reason."""
 
     def __init__(self, failure: Failure, message: str) -> None:
         super().__init__(message)
@@ -74,9 +74,9 @@ class _TopicFolder(ZnodeFolder):
 
 
 class FollowedTopics:
-    """`told(topic)` of one that is new or has changed, `gone(topic)` of one that is no more.
+    """Calls `told(topic)` for a new or changed topic, and `gone(topic)` for a deleted one.
 
-    A topic that was deleted and made again under its name is told as gone, then as new.
+    A topic that was recreated under the same name is reported as deleted, then as new.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class FollowedTopics:
         change_ns: int,
         metadata: LocalMetadata | None = None,
     ) -> None:
-        """`change_ns` is how long a change may take, while ZooKeeper may be away for a moment."""
+        """`change_ns` is how long a change is retried while ZooKeeper is unavailable."""
         self.folder: ZnodeFolder = _TopicFolder(scope, self._changed)
         self._metadata = metadata
         self._deleting: dict[str, Topic] = {}
@@ -98,12 +98,13 @@ class FollowedTopics:
         self._gone = gone
         self._change_ns = change_ns
         self._topics: dict[str, Topic] = {}
+        """As last reported. For one topic id, the revision and partition count never decrease."""
 
     def __iter__(self) -> Iterator[Topic]:
         return iter([self._topics[name] for name in sorted(self._topics)])
 
     def get(self, name: str) -> Topic | None:
-        """Return the topic of this name, as it was told."""
+        """Return the last reported state of a topic."""
         return self._topics.get(name)
 
     async def _changed(self, name: str) -> None:
@@ -114,9 +115,10 @@ class FollowedTopics:
             try:
                 topic = decode_topic(name, znode.data)
                 self._check(topic)
-            except Malformed as error:  # What was known before holds on.
+            except Malformed as error:  # Keep the last valid state.
                 self._scope.found_malformed(error)
                 return
+            # A deletion touches the znode, so a topic at version 0 needs no lookup.
             if znode.version and await self._is_deleted(topic):
                 self._deleting[name] = topic
                 self._scope.spawn(self._finish_deletion(topic))
@@ -152,7 +154,7 @@ class FollowedTopics:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every topic that ZooKeeper has was read; some may be malformed."""
+        """Whether every topic znode has been decoded; a malformed new topic makes this false."""
         return set(self.folder.znodes) <= {*self._topics, *self._deleting}
 
     def _check(self, topic: Topic) -> None:
@@ -170,7 +172,7 @@ class FollowedTopics:
             )
 
     async def learn(self, names: Sequence[str] = ()) -> None:
-        """Hear of every topic that was made before this call, and how these are now.
+        """Report every topic created before this call, and read the named ones again.
 
         Raises ZookeeperUnavailable, ZookeeperRefused.
         """
@@ -180,10 +182,10 @@ class FollowedTopics:
     # -- changes ----------------------------------------------------------------------------
 
     async def create(self, topic: Topic) -> None:
-        """Make a topic with its znodes; it has been told when this returns.
+        """Create a topic and its partitions atomically, and read it back before returning.
 
-        Raises TopicRefused, LocalProtocolError when it is too large, ZookeeperUnavailable (then it
-        may have been made) and ZookeeperRefused.
+        Raises TopicRefused, LocalProtocolError (invalid or too large), ZookeeperUnavailable (the
+        outcome is unknown) and ZookeeperRefused.
         """
         if len(topic.replicas) != topic.partitions or not all(topic.replicas):
             raise LocalProtocolError(f"topic {topic.name!r}: every partition needs replicas")
@@ -204,7 +206,7 @@ class FollowedTopics:
         await self._read_back(topic)
 
     def change(self, topic: Topic) -> Coroutine[Any, Any, None]:
-        """Replace a topic with a changed copy of the one that was told last before this call.
+        """Update a topic. `topic` must derive from the state last reported before this call.
 
         Raises as `create`; TopicRefused with BAD_VERSION after a conflicting concurrent change.
         """
@@ -260,14 +262,14 @@ class FollowedTopics:
         await self._read_back(topic)
 
     async def _read_back(self, topic: Topic) -> None:
-        """Be told of what we did before it is answered."""
-        with contextlib.suppress(ZookeeperUnavailable):  # Done it is; the watch tells the rest.
+        """Report our own change before responding, so that the client can read its write."""
+        with contextlib.suppress(ZookeeperUnavailable):  # Committed; the watch will report it.
             await self.folder.read(topic.name)
             if self._metadata is not None:
                 await self._metadata.save(self._scope.client)
 
     async def _is(self, topic: Topic) -> bool:
-        """Whether exactly this is there: an attempt whose answer was lost has been carried out."""
+        """Whether exactly this topic exists, as after an attempt whose response was lost."""
         path = topic_path(topic.name)
         try:
             return decode_topic(topic.name, (await self._scope.client.get(path)).data) == topic
@@ -275,7 +277,7 @@ class FollowedTopics:
             return False
 
     async def _patiently(self, attempt: Callable[[], Awaitable[None]]) -> None:
-        """Repeat what got no answer; the attempts find out what the earlier ones did."""
+        """Retry while ZooKeeper is unavailable. An earlier attempt may have committed."""
         await self._scope.retry(attempt, self._change_ns)
 
 
