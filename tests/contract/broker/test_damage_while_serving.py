@@ -3,6 +3,7 @@
 Real brokers, files, links and replicas; ZooKeeper is a dictionary.  [S004:R8, 9.10, 10.4]
 """
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -160,6 +161,22 @@ def test_a_broker_that_is_alone_says_so(tmp_path: Path, caplog: pytest.LogCaptur
     assert "t-0 is corrupt" in said[0]
     assert "t-0: offsets 3 to 3 are lost" in said[1]
     assert all(str(tmp_path / "topics") in each for each in said)
+
+
+def test_a_standalone_broker_reports_a_missing_partition_directory(tmp_path, caplog):
+    async def work():
+        server = await BrokerServer.start(tmp_path)
+        await create(server, 1)
+        assert (await produce(server, VALUES[0]))[0] == 0
+        await server.close()
+        await (await BrokerServer.start(tmp_path)).close()
+        assert "missing" not in caplog.text
+        path = tmp_path / "topics" / server.broker.topics.get("t").topic_id.hex() / "0"
+        shutil.rmtree(path)
+        await (await BrokerServer.start(tmp_path)).close()
+        assert f"t-0 starts empty at offset 0, because {path} is missing" in caplog.text
+
+    run(work)
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)

@@ -317,6 +317,9 @@ class BrokerServer:
                 self._worker.submit(self._files.discard, aside)
         else:
             self._files.report_strays(topics)
+        if self.host is None:
+            for topic in self.broker.topics:
+                self._files.report_missing(topic)
         await self._recover()
         for server in self._servers:
             if isinstance(server, TlsListener):

@@ -254,6 +254,19 @@ class BrokerFiles:
         for path in self._strays(topics):
             _LOG.warning("ignoring %s: it belongs to no topic", path)
 
+    def report_missing(self, topic: Topic) -> None:
+        """Warn of each partition of a standalone broker's stored topic that has no directory."""
+        for index in range(topic.partitions):
+            if not (path := self.path_of(topic, index)).exists():
+                _LOG.warning(
+                    "%s-%d starts empty at offset 0, because %s is missing. Unless the broker "
+                    "stopped while creating it, its records are lost: stop the broker and "
+                    "restore that directory from a backup",
+                    topic.name,
+                    index,
+                    path,
+                )
+
     def set_strays_aside(
         self, topics: set[str], cluster_id: str, deleted: Collection[str] = ()
     ) -> list[Path]:
