@@ -8,6 +8,8 @@ from loopback import free_members
 from snippets import ROOT, Snippet, run_in_shell, snippets
 
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
+# This section needs Mosquitto and Spark, so pipeline/test_bridge_guides.py runs it.
+PLANT = re.compile(r"^## From a plant to a query\n.*?(?=^## )", re.M | re.S)
 
 
 @pytest.mark.network
@@ -16,7 +18,7 @@ ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
     "name", ["README.md", pytest.param("docs/tutorial.md", marks=pytest.mark.extended)]
 )
 def test_snippets_print_what_the_page_shows(name: str, tmp_path: Path) -> None:
-    page = (ROOT / name).read_text(encoding="utf-8")
+    page = PLANT.sub("", (ROOT / name).read_text(encoding="utf-8"))
     free = free_members(*set(ADDRESS.findall(page)))
     install, *blocks = snippets(ADDRESS.sub(lambda found: free[found[0]], page))
     assert all(line.startswith("pip install uv && ") for line in install.code.splitlines())
@@ -25,7 +27,7 @@ def test_snippets_print_what_the_page_shows(name: str, tmp_path: Path) -> None:
 
 
 def test_readme_shows_the_example_that_it_runs() -> None:
-    blocks = snippets((ROOT / "README.md").read_text(encoding="utf-8"))
+    blocks = snippets(PLANT.sub("", (ROOT / "README.md").read_text(encoding="utf-8")))
     [program] = [block for block in blocks if block.file]
     assert (ROOT / program.file).read_text().partition("\n\n")[2] == program.code
 
