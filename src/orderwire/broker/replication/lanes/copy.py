@@ -1,7 +1,6 @@
-"""What a replica has of another's lane before it is ordered: in memory, from one cut on.
+"""The in-memory copy of the unordered part of a peer's lane.
 
-Once ordered it stands in the main log.  How much there is, the owner limits: it sends no more than
-`message_bytes_max` beyond the last cut that it knows.
+The owner bounds its size by sending at most `message_bytes_max` beyond the last cut that it knows.
 """
 
 from collections import deque
@@ -10,26 +9,26 @@ from orderwire.broker.replication.lanes.messages import Batches
 
 
 class LaneCopy:
-    """A lane's bytes from the last cut on, without a gap."""
+    """A lane's bytes from the last cut to `end`, without a gap."""
 
     def __init__(self, ordered: int) -> None:
         self.end = ordered
-        """Everything before is ordered or here."""
+        """Every byte below this position is ordered or held here."""
         self.fresh = 0
-        """Where the owner's present stay in the in-sync set began."""
+        """The position at which the owner's current stay in the ISR began."""
         self.asked_at = -1
-        """The end at which the owner was asked to send again."""
+        """The value of `end` at the last `LaneResend`, so that each gap is requested once."""
         self._parts: deque[tuple[int, Batches]] = deque()
         self._early: dict[int, tuple[int, Batches]] = {}
         """Parts that have overtaken others, by the end of their predecessor."""
 
     @property
     def size_bytes(self) -> int:
-        """In memory."""
+        """The bytes held, not counting parts that arrived early."""
         return sum(len(data) for _, data in self._parts)
 
     def add(self, after: int, start: int, data: Batches) -> bool:
-        """Take a part; False when something before it is missing.  What is here is left out."""
+        """Add a part, skipping bytes already held. Return False if it would leave a gap."""
         if after > self.end:
             return False
         self._append(start, data)
@@ -55,7 +54,7 @@ class LaneCopy:
             self.end = end
 
     def parts(self, start: int, end: int) -> list[tuple[int, Batches]]:
-        """Everything between two positions."""
+        """Return the parts between two positions."""
         found = []
         for first, data in self._parts:
             last = first + len(data)
@@ -68,7 +67,7 @@ class LaneCopy:
         return found
 
     def ordered(self, end: int) -> None:
-        """Forget what lies before this position."""
+        """Drop the bytes below this position, which are now in the log."""
         while self._parts:
             first, data = self._parts[0]
             if first + len(data) > end:
@@ -80,7 +79,7 @@ class LaneCopy:
         self._take_early()
 
     def restart(self, ordered: int) -> None:
-        """Begin anew from a cut that lies before what was ordered: it is another cut now."""
+        """Drop everything and restart at an earlier position, after cuts were undone."""
         self._parts.clear()
         self._early.clear()
         self.end = ordered

@@ -1,8 +1,7 @@
-"""The cuts that a replica's main log is made of, newest last.  [S004:4.3]
+"""The history of the cuts that make up a replica's log. [S004:4.3]
 
-A file of framed records, appended to with every cut and synced with the log: so a replica always
-knows how far each lane is ordered in what it has.  Of the committed ones only the newest counts,
-so the file stays short.
+The file gets one framed record per cut and is synced with the log, so a restarted replica knows how
+far each lane is ordered. Older committed cuts are dropped, which keeps the file short.
 """
 
 from collections.abc import Callable
@@ -16,20 +15,20 @@ from orderwire.broker.replication.lanes.messages import CutRecord
 CUTS = "lane-cuts"
 FILE_BYTES_MAX = 64 << 10
 KEPT = 64
-"""Cuts that are not committed yet, at most; a log is cut back to one of them."""
+"""Uncommitted cuts that survive pruning. The log can be truncated only to a retained cut."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(CutRecord)
 
 
 class CutHistory:
-    """The file and what is in it.  Calls come from one thread, but for `LogFile.sync`."""
+    """The cuts, oldest first; never empty. Only `LogFile.sync` may run in another thread."""
 
     def __init__(
         self, storage: Storage, log_end: int, epoch_below: Callable[[int], int] = lambda _: -1
     ) -> None:
-        """Open what is there, for a log with this end; `epoch_below` is the epoch of its batch
-        before an offset.  Raises StorageError."""
+        """Open the cuts of a log that ends at `log_end`. `epoch_below` returns the epoch of the
+        batch before an offset. Raises StorageError, and LogDamaged if no cut fits the log."""
         self._storage = storage
         data = storage.read_file(CUTS)
         if data is None:
@@ -47,10 +46,10 @@ class CutHistory:
             if good < len(data):
                 self._file.truncate(good)
             self._file.sync()
-            # Cuts of which the log has only a part were never Done.
+            # A cut that the log has only in part was never acknowledged.
             while len(self.records) > 1 and (
                 self.records[-1].end_offset > log_end
-                # A power failure took the cuts that this log is, and left what was before.
+                # A power failure left this older cut but erased those that wrote the log.
                 or epoch_below(self.records[-1].end_offset) > self.records[-1].epoch
             ):
                 self.records.pop()
@@ -60,18 +59,18 @@ class CutHistory:
                     "backup"
                 )
         self.safe = self.records[-1]
-        """The newest that is durable, with its part of the log."""
+        """The newest cut that is durable together with its part of the log."""
         self.changes = 0
         self.synced = 0
 
     @property
     def last(self) -> CutRecord:
-        """What the main log is."""
+        """The newest cut."""
         return self.records[-1]
 
     @property
     def file(self) -> LogFile:
-        """What has to be synced."""
+        """The file to sync. A rewrite replaces it."""
         return self._file
 
     def append(self, record: CutRecord) -> None:
@@ -94,7 +93,7 @@ class CutHistory:
             self._forget()
 
     def back_to(self, end_offset: int) -> CutRecord:
-        """The newest cut that ends at or before this offset; later ones are forgotten, durably."""
+        """Durably drop the cuts that end above this offset, and return the newest one left."""
         while len(self.records) > 1 and self.records[-1].end_offset > end_offset:
             self.records.pop()
         self.safe = self.records[-1]
@@ -102,13 +101,13 @@ class CutHistory:
         return self.safe
 
     def reset(self, record: CutRecord) -> None:
-        """Forget all for this one, durably."""
+        """Durably replace the history with this one cut."""
         self.records = [record]
         self.safe = record
         self._rewrite()
 
     def _forget(self) -> None:
-        """Keep the newest cut that is committed and durable, and the newest of what came after."""
+        """Prune: keep the newest committed, durable cut and the last `KEPT` after it."""
         committed = self.records[-1].committed
         first = 0
         for number, record in enumerate(self.records):
@@ -131,6 +130,6 @@ def _framed(record: CutRecord) -> bytes:
 
 
 def read_cuts(data: bytes) -> tuple[list[CutRecord], int]:
-    """Every whole record, and where the first that is not begins."""
+    """Return the intact records and the number of bytes that they occupy."""
     frames = list(read_frames(data))
     return [_decoder.decode(payload) for payload, _ in frames], frames[-1][1] if frames else 0

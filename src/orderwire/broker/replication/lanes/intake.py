@@ -1,4 +1,4 @@
-"""How requests come into a replica's lane, or into the lane of another.  [S004:6.2]"""
+"""Accept produce requests into the local lane, or forward them to a peer's. [6.2]"""
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
@@ -21,18 +21,18 @@ from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 
 _ANY = ProducerTable()
-"""Knows no producer: sequences are judged at the cut."""
+"""An empty table: sequence numbers are checked when the leader makes a cut."""
 
 
 class LaneIntake:
-    """The part of a replica that takes requests."""
+    """The produce path of a replica with lanes."""
 
     def __init__(self, replica: LaneReplica) -> None:
         self._replica = replica
 
     def produce(self, token: int, records: Buffer, acks: int, now: Instant) -> Effects:
-        """Append to our lane, or hand on what belongs to another."""
-        if memoryview(records).readonly:  # validation may correct a header
+        """Append to the local lane, or forward to the lane that the producer is bound to."""
+        if memoryview(records).readonly:  # Validation may correct a header.
             records = bytearray(records)
         admitted = self._admitted(records, acks, now // NS_PER_MS)
         if isinstance(admitted, Refused | Appended):
@@ -83,9 +83,9 @@ class LaneIntake:
     def _route(
         self, producer_id: int, sequence: int, request: Request, records: Buffer, now: Instant
     ) -> Effects:
-        """Find the lane of an idempotent producer."""
+        """Send an idempotent producer's request to its lane, asking the leader if in doubt."""
         producers = self._replica.producers
-        if producer_id in producers.asked:  # behind what waits already
+        if producer_id in producers.asked:  # Queue it after the earlier requests.
             request.records = bytes(records)
             producers.asked[producer_id].append(request)
             return []
@@ -98,7 +98,7 @@ class LaneIntake:
         elif owner is None or owner not in self._replica.isr:
             return self._ask(producer_id, request, records)
         elif owner != self._replica.me and owner not in self._replica.links:
-            return self._ask(producer_id, request, records)  # the leader may not know the binding
+            return self._ask(producer_id, request, records)  # Leader may not know the binding.
         if owner == self._replica.me:
             return self._append(request, records, now)
         return self._hand_on(BrokerId(owner), request, records)
@@ -123,7 +123,7 @@ class LaneIntake:
         return [Tell(owner, LaneForward(number, request.acks, bytes(records)))]
 
     def _append(self, request: Request, records: Buffer, now: Instant) -> Effects:
-        """Take a request's batches into our lane, in one write."""
+        """Append a request's batches to the local lane, in one write."""
         admitted = request.admitted
         position = self._replica.store.lane.append(records)
         if self._replica.settings.flush is Flush.MESSAGE:
@@ -141,7 +141,7 @@ class LaneIntake:
         return self._replica.taken(len(records), now)
 
     def refuse_asked(self) -> Effects:
-        """The original that was asked will not answer any more."""
+        """Fail the requests that wait for a `LaneBound`, which will no longer arrive."""
         effects: Effects = []
         refused = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the leader has changed")
         for requests in self._replica.producers.asked.values():
@@ -150,7 +150,7 @@ class LaneIntake:
         return effects
 
     def bind(self, source: BrokerId, message: LaneBind, now: Instant) -> Effects:
-        """As the original, say which lane a producer belongs to."""
+        """As leader, tell a member which lane a producer is bound to."""
         original = self._replica.original
         owner = UNDECIDED
         if original is not None and message.epoch == original.epoch:
@@ -158,7 +158,7 @@ class LaneIntake:
         return [Tell(source, LaneBound(message.epoch, message.producer_id, owner))]
 
     def bound(self, source: BrokerId, message: LaneBound, now: Instant) -> Effects:
-        """Let what waited for the original's answer go where it says."""
+        """Route the requests that waited for this binding, in order."""
         requests = self._replica.producers.asked.pop(message.producer_id, [])
         decided = message.broker != UNDECIDED
         if decided:
@@ -180,7 +180,7 @@ class LaneIntake:
         return effects
 
     def forward(self, source: BrokerId, message: LaneForward, now: Instant) -> Effects:
-        """Take what another replica was sent for our lane."""
+        """Append a request that a peer has forwarded to the local lane."""
         admitted = self._admitted(message.records, message.acks)
         if isinstance(admitted, Refused | Appended):
             return [Tell(source, LaneForwarded(message.number, admitted))]
@@ -190,14 +190,14 @@ class LaneIntake:
         return self._append(request, message.records, now)
 
     def forwarded(self, source: BrokerId, message: LaneForwarded, now: Instant) -> Effects:
-        """Answer what was handed on."""
+        """Pass the response to a forwarded request on to its client."""
         found = self._replica.producers.forwarded.pop(message.number, None)
         if found is None or found[1] != source:
             return []
         return [Answer(found[0], message.result)]
 
     def disconnected(self, broker: BrokerId) -> Effects:
-        """What was handed on over this link is not known to be there."""
+        """Fail the requests forwarded to a disconnected peer. It may have stored them."""
         replica = self._replica
         replica.waiting.forget_asker(broker)
         effects: Effects = []

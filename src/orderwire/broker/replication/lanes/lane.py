@@ -1,9 +1,9 @@
-"""A replica's own lane: batches in the order in which it took them, without offsets.  [S004:4.3]
+"""A replica's own lane: its accepted batches in arrival order, without offsets. [S004:4.3]
 
-A position names a byte for ever, and no two contents: the upper bits count the replica's stays in
-the in-sync set, the lower ones bytes.  A power failure may take a lane's tail, which others have
-copied or even ordered; what is taken afterwards has other positions.  Files `lane-<base>` are
-appended to, and synced with `flush=message` only: otherwise only the main log has to survive one.
+A *stay* is one period of ISR membership; a restart also begins a new one. A position has the stay
+in its upper bits and a byte count in the lower ones. Positions are thus never reused, even if a
+power failure erases a tail that peers have copied or ordered. The files `lane-<base>` are synced
+only with `flush=message`, because otherwise only the log has to survive a power failure.
 """
 
 from collections.abc import Iterator
@@ -18,9 +18,9 @@ from orderwire.broker.wire.batch import CRC_FROM, HEADER_BYTES, LENGTH_OVERHEAD,
 from orderwire.broker.wire.parts import Buffer
 
 STAY_BITS = 40
-"""A stay takes less than a tebibyte of batches."""
+"""Bits of a position that count bytes, which limits a stay to 1 TiB."""
 SEGMENT_BYTES = 16 << 20
-"""A longer file is not appended to; files whose batches are all committed go."""
+"""A segment of this size is closed. It is removed once all its batches are committed."""
 CACHE_BYTES = 16 << 20
 """Uncommitted requests that are also kept in memory, because they are read again at once."""
 _PREFIX = "lane-"
@@ -41,25 +41,25 @@ class _Segment:
 
 
 class Lane:
-    """The files.  Calls come from one thread."""
+    """The lane's segment files. All calls come from one thread."""
 
     def __init__(self, storage: Storage, ordered: int, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Open what is there; before `ordered` nothing is needed any more.  Raises StorageError.
+        """Open the lane, which is already ordered below `ordered`. Raises StorageError.
 
-        A torn tail is cut off, and with it what was taken behind it in the same stay.
+        A torn tail is truncated, together with any later segments of the same stay.
         """
         self._storage = storage
         self._segment_bytes = segment_bytes
         self._segments: list[_Segment] = []
         self.cut_bytes = 0
-        """Of a torn tail: gone."""
+        """The bytes removed as torn or corrupt."""
         self.uncommitted_bytes = 0
-        """Behind the position that `reclaim` was told last."""
+        """The bytes above the position last passed to `reclaim`."""
         self._committed = 0
         self.fresh = 0
-        """Where the present stay began; 0 before the first."""
+        """The first position of the current stay; 0 until `begin`."""
         self._new_names = False
-        """Whether a file was made whose name is not durable."""
+        """Whether a new segment still needs a directory sync."""
         self._broken: StorageError | None = None
         self._cache: dict[int, Batches] = {}
         """Requests by position, ascending."""
@@ -73,16 +73,16 @@ class Lane:
 
     @property
     def end(self) -> int:
-        """One behind the last byte taken."""
+        """The position after the last byte appended."""
         return max(self.fresh, self._segments[-1].end) if self._segments else self.fresh
 
     @property
     def start(self) -> int:
-        """The first byte that is still there."""
+        """The position of the first byte still on disk."""
         return self._segments[0].base if self._segments else self.end
 
     def pending_bytes(self, ordered: int) -> int:
-        """Bytes behind this position."""
+        """Return the number of bytes above this position."""
         pending = 0
         for segment in reversed(self._segments):
             size, ahead = segment.file.size, segment.base - ordered
@@ -92,8 +92,9 @@ class Lane:
         return pending
 
     def back_to(self, ordered: int) -> None:
-        """No more than this is ordered: what is torn or damaged behind it is cut off, as at the
-        start.  What was taken in the present stay others may wait for; that is checked when read.
+        """Verify the bytes above `ordered`, and truncate each stay at its first corrupt batch.
+
+        The current stay is verified only when read, because peers may be waiting for its bytes.
         Raises StorageError.
         """
         self._cache.clear()
@@ -116,7 +117,7 @@ class Lane:
         self._segments = whole
 
     def begin(self, ordered: int) -> None:
-        """Begin another stay, behind everything that was ever ordered.  Its name is durable."""
+        """Durably begin a new stay, above every position that was written or ordered."""
         self._newest_stay = max(self._newest_stay, ordered >> STAY_BITS) + 1
         self.fresh = self._newest_stay << STAY_BITS
         if self._segments and self._segments[-1].file.size == 0:
@@ -126,7 +127,7 @@ class Lane:
         self._new_names = False
 
     def append(self, records: Buffer) -> int:
-        """Take a request's batches in one write, all or none; returns their position."""
+        """Append a request's batches in one write, all or none; return their position."""
         assert self.fresh, "a lane is begun before it is appended to"
         if self._broken is not None:
             raise StorageError(f"the replication lane is offline after an error: {self._broken}")
@@ -166,7 +167,7 @@ class Lane:
         return b"".join(found)
 
     def sync(self) -> None:
-        """Return when what was appended last is durable.  Raises StorageError."""
+        """Block until the last append is durable. Raises StorageError."""
         try:
             self._segments[-1].file.sync()
             if self._new_names:
@@ -177,9 +178,9 @@ class Lane:
             raise
 
     def read(self, position: int, length: int) -> tuple[int, bytes]:
-        """Return what comes first at or behind this position, and where: of one file only.
+        """Read up to `length` bytes of one segment, at or after `position`; return (start, bytes).
 
-        Raises BesideDamaged, should a batch of it not be what was taken.
+        Raises BesideDamaged if a batch is corrupt.
         """
         for segment in self._segments:
             if segment.end > position:
@@ -190,7 +191,7 @@ class Lane:
         return self.end, b""
 
     def parts(self, start: int, end: int) -> Iterator[tuple[int, Batches]]:
-        """Everything between two positions, file by file.  Raises BesideDamaged, as `read`."""
+        """Yield (position, bytes) between two positions. Raises BesideDamaged, like `read`."""
         while start < end and (data := self.cached(start, min(end - start, LARGE_BYTES))):
             yield start, data if len(data) <= end - start else data[: end - start]
             start += len(data)
@@ -205,7 +206,7 @@ class Lane:
                 yield first, data
 
     def reclaim(self, committed: int) -> None:
-        """Remove files in which everything is committed, but for the newest."""
+        """Remove the fully committed segments, except the newest."""
         while len(self._segments) > 1 and self._segments[0].end <= committed:
             self._storage.remove(_name(self._segments.pop(0).base))
         self.uncommitted_bytes = self.pending_bytes(committed)
@@ -227,7 +228,7 @@ class Lane:
 
 
 def whole_batches(data: Buffer, limit: int) -> int:
-    """How many bytes of whole batches the first `limit` bytes are; at least one batch."""
+    """Return the size of the whole batches within `limit` bytes, but at least of the first."""
     at = 0
     while at + HEADER_BYTES <= len(data):
         length, _, _ = _SHAPE.unpack_from(data, at)
@@ -239,12 +240,12 @@ def whole_batches(data: Buffer, limit: int) -> int:
 
 
 def _good_bytes(file: LogFile, start: int) -> int:
-    """Check every batch from here on; returns where the good ones end."""
+    """Return the file position at which the valid batches from `start` on end."""
     return start + _good(file.read(start, file.size - start))[0]
 
 
 def _good(data: bytes) -> tuple[int, bool]:
-    """How many bytes of good batches stand first, and whether what follows is only cut off."""
+    """Return the size of the leading valid batches, and whether the rest is merely incomplete."""
     at = 0
     with memoryview(data) as view:
         while at + HEADER_BYTES <= len(data):
@@ -261,7 +262,7 @@ def _good(data: bytes) -> tuple[int, bool]:
 
 
 def _check(segment: _Segment, position: int, data: bytes, *, whole: bool) -> None:
-    """Only what is no longer than it was asked to be may end within a batch."""
+    """Raise BesideDamaged for a corrupt batch. Unless `whole`, the last may be incomplete."""
     good, cut_off = _good(data)
     if good < len(data) and (whole or not cut_off):
         raise BesideDamaged(

@@ -1,4 +1,4 @@
-"""What every replica of a partition with lanes does with its main log: take cuts, copy, be Done."""
+"""Every replica's part in the protocol with lanes: apply cuts, send Done, and copy logs."""
 
 from orderwire.broker.log import Refused
 from orderwire.broker.replication.effects import Effects, Note, Sync, Tell, Truncated
@@ -31,39 +31,39 @@ _STALLED_DIVISOR = 2
 
 
 class LaneMember:
-    """The part of a replica that follows."""
+    """A replica's side of rounds and of catch-up."""
 
     def __init__(self, replica: LaneReplica) -> None:
         self._replica = replica
         self._store = replica.store
         self._following: BrokerId | None = None
-        """Who is original of the known epoch, as its messages say."""
+        """The leader of `_followed_epoch`, as identified by its messages."""
         self._followed_epoch = -1
         self._cut: LaneCut | None = None
-        """The newest one, while something of it is missing."""
+        """The newest cut received, until it has been applied."""
         self._missing_until: Instant | None = None
         self._source: BrokerId | None = None
-        """From whom the log is being copied."""
+        """The replica whose log is being copied. No cut is applied meanwhile."""
         self._asked_until: Instant | None = None
         self._asked_from = -1
-        """Where our log ended when we last asked for what follows."""
+        """The log end at the last fetch, to recognise a duplicate response."""
         self._again_at: Instant | None = None
-        """When to ask the original again, should we still be out of sync."""
+        """When to fetch from the leader again if this replica is still outside the ISR."""
 
     @property
     def _timeout(self) -> int:
         return self._replica.settings.round_timeout_ns
 
     def stop(self) -> None:
-        """We are original now."""
+        """Stop following, because this replica has become leader."""
         self._following = None
         self._cut = self._missing_until = None
         self._source = self._asked_until = None
 
-    # Who is original.
+    # Following a leader.
 
     def viewed(self, now: Instant) -> Effects:
-        """Somebody else is original; out of sync, ask it for the log.  [R8]"""
+        """Handle a view with another leader: if outside the ISR, fetch its log. [S004:R8]"""
         replica = self._replica
         view = replica.view
         assert view is not None
@@ -73,7 +73,7 @@ class LaneMember:
         return self.fetch(view.original, now)
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
-        """Out of sync, ask the original for the log.  [R8]"""
+        """Resume with a reconnected leader: if outside the ISR, fetch its log. [S004:R8]"""
         view = self._replica.view
         if view is None or view.original != broker:
             return []
@@ -85,18 +85,18 @@ class LaneMember:
         return []
 
     def disconnected(self, broker: BrokerId) -> None:
-        """It will not answer any more."""
+        """Abandon a fetch from a peer that has disconnected."""
         if self._source == broker:
             self._source = self._asked_until = None
 
     def _follow(self, source: BrokerId, epoch: int, now: Instant) -> Effects | None:
-        """Whether its messages count; raises our epoch when it is new.  None: they do not."""
+        """Accept `source` as leader of `epoch`; return None if its message must be rejected."""
         replica = self._replica
         if epoch < replica.known_epoch:
             return None
         effects = replica.superseded(epoch)
         if replica.original is not None:
-            return None  # two originals of one epoch: ZooKeeper sees to it that there are not
+            return None  # ZooKeeper rules out two leaders in one epoch.
         if self._followed_epoch != epoch:
             self._followed_epoch = epoch
             self._begin_anew(now)
@@ -104,7 +104,7 @@ class LaneMember:
         return effects
 
     def collect(self, source: BrokerId, message: LaneCollect, now: Instant) -> Effects:
-        """Say what we have.  [R7]"""
+        """Report the last cut to a new leader. [S004:R7]"""
         effects = self._follow(source, message.epoch, now)
         if effects is None:
             return [Tell(source, LaneFenced(self._replica.known_epoch))]
@@ -123,7 +123,8 @@ class LaneMember:
     # Cuts.
 
     def cut(self, source: BrokerId, cut: LaneCut, now: Instant) -> Effects:
-        """Write what is ordered now, as soon as everything of it is here.  [R5]"""
+        """Apply a cut once its slices arrive. After a missed cut, copy the log instead.
+        [S004:R5]"""
         effects = self._follow(source, cut.epoch, now)
         if effects is None:
             return [Tell(source, LaneFenced(self._replica.known_epoch))]
@@ -156,7 +157,7 @@ class LaneMember:
         return self._timeout // (_STALLED_DIVISOR if expected else _MISSING_DIVISOR)
 
     def go_on(self, now: Instant) -> Effects:
-        """Try the newest cut again."""
+        """Apply the pending cut if it follows the last one and all its slices are here."""
         cut = self._cut
         store = self._store
         last = store.last
@@ -182,11 +183,11 @@ class LaneMember:
         effects += self.put_on_disk(now)
         effects += self._hear(cut.committed, cut.log_start, now)
         if not store.is_durable and self._has_backlog:
-            return effects  # it is sent after Done
+            return effects  # The backlog is sent after Done.
         return effects + replica.push(now)
 
     def commit(self, source: BrokerId, message: LaneCommit, now: Instant) -> Effects:
-        """Every member is Done with a round.  [R6]"""
+        """Apply the leader's commit, as far as the local log reaches. [S004:R6]"""
         effects = self._follow(source, message.epoch, now)
         if effects is None:
             return [Tell(source, LaneFenced(self._replica.known_epoch))]
@@ -196,7 +197,8 @@ class LaneMember:
         return effects
 
     def _hear(self, committed: int, log_start: int, now: Instant) -> Effects:
-        """What is committed, as far as we have it, and where the log begins."""
+        """Adopt the leader's high watermark and log start offset, but only once the log ends in a
+        cut of its epoch. An older log may diverge."""
         store = self._store
         last = store.last
         if last.epoch != self._replica.known_epoch or not last.whole:
@@ -210,7 +212,7 @@ class LaneMember:
     # Done.
 
     def _report(self, now: Instant) -> Effects:
-        """Tell the original that our last cut is on disk; or put it there first.  [R5]"""
+        """Send Done for the last cut if it is of this epoch, after an fsync if needed. [S004:R5]"""
         store = self._store
         last = store.last
         if not last.whole or last.epoch != self._replica.known_epoch:
@@ -220,11 +222,11 @@ class LaneMember:
         return self._tell_done(last.epoch, last.round, now)
 
     def put_on_disk(self, now: Instant) -> Effects:
-        """Our log has another cut: be Done with it once it is durable.  [R5]"""
+        """Send Done for a new cut, after an fsync if needed. [S004:R5]"""
         return self.synced(now) if self._store.is_durable else [Sync()]
 
     def synced(self, now: Instant) -> Effects:
-        """Something is durable now."""
+        """Send Done for the newest durable cut, and request an fsync for any later one."""
         store = self._store
         effects: Effects = []
         epoch, round_number = store.durable
@@ -255,10 +257,10 @@ class LaneMember:
         store = self._store
         return store.lane.pending_bytes(store.last.end_of(store.me)) > PUSH_BYTES
 
-    # Copying another's log.
+    # Copying a log.
 
     def fetch(self, source: BrokerId, now: Instant) -> Effects:
-        """Ask for what follows our log."""
+        """Request the batches after the local log end from `source`."""
         if source not in self._replica.links:
             return []
         self._source = source
@@ -271,11 +273,11 @@ class LaneMember:
         return [Tell(source, message)]
 
     def stop_fetching(self, now: Instant) -> None:
-        """We are original now: whoever was asked for its log answers too late.  [R7]"""
+        """Abandon a fetch and ignore its response: this log is now the reference. [S004:R7]"""
         self._begin_anew(now)
 
     def _begin_anew(self, now: Instant) -> None:
-        """What was copied of a log without its last cut is nothing, and nobody's to be lost."""
+        """Drop the pending cut and fetch, and truncate copied batches that no cut covers."""
         self._cut = self._missing_until = None
         self._source = self._asked_until = None
         store = self._store
@@ -286,7 +288,7 @@ class LaneMember:
         return [] if self._source == source else self.fetch(source, now)
 
     def serve(self, source: BrokerId, message: LaneFetch, now: Instant) -> Effects:
-        """Send another replica what follows its log, or say that its log is not ours.  [R8]"""
+        """Answer a `LaneFetch` with the next batches, or with the point of divergence. [S004:R8]"""
         replica = self._replica
         store = self._store
         log = store.log
@@ -297,21 +299,21 @@ class LaneMember:
         effects: Effects = []
         if original is not None:
             if original.cut is None:
-                return []  # not whole yet: it asks again
+                return []  # Still recovering; the peer retries.
             effects = original.lacks(source, message.end_offset, now)
         elif self._following != source or self._followed_epoch != epoch:
             return []
         offset = message.end_offset
         read_at = max(offset, log.start_offset)
-        if offset < log.start_offset:  # which may lie inside a batch
+        if offset < log.start_offset:  # The log may start inside a batch.
             first = next(log.batches(read_at, read_at + 1), None)
             offset = read_at if first is None else first.base_offset
-        elif message.last_epoch < 0:  # it has no batch: its end may lie inside one
+        elif message.last_epoch < 0:  # The peer's empty log may end inside a batch.
             first = next(log.batches(read_at, read_at + 1), None)
             offset = read_at if first is None else min(first.base_offset, offset)
         elif message.last_epoch >= 0:
             last_epoch, end = log.epoch_end(message.last_epoch)
-            if last_epoch < 0:  # all of our log is later; before it begins nothing counts
+            if last_epoch < 0:  # The whole log is of later epochs.
                 end = log.first_base
             if end < offset or (last_epoch >= 0 and last_epoch != message.last_epoch):
                 return [*effects, Tell(source, LaneDiverged(epoch, last_epoch, end))]
@@ -345,7 +347,7 @@ class LaneMember:
         return offset == self._store.log.end_offset
 
     def diverged(self, source: BrokerId, message: LaneDiverged, now: Instant) -> Effects:
-        """Go back to where our log is still the source's.  [R8]"""
+        """Truncate to the last cut that agrees with the source's log, and fetch again. [S004:R8]"""
         if source != self._source or message.epoch != self._replica.known_epoch:
             return []
         store = self._store
@@ -354,14 +356,15 @@ class LaneMember:
         target = min(end, message.end_offset) if epoch >= 0 else message.end_offset
         committed = self._replica.high_watermark
         if target < committed:
-            return []  # lost, as ZooKeeper will tell; then it is asked again
+            return []  # Only a recorded loss may truncate committed records; retry then.
         record = store.back_to(target, now // NS_PER_MS)
         self._replica.waiting.reverted(record.end_of(self._replica.me))
         note = Note(Truncated(before, store.log.end_offset))
         return [note, *self.fetch(source, now)]
 
     def log_part(self, source: BrokerId, message: LaneLog, now: Instant) -> Effects:
-        """Append what another replica sent; with its last cut we have all it has.  [R8]"""
+        """Append fetched batches. The last response carries the cut that completes the copy.
+        [S004:R8]"""
         replica = self._replica
         if source != self._source or message.epoch < replica.known_epoch:
             return []
@@ -375,12 +378,12 @@ class LaneMember:
         store = self._store
         now_ms = now // NS_PER_MS
         end = store.log.end_offset
-        inside = message.offset < end == store.log.start_offset  # of a batch of the source
+        inside = message.offset < end == store.log.start_offset  # Of a source's batch.
         if inside or end < message.offset <= message.log_start:
             store.reset(message.offset, now_ms)
         if message.offset != store.log.end_offset:
             if self._asked_until is not None and self._asked_from == store.log.end_offset:
-                return effects  # asked for twice: what follows is on its way, once is enough
+                return effects  # A duplicate response; the next fetch is in flight.
             return effects + self.fetch(source, now)
         if message.data:
             store.log.accept_copy(message.offset, message.compacted, message.purged)
@@ -404,7 +407,7 @@ class LaneMember:
         return effects + self.go_on(now) + replica.push(now)
 
     def _copied(self, record: CutRecord, cut: LaneCut | None, now: Instant) -> Effects:
-        """Our log is this cut now."""
+        """Adopt the cut of a fully copied log, and answer the local requests that it covers."""
         replica = self._replica
         store = self._store
         before = store.last.end_of(replica.me)
@@ -416,13 +419,13 @@ class LaneMember:
                 if piece.broker == replica.me and piece.start == before:
                     placed = Placed(cut.epoch, piece.offset)
                     placed.place(store.parts(piece.broker, piece.start, piece.end), piece)
-                    # Of a lane that has lost something in a power failure nobody here knows where
-                    # the rest stands; who sends it again is told.
+                    # The offsets are unknown if a power failure erased part of the lane. `passed`
+                    # then makes the clients retry.
                     if placed.next_offset == end:
                         effects += replica.waiting.ordered(piece, placed.places)
         return effects + replica.waiting.passed(record.end_of(replica.me))
 
-    # Time.
+    # Timers.
 
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
@@ -441,23 +444,23 @@ class LaneMember:
             self._missing_until = None
             if self._following is not None:
                 effects += self._fetch_once(self._following, now)
-            if self._cut is not None:  # a relay may have failed
+            if self._cut is not None:  # A relay may have failed.
                 for piece in self._missing(self._cut):
                     resend = LaneResend(self._store.copy(piece.broker).end)
                     effects.append(Tell(BrokerId(piece.broker), resend))
         return effects
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` is next due."""
         expected = earliest(self._asked_until, self._missing_until)
         return earliest(self._postponed(expected), self._asks_again())
 
     def _postponed(self, due: Instant | None) -> Instant | None:
-        """Requesting data again that is still queued would add to the congestion."""
+        """Extend a deadline under congestion, which a repeated request would make worse."""
         return None if due is None else self._replica.office.postponed(due)
 
     def _asks_again(self) -> Instant | None:
-        """The original may have given us up for late; it does not tell."""
+        """Return when to fetch again. A leader drops a slow learner without notifying it."""
         replica = self._replica
         if replica.in_sync or self._source is not None or replica.original is not None:
             return None

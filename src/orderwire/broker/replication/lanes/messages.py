@@ -1,4 +1,4 @@
-"""What the replicas of a partition with lanes tell each other.  [S004:4.3]"""
+"""The messages of the protocol with lanes. A *position* is a byte address in a lane. [S004:4.3]"""
 
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -7,37 +7,37 @@ import msgspec
 from orderwire.broker.log import Appended, Refused
 
 Ends: TypeAlias = tuple[tuple[int, int], ...]
-"""Broker → how far its lane is ordered, ascending by broker: a cut, as a vector."""
+"""A cut as (broker, position up to which its lane is ordered) pairs, ascending by broker."""
 if TYPE_CHECKING:
     Batches: TypeAlias = bytes | bytearray
-else:  # decoded as writable, so that offsets are set without another copy
+else:  # Decoded as writable, so that offsets are set without another copy.
     Batches = bytearray
 LARGE_BYTES = 64 << 10
 """Larger parts of a lane are neither joined nor copied; smaller ones share a write."""
 UNDECIDED = -1
 Stamp: TypeAlias = tuple[int, int]
-"""Epoch and round of a cut: later cuts are larger, whoever proposed them."""
+"""A cut's (epoch, round), which orders cuts across leaders like Raft's (term, index)."""
 
 
 class CutRecord(msgspec.Struct, frozen=True, array_like=True):
-    """One cut as a replica remembers it: the main log to `end_offset` is what it says."""
+    """A stored cut: the log below `end_offset` is the result of ordering the lanes up to `ends`."""
 
     epoch: int
     round: int
     end_offset: int
     ends: Ends
     committed: int
-    """The high watermark as it was known then."""
+    """The high watermark when the cut was proposed."""
     whole: bool = True
-    """False while a replica out of sync copies the log: then `ends` says nothing."""
+    """False for a partial copy of another log, whose lane positions `ends` are unknown."""
 
     @property
     def stamp(self) -> Stamp:
-        """Which cut it is."""
+        """The cut's epoch and round."""
         return self.epoch, self.round
 
     def end_of(self, broker: int) -> int:
-        """How far a lane is ordered."""
+        """Return the position up to which a broker's lane is ordered."""
         for each, end in self.ends:
             if each == broker:
                 return end
@@ -45,44 +45,44 @@ class CutRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LaneSlice(msgspec.Struct, frozen=True, array_like=True):
-    """What a cut takes from one lane."""
+    """The part of one lane that a cut orders."""
 
     broker: int
     start: int
-    """Where the cut before ended, and where this one does."""
+    """The lane's position in the previous cut; `end` is its position in this one."""
     end: int
     offset: int
-    """The first batch's; the others follow it."""
+    """The offset of the first batch. The others follow without gaps."""
     left_out: tuple[tuple[int, int, int], ...] = ()
-    """Batches that get no offset: position, error code, and with code 0 the offset that the same
-    batch has already."""
+    """Batches that get no offset, as (position, error code, offset). Code 0 marks a duplicate of
+    the batch at that offset."""
 
 
 class LaneCut(msgspec.Struct, frozen=True, tag=True):
-    """The original says what is ordered next.  [S004:4.3]"""
+    """Leader → members: the next cut. [S004:4.3]"""
 
     epoch: int
     round: int
     previous: Stamp
-    """The cut that it continues."""
+    """The preceding cut. A member whose last cut differs must copy the log instead."""
     start_offset: int
     end_offset: int
     slices: tuple[LaneSlice, ...]
-    """In the order of the main log."""
+    """In log order."""
     ends: Ends
     committed: int
     log_start: int
 
 
 class LaneDone(msgspec.Struct, frozen=True, tag=True):
-    """Everything up to this cut is on my disk.  [R5]"""
+    """Member → leader: the log is durable up to this cut. [S004:R5]"""
 
     epoch: int
     round: int
 
 
 class LaneCommit(msgspec.Struct, frozen=True, tag=True):
-    """Every member has everything up to this cut.  [R6]"""
+    """Leader → members: the whole ISR has the log up to this cut. [S004:R6]"""
 
     epoch: int
     round: int
@@ -91,13 +91,13 @@ class LaneCommit(msgspec.Struct, frozen=True, tag=True):
 
 
 class LaneCollect(msgspec.Struct, frozen=True, tag=True):
-    """A new original asks what a member has.  [R7]"""
+    """New leader → member: request a `LaneState`. [S004:R7]"""
 
     epoch: int
 
 
 class LaneState(msgspec.Struct, frozen=True, tag=True):
-    """What a member has: its last cut.  [R7]"""
+    """Member → new leader: the member's last cut. [S004:R7]"""
 
     epoch: int
     cut_epoch: int
@@ -105,22 +105,23 @@ class LaneState(msgspec.Struct, frozen=True, tag=True):
     end_offset: int
     whole: bool
     known: int = 0
-    """S + 1 as I noted it: a power failure may have taken what lies below from my log."""
+    """The highest high watermark that the member knows; above its log if that lost its tail."""
     doubtful: bool = False
-    """Whether I cannot know that one has not.  [S004:4.8]"""
+    """Whether a power failure may have cut the log's tail unnoticed. [S004:4.8]"""
 
 
 class LaneFetch(msgspec.Struct, frozen=True, tag=True):
-    """Asks for the log behind what I have.  [R8]"""
+    """Request the receiver's log from `end_offset` on. [S004:R8]"""
 
     epoch: int
     end_offset: int
     last_epoch: int
-    """Of my last batch; −1 when there is none."""
+    """The epoch of the sender's last batch, or −1, to detect divergence."""
 
 
 class LaneDiverged(msgspec.Struct, frozen=True, tag=True):
-    """My log has nothing of your last epoch, or less of it: the newest before it, and its end."""
+    """A response to `LaneFetch`: the logs diverge. It has the responder's newest epoch at or below
+    the requested one, and that epoch's end offset, as in KIP-279."""
 
     epoch: int
     last_epoch: int
@@ -128,30 +129,30 @@ class LaneDiverged(msgspec.Struct, frozen=True, tag=True):
 
 
 class LaneLog(msgspec.Struct, frozen=True, tag=True):
-    """A part of the log."""
+    """A response to `LaneFetch`: the next batches."""
 
     epoch: int
     offset: int
     data: bytes
     record: CutRecord | None
-    """The cut at the end of my log, when this reaches it."""
+    """The sender's last cut, if `data` reaches the end of its log."""
     cut: LaneCut | None
-    """The same as it was proposed, should I know."""
+    """The same cut as it was proposed, if the sender leads."""
     committed: int
     log_start: int
     compacted: int = 0
-    """With `purged`, the marks of the sender's log."""
+    """With `purged`, the compaction marks of the sender's log."""
     purged: int = 0
 
 
 class LaneData(msgspec.Struct, frozen=True, tag=True):
-    """A part of my lane: whole requests.  [R10]"""
+    """Owner → member: the next whole requests of the owner's lane. [S004:R10]"""
 
     after: int
-    """Where the part before it ended; nothing lies between there and `start`."""
+    """The end of the previous part. The lane has no bytes between there and `start`."""
     start: int
     fresh: int
-    """Where my present stay in the in-sync set began."""
+    """The position at which the owner's current stay in the ISR began."""
     data: Batches
     relayed: int = 0
     """The end of the last relayed part, which this one may overtake."""
@@ -167,20 +168,20 @@ class LaneRelay(msgspec.Struct, frozen=True, tag=True):
 
 
 class LaneResend(msgspec.Struct, frozen=True, tag=True):
-    """I have your lane to here only, and want what is behind."""
+    """Member → owner: resend your lane from this position on."""
 
     position: int
 
 
 class LaneBind(msgspec.Struct, frozen=True, tag=True):
-    """Asks the original which lane a producer belongs to; to mine, if to none that lives."""
+    """Member → leader: request a producer's lane; the sender's, if it has none in the ISR."""
 
     epoch: int
     producer_id: int
 
 
 class LaneBound(msgspec.Struct, frozen=True, tag=True):
-    """It belongs to this broker's lane; to UNDECIDED when we are not original."""
+    """The response to `LaneBind`. `broker` is UNDECIDED if the sender does not lead that epoch."""
 
     epoch: int
     producer_id: int
@@ -188,7 +189,7 @@ class LaneBound(msgspec.Struct, frozen=True, tag=True):
 
 
 class LaneForward(msgspec.Struct, frozen=True, tag=True):
-    """A batch of a producer that belongs to your lane."""
+    """Member → owner: a request of a producer that is bound to the owner's lane."""
 
     number: int
     acks: int
@@ -196,14 +197,14 @@ class LaneForward(msgspec.Struct, frozen=True, tag=True):
 
 
 class LaneForwarded(msgspec.Struct, frozen=True, tag=True):
-    """What became of it."""
+    """The response to the `LaneForward` with this number."""
 
     number: int
     result: Appended | Refused
 
 
 class LaneFenced(msgspec.Struct, frozen=True, tag=True):
-    """I know a later epoch.  [R2]"""
+    """Replica → stale leader: a later epoch, this one, has begun. [S004:R2]"""
 
     epoch: int
 

@@ -1,8 +1,7 @@
-"""From lanes to the main log: which batches get offsets, and what they look like then.  [S004:4.3]
+"""Turn lane slices into log batches: assign offsets, and drop duplicates and gaps. [S004:4.3]
 
-The original decides about sequences when it proposes a cut, from the producers in its own log, and
-says in the cut which batches are left out.  So every member writes the same bytes, whatever it
-remembers of producers, and no clock has a part in it.
+Only the leader checks sequence numbers, and its cut lists the batches that it left out. Every
+member therefore writes the same bytes, whatever its own producer state or clock.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,41 +16,39 @@ from orderwire.broker.wire.batch import HEADER_BYTES, LENGTH_OVERHEAD, PLACE
 from orderwire.kernel.errors import RemoteProtocolError
 
 Parts = Iterable[tuple[int, Batches]]
-"""Position and bytes, whole batches each."""
+"""(position, bytes) pairs, each of whole batches."""
 
 _shape = Struct(">8xi11xi16xqhi").unpack_from
-"""batchLength, last offset delta, producer id, its epoch, its sequence."""
+"""Reads batchLength, lastOffsetDelta, producerId, producerEpoch and baseSequence."""
 _LEAST_LENGTH = HEADER_BYTES - LENGTH_OVERHEAD
 _place = PLACE.pack_into
 
 
 class SequenceJudge:
-    """Decides about the batches of idempotent producers in one cut, in the order of the cut.
+    """Checks the sequence numbers of idempotent producers for one cut, in log order.
 
-    A batch gets offsets when its sequence is the next one.  One that is ordered already gets none,
-    whichever lane it came through: its answer is the first one's offset.  Any other gets none
-    either and its client may send it again: so whatever the way a producer took through the
-    lanes, its batches stand in the log once and in their order.
+    A batch gets offsets only if it is the producer's next. A duplicate is answered with the first
+    copy's offset, and a gap with a retriable error. A producer's batches thus enter the log once
+    and in order, whichever lanes they came through.
 
-    Of a producer that is not known (new, or silent for so long that it was forgotten) the lane that
-    it belongs to may bring any sequence, another lane the first.  What a lane brings from before
-    its owner's present stay in the in-sync set was never acknowledged, as acknowledged means
-    committed; of a forgotten producer it may be in the log all the same, so it is left out.
+    An unknown (new or expired) producer may start at any sequence number in the lane that it is
+    bound to, and only at 0 in another. Its batches from before the owner's current stay in the ISR
+    are left out: the log may already have them, and if not, they were never acknowledged.
     """
 
     def __init__(self, table: ProducerTable, bound: dict[int, int]) -> None:
         self._table = table
         self._bound = bound
         self._ahead = ProducerTable()
-        """Of this cut."""
+        """The producer state after the batches accepted so far in this cut."""
 
     def judge(
         self, broker: int, producer_id: int, epoch: int, batch: ProducerBatch, *, old: bool
     ) -> tuple[int, int] | None:
-        """Decide about the next batch of the cut; None: it gets these offsets.
+        """Return None if the batch is accepted, otherwise (error code, offset of the first copy).
 
-        Else the code for its client, and with NONE the offset that it has already.  `broker` is
-        whose lane it comes through, `old` whether from before the present stay.
+        The offset is −1 unless the code is NONE. `broker` owns the batch's lane, and `old` is
+        whether the batch precedes that owner's current stay in the ISR.
         """
         first, last = batch.first_sequence, batch.last_sequence
         if producer_id in self._ahead:
@@ -74,27 +71,27 @@ class SequenceJudge:
 
 
 class Placed:
-    """A slice as it stands in the main log."""
+    """A lane slice with offsets and epoch set, ready to be appended to the log."""
 
     def __init__(self, epoch: int, offset: int) -> None:
         self.runs: list[bytearray | memoryview] = []
-        """Its bytes, in order; large parts by themselves: copying costs more than a write."""
+        """The bytes, in order. Large parts stay separate: a copy costs more than a write."""
         self.next_offset = offset
         self.places: dict[int, int] = {}
-        """Position of a batch → its first offset."""
+        """Lane position of each accepted batch → its base offset."""
         self.producers: list[int] = []
-        """Ids of producers that have a batch here, once each in a row."""
+        """The producer ids of the accepted batches, without consecutive repeats."""
         self.left_out: list[tuple[int, int, int]] = []
-        """As in `LaneSlice`; filled when the judge decides."""
+        """As in `LaneSlice`; filled by `decide`."""
         self._epoch = epoch
 
     def place(self, parts: Parts, piece: LaneSlice) -> None:
-        """Set offsets and epoch, as the cut says.  Raises RemoteProtocolError."""
+        """As member, set offsets and epoch as the cut specifies. Raises RemoteProtocolError."""
         out = {position for position, _, _ in piece.left_out}
         self._place(parts, lambda position, *_: position in out if out else None)
 
     def decide(self, parts: Parts, broker: int, fresh: int, judge: SequenceJudge) -> None:
-        """Set offsets and epoch, and leave out what the judge says."""
+        """As leader, set offsets and epoch, and leave out the batches that `judge` rejects."""
 
         def is_out(
             position: int, producer_id: int, epoch: int, sequence: int, delta: int, offset: int
@@ -118,7 +115,7 @@ class Placed:
         producers = self.producers
         newest = -1
         for start, data in parts:
-            # Only offsets and epochs change, and a later cut would set them again.
+            # Editing in place is safe: a later cut would overwrite the offsets and epochs.
             reuse = len(data) > LARGE_BYTES
             records = data if reuse and isinstance(data, bytearray) else bytearray(data)
             size = len(records)

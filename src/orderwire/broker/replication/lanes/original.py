@@ -1,13 +1,12 @@
-"""What the original of a partition with lanes does: collect, order, commit, keep the in-sync set.
+"""The leader of a partition with lanes: recover, propose and commit cuts, and maintain the ISR.
 
-A new original asks every in-sync member for its last cut and takes over the log of the latest: a
-cut that some member is Done with may have been committed by the original before, and stays as it
-is.  [R7]  It proposes that log again, as a cut of its own epoch without new batches; when all are
-Done with it, the partition is whole.  From then on its log only grows in this epoch: what it
-proposed is never replaced, however often members come and go.
+A new leader collects each member's last cut and adopts the log with the latest, because its
+predecessor may have committed that cut [S004:R7]. It then proposes an empty cut in its own epoch,
+like Raft's no-op entry, and is recovered once all members are Done with it. Within an epoch the
+leader's log only grows: a proposed cut is never replaced, however the ISR changes.
 
-It orders what it has in memory of every lane, so a member that lacks something gets it from the
-original's main log.  [S004:4.3]
+The leader orders only bytes that it holds, so a member that lacks part of a lane can always copy it
+from the leader's log. [S004:4.3]
 """
 
 from enum import Enum
@@ -41,23 +40,23 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
 
 _JOIN_LAG_ROUNDS = 8
-"""A replica this close behind is waited for, so that it catches up under load."""
+"""Rounds wait for a learner that is at most this far behind, so that it catches up under load."""
 GRACE_DIVISOR = 10
-"""A member whose connection broke has this part of `round_timeout_ns` to come back."""
+"""A disconnected member has the round timeout divided by this to reconnect."""
 
 
 class Phase(Enum):
-    """How far a new original is."""
+    """A leader's progress through recovery. ORDERING is the final, steady state."""
 
     COLLECTING = "collecting"
     COPYING = "copying"
     LOSING = "losing"
-    """What it takes over lacks something that was committed: that is being written down."""
+    """Committed records may be lost, and the leader waits for ZooKeeper to record that."""
     ORDERING = "ordering"
 
 
 class LaneOriginal:
-    """One epoch of being original."""
+    """The leader's state for one epoch."""
 
     def __init__(self, replica: LaneReplica, epoch: int, now: Instant) -> None:
         self._replica = replica
@@ -67,32 +66,33 @@ class LaneOriginal:
         self.phase = Phase.COLLECTING
         self.recovered = False
         self.round = 0
-        """The last that was proposed."""
+        """The last round proposed; never below `committed_round`."""
         self.committed_round = 0
         self._complete = True
-        """Whether every member is Done with it."""
+        """Whether every member is Done with `round`. Only then may the next round start."""
         self._cut: LaneCut | None = None
         self._states: dict[int, LaneState] = {}
         self._source: BrokerId | None = None
-        """Whose log is later than ours."""
+        """The member whose later log this leader copies during recovery."""
         self.done: dict[int, int] = {}
-        """Member → the last round it is Done with, in this epoch."""
+        """The last round of this epoch that each replica is Done with."""
         self._learners: set[BrokerId] = set()
-        """Out of sync, but they have our log and take cuts."""
+        """Replicas outside the ISR that have copied the log and now receive cuts."""
         self._joining: set[BrokerId] = set()
-        """Learners that rounds wait for."""
+        """Learners that rounds wait for, until they join the ISR or time out."""
         self._asked_for: tuple[BrokerId, ...] = ()
-        """The in-sync set that ZooKeeper was asked for last."""
+        """The ISR last requested from ZooKeeper."""
         self._since = now
-        """When the phase or the round began."""
+        """When the current phase or round began. Members' deadlines count from here."""
         self._next_round = now
         self._isr = replica.isr
 
-    # Who counts.
+    # Membership.
 
     @property
     def members(self) -> set[BrokerId]:
-        """Whom a commit waits for: who is in sync, or may be as soon as ZooKeeper says so."""
+        """The replicas whose Done a commit needs: the ISR, joining learners, and a requested ISR,
+        which ZooKeeper may have applied already."""
         members = set(self._replica.isr) | self._joining
         if self._replica.office.changing:
             members.update(self._asked_for)
@@ -105,10 +105,10 @@ class LaneOriginal:
         links = self._replica.links
         return [Tell(each, message) for each in self._others() if each in links]
 
-    # What happens.
+    # Events.
 
     def begin(self, now: Instant) -> Effects:
-        """Collect.  [R7]"""
+        """Start recovery by requesting each member's last cut. [S004:R7]"""
         effects: Effects = [Note(Elected(self.epoch))]
         for member in self._replica.isr:
             if member != self._me and member in self._replica.links:
@@ -116,7 +116,7 @@ class LaneOriginal:
         return effects + self.go_on(now)
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
-        """Tell it where we are."""
+        """Repeat to a reconnected member what it may have missed."""
         if broker not in self.members:
             return []
         if self.phase is not Phase.ORDERING:
@@ -129,7 +129,7 @@ class LaneOriginal:
         ]
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
-        """It has a little while to come back."""
+        """Forget a disconnected peer's progress. An ISR member stays for a grace period."""
         self._learners.discard(broker)
         if broker not in self._replica.isr:
             self._joining.discard(broker)
@@ -138,7 +138,7 @@ class LaneOriginal:
         return self.go_on(now)
 
     def state(self, source: BrokerId, state: LaneState, now: Instant) -> Effects:
-        """A member answers what it has."""
+        """Record a member's last cut during recovery."""
         if self.phase is Phase.ORDERING or source not in self._replica.isr:
             return []
         effects: Effects = []
@@ -148,13 +148,13 @@ class LaneOriginal:
         return effects + self.go_on(now)
 
     def lacks(self, source: BrokerId, end_offset: int, now: Instant) -> Effects:
-        """A member whose log ends before what is committed has lost its disk.  [S004:9.10]"""
+        """Remove a member whose log ends below the high watermark, having lost data. [9.10]"""
         if source not in self._replica.isr or end_offset >= self._replica.high_watermark:
             return []
         return self._remove({source}, now, "its log ends before what is committed")
 
     def is_done(self, source: BrokerId, message: LaneDone, now: Instant) -> Effects:
-        """A replica has everything up to a round on its disk.  [R5]"""
+        """Record a replica's Done. A learner that is close enough starts joining. [S004:R5]"""
         if message.round <= self.done.get(source, 0) and source in self._replica.isr:
             return []
         self.done[source] = message.round
@@ -164,13 +164,13 @@ class LaneOriginal:
         return self.go_on(now)
 
     def fetched(self, source: BrokerId) -> None:
-        """A replica has our log to its end."""
+        """Make a replica outside the ISR a learner, now that it has been sent the whole log."""
         view = self._replica.view
         if view is not None and source in view.replicas and source not in view.isr:
             self._learners.add(source)
 
     def viewed(self, now: Instant) -> Effects:
-        """ZooKeeper may have another in-sync set."""
+        """Follow changes of the ISR and of the replica set."""
         view = self._replica.view
         assert view is not None
         effects: Effects = []
@@ -181,7 +181,7 @@ class LaneOriginal:
             if member not in before:
                 effects.append(Note(MemberJoined(self.epoch, member)))
                 if member in self._replica.links:
-                    # It may have had our log before the last commit, and was not told of that.
+                    # As a learner, it may have missed the last commit.
                     effects.append(Tell(member, self._commit()))
                     effects.append(Tell(member, LaneResend(self._store.copy(member).end)))
         removed = (self._learners | self._joining) - set(view.replicas)
@@ -203,26 +203,26 @@ class LaneOriginal:
         return self._order(now) if is_idle else []
 
     def start_moved(self) -> Effects:
-        """Our log begins later; before the first commit of this epoch the commit will tell."""
+        """Send the new log start offset, unless the epoch's first commit has yet to carry it."""
         return self._tell_all(self._commit()) if self.committed_round else []
 
     def taken(self, now: Instant) -> Effects:
-        """Our own lane has something more."""
+        """Start a round for new bytes in the local lane, if one may start now."""
         if not self._complete or now < self._next_round:
             return []
         return self.go_on(now)
 
-    # What follows.
+    # Progress.
 
     def go_on(self, now: Instant) -> Effects:
-        """Take every step that is possible now."""
+        """Make all possible progress in recovery, commits, ISR changes and new rounds."""
         effects: Effects = []
         if self.phase is Phase.COLLECTING:
             effects += self._collected(now)
         if self.phase is Phase.COPYING:
             assert self._source is not None
             state = self._states.get(self._source)
-            if state is None:  # gone: whoever is left decides
+            if state is None:  # The source has failed, so choose again among the remaining members.
                 self.phase = Phase.COLLECTING
                 return effects + self._collected(now)
             if self._store.last.stamp >= (state.cut_epoch, state.cut_round):
@@ -237,7 +237,7 @@ class LaneOriginal:
         return effects
 
     def _leave(self, now: Instant) -> Effects:
-        """Give the epoch up, if that is wanted and everything that was proposed is committed."""
+        """Complete a pending leadership transfer once every proposed cut is committed."""
         office = self._replica.office
         if (
             not office.leaves(now)
@@ -268,7 +268,7 @@ class LaneOriginal:
         return self._replica.fetch(self._source, now)
 
     def _take_over(self, now: Instant) -> Effects:
-        """Our log is the latest: propose it as it is.  [R7]"""
+        """Record any loss, then propose the adopted log as this epoch's first cut. [S004:R7]"""
         self._replica.member.stop_fetching(now)
         told, effects = self._tell_loss(now)
         if not told:
@@ -283,17 +283,17 @@ class LaneOriginal:
         return effects + self._replica.member.put_on_disk(now)
 
     def _known(self) -> int:
-        """S + 1 as anybody has ever noted it."""
+        """Return the highest high watermark known to ZooKeeper or to any member."""
         view = self._replica.view
         assert view is not None
         known = [state.known for state in self._states.values()]
         return max(view.sync_start, self._replica.known_committed, *known)
 
     def _tell_loss(self, now: Instant) -> tuple[bool, Effects]:
-        """Whether nothing that is committed is lost, or it is written down that S goes back.
+        """Return whether recovery may continue: nothing is lost, or the loss is on record.
 
-        All of the in-sync set have answered.  Where nobody waits for a disk and none of them can
-        know what it had, more may be gone than anybody noted.  [S004:4.8]
+        All members have responded. If all are doubtful, records may be lost that no checkpoint
+        covers, so a loss is recorded then, too. [S004:4.8]
         """
         reach, known = self._store.last.end_offset, self._known()
         doubtful = (
@@ -304,7 +304,7 @@ class LaneOriginal:
         told = True
         effects: Effects = []
         unclean = self._replica.office.unclean
-        if unclean:  # our log behind S may be what others never had
+        if unclean:  # Records above the high watermark may differ from the committed ones.
             reach = min(reach, self._replica.high_watermark)
         if known > reach or doubtful or unclean:
             told, effects = self._replica.office.tell_loss(reach, known, now)
@@ -315,8 +315,8 @@ class LaneOriginal:
 
     @property
     def _needs_all(self) -> bool:
-        """Whether what is committed may be with those alone that have not answered: then nobody is
-        removed.  Without `flush` a loss is the price that was chosen."""
+        """Whether committed records may be only on members that have not responded to recovery. No
+        member is removed then, except with `flush=none`, which accepts such a loss."""
         if self.phase not in (Phase.COLLECTING, Phase.COPYING):
             return False
         if self._replica.settings.flush is Flush.NONE:
@@ -346,7 +346,7 @@ class LaneOriginal:
         return effects
 
     def _commit(self) -> LaneCommit:
-        """What is committed, and where the log begins."""
+        """Build the message with the high watermark and the log start offset."""
         return LaneCommit(
             self.epoch,
             self.committed_round,
@@ -355,7 +355,7 @@ class LaneOriginal:
         )
 
     def _admit(self, now: Instant) -> Effects:
-        """Add replicas to the in-sync set that have all that is committed.  [R8]"""
+        """Add the joining learners that have every committed cut to the ISR. [S004:R8]"""
         if not self._joining or self._replica.office.changing or not self.recovered:
             return []
         view = self._replica.view
@@ -377,7 +377,7 @@ class LaneOriginal:
         return effects
 
     def _pending(self) -> bool:
-        """Whether a lane has something that is not ordered."""
+        """Return whether any lane has unordered bytes."""
         store = self._store
         last = store.last
         if store.lane.pending_bytes(last.end_of(self._me)):
@@ -385,7 +385,7 @@ class LaneOriginal:
         return any(copy.end > last.end_of(each) for each, copy in store.copies.items())
 
     def _maybe_round(self, now: Instant) -> Effects:
-        """Order what came meanwhile, as soon as anything did.  [R9]"""
+        """Start a round if the last one is complete and a lane has new bytes. [S004:R9]"""
         if not self._complete or not self.recovered or now < self._next_round:
             return []
         if not self._pending() or self._replica.office.leaving is not None:
@@ -422,7 +422,7 @@ class LaneOriginal:
     def _propose(
         self, slices: tuple[LaneSlice, ...], ends: tuple[tuple[int, int], ...], now: Instant
     ) -> Effects:
-        """Tell the members the cut that our main log is already."""
+        """Store and send the cut for the batches that the leader has just appended."""
         store = self._store
         before: CutRecord = store.last
         self.round += 1
@@ -448,13 +448,13 @@ class LaneOriginal:
 
     @property
     def cut(self) -> LaneCut | None:
-        """The last one proposed."""
+        """The last cut proposed; None until recovery has adopted a log."""
         return self._cut
 
-    # Time.
+    # Timers.
 
     def _late(self) -> list[BrokerId]:
-        """Whom we wait for."""
+        """Return the replicas that the current phase or round is waiting for."""
         isr = self._replica.isr
         if self.phase is Phase.COLLECTING:
             return [each for each in isr if each != self._me and each not in self._states]
@@ -462,7 +462,7 @@ class LaneOriginal:
             return []
         if self.phase is Phase.COPYING:
             return [] if self._source is None else [self._source]
-        if self._complete:  # a producer that is bound to an unreachable lane starts no round
+        if self._complete:  # A producer that is bound to an unreachable lane starts no round.
             replica = self._replica
             away = [each for each in isr if each != self._me and each not in replica.links]
             return [each for each in away if each in replica.producers.bound.values()]
@@ -473,7 +473,7 @@ class LaneOriginal:
         )
 
     def _limit(self, member: BrokerId) -> Instant:
-        """Until when we wait for it."""
+        """Return when a replica that has not responded counts as failed."""
         timeout = self._replica.settings.round_timeout_ns
         if member in self._replica.gone:
             return self._since
@@ -496,7 +496,7 @@ class LaneOriginal:
         return effects + self.go_on(now)
 
     def _remove(self, late: set[BrokerId], now: Instant, reason: str) -> Effects:
-        """Go on without members that take too long.  [R5]"""
+        """Request an ISR without these members. [S004:R5]"""
         if not late or self._needs_all:
             return []
         effects = self._change(set(self._replica.isr) - late, now)
@@ -506,7 +506,7 @@ class LaneOriginal:
         return [*notes, *effects]
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` is next due."""
         due: list[Instant] = []
         if not self._replica.office.changing and not self._needs_all:
             due = [self._limit(each) for each in self._late()]

@@ -1,4 +1,4 @@
-"""What the intake, member and leader roles of a lanes replica use of it and of each other."""
+"""The interfaces through which the intake, member and leader roles of a replica interact."""
 
 from typing import Protocol
 
@@ -131,4 +131,4 @@ class LaneReplica(Protocol):
         """Adopt a higher epoch, stepping down if leading."""
 
     def leave(self) -> Effects:
-        """Resign in favour of the preferred leader."""
+        """Complete a leadership transfer."""

@@ -1,10 +1,9 @@
-"""Which lane an idempotent producer belongs to, and requests that wait for the answer.
+"""The binding of idempotent producers to lanes, and the requests that wait for one.
 
-A producer belongs to the lane that first took a batch of it, as long as its owner is in sync and
-some of its batches are not ordered.  A replica that gets a batch of another lane's forwards it
-there; one that does not know asks the original.  That keeps a producer's batches in one lane, in
-order; should they come through several all the same (the owner died, an answer was lost), the cut
-puts them right: see `SequenceJudge`.
+A producer stays bound to the lane that first accepted its batches while the owner is in sync and
+some are unordered. Other replicas forward its requests there, or ask the leader if they do not know
+the lane. This keeps the batches in order. If a failure still spreads them over several lanes,
+`SequenceJudge` rejects the duplicates and gaps.
 """
 
 import msgspec
@@ -17,35 +16,35 @@ class Request(msgspec.Struct, gc=False):
     """A produce request that is not in any lane yet."""
 
     asker: BrokerId | None
-    """Who forwarded it; None: it is ours."""
+    """The broker that forwarded it; None for a local client."""
     token: int
     acks: int
     admitted: Admitted
     records: bytes
-    """A copy, when it has to wait; else empty."""
+    """A copy of the batches if the request has to wait; otherwise empty."""
 
 
 class LaneProducers:
-    """One replica's knowledge of them."""
+    """The bindings that one replica knows."""
 
     def __init__(self, producers_max: int) -> None:
         self._producers_max = producers_max
         self.bound: dict[int, int] = {}
-        """Producer id → broker; the longest silent first."""
+        """Producer id → lane owner. Beyond `producers_max`, the oldest binding is evicted."""
         self.asked: dict[int, list[Request]] = {}
-        """Producer id → what waits for the original's answer."""
+        """Producer id → the requests that wait for the leader's `LaneBound`, in order."""
         self.forwarded: dict[int, tuple[int, BrokerId]] = {}
-        """Number → token and whom it went to."""
+        """`LaneForward.number` → the request's token and the broker that it was sent to."""
         self._number = 0
 
     @property
     def waiting(self) -> int:
-        """Requests that wait here."""
+        """The number of requests that wait for a binding or for a forwarded response."""
         waiting = len(self.forwarded)
         return waiting + sum(map(len, self.asked.values())) if self.asked else waiting
 
     def bind(self, producer_id: int, broker: int) -> None:
-        """Note whose lane has the producer's newest batch."""
+        """Bind a producer to a broker's lane."""
         bound = self.bound
         if bound.get(producer_id) == broker:
             return
@@ -55,7 +54,7 @@ class LaneProducers:
             del bound[next(iter(bound))]
 
     def decide(self, producer_id: int, asker: BrokerId, isr: tuple[BrokerId, ...]) -> int:
-        """As the original: whose lane the producer belongs to from now on."""
+        """As leader, return a producer's lane, rebinding it to `asker` if none is in the ISR."""
         owner = self.bound.get(producer_id)
         if owner is None or owner not in isr:
             owner = asker
@@ -63,13 +62,13 @@ class LaneProducers:
         return owner
 
     def forward(self, token: int, to: BrokerId) -> int:
-        """Note a forwarded request; returns its number."""
+        """Record a forwarded request, and return its number."""
         self._number += 1
         self.forwarded[self._number] = (token, to)
         return self._number
 
     def forget(self, token: int) -> None:
-        """Nobody waits for this answer any more."""
+        """Drop the response to a request whose client no longer waits."""
         for number, (each, _) in self.forwarded.items():
             if each == token:
                 del self.forwarded[number]
@@ -79,5 +78,5 @@ class LaneProducers:
                 if request.asker is None and request.token == token:
                     request.token = -1
                     if all(each.token == -1 for each in requests):
-                        del self.asked[producer_id]  # the next one asks again
+                        del self.asked[producer_id]  # The next request asks again.
                     return

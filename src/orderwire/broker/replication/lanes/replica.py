@@ -1,16 +1,15 @@
-"""Active-active with lanes: every replica takes batches, a round decides their order.  [S004:4.3]
+"""An active-active replica with lanes: every member accepts writes, and rounds order them.
 
-Clients produce to any replica in sync; it appends to its own lane, which has no offsets, and sends
-the same bytes to the others.  A round: the original says how far each lane is ordered now (the
-cut: by broker id, then by place in the lane; offsets follow), members write that to their main
-logs, sync, and answer Done; when all are, it is committed.  There are no holes, seals or orphans:
-what a cut does not reach stays in its owner's lane and enters a later one.
+A member appends batches, without offsets, to its own *lane* and streams it to the others. In each
+round the leader proposes a *cut*: an end position for each lane. The new batches get offsets by
+broker id, then by position. Members append them to their logs, sync and send Done; Done from the
+whole ISR commits the cut. A batch that misses one cut enters a later one, so there are no holes,
+seals or orphans. [S004:4.3]
 
-acks=1 is answered when the owner has learned the cut that covers the batch.  Its offset is
-provisional until the commit: should the original and everybody who wrote the cut fail before,
-another order replaces it, and the batch another offset.  An idempotent producer's batch is answered
-at the commit whatever its acks say, so what is not committed was never acknowledged to it and may
-be ordered anew from its next attempt.  −1 is never answered as an offset.
+acks=1 is answered once the lane's owner has the cut that covers the batch. That offset is
+provisional: it changes if the leader and every replica with the cut fail before the commit. An
+idempotent producer is answered only at the commit, whatever its acks, so its uncommitted batches
+can safely be ordered again from a retry. No successful response has the offset −1.
 """
 
 from collections.abc import Callable
@@ -68,7 +67,7 @@ from orderwire.kernel.time import earliest
 
 
 class ActiveActiveLanes:
-    """A replica of one partition.  See `replica.Replica` for what its methods mean."""
+    """The implementation of `Replica` with lanes."""
 
     def __init__(
         self,
@@ -78,7 +77,7 @@ class ActiveActiveLanes:
         settings: ReplicationSettings,
         now: Instant,
     ) -> None:
-        """Open the files beside the log.  Raises LogDamaged, StorageError."""
+        """Open the lane, the cuts and the checkpoint. Raises LogDamaged, StorageError."""
         self.me = me
         self.log = log
         self.settings = settings
@@ -102,20 +101,21 @@ class ActiveActiveLanes:
             self._min_insync_replicas,
         )
         self.lost_at: dict[int, Instant] = {}
-        """When a connection that was there broke."""
+        """When each disconnected peer lost its connection."""
         self.gone: set[BrokerId] = set()
-        """Whose process is known to have ended."""
+        """Brokers whose process is known to have exited."""
         self.producers = LaneProducers(log.config.producers_max)
         self.waiting = WaitingRequests()
         self.original: LaneOriginal | None = None
-        """While we are."""
+        """The leader's state; set exactly while this replica leads."""
         self.member: LaneMember = LaneMember(self)
         self.intake = LaneIntake(self)
         self.is_open = False
-        """Whether our lane takes batches: the original has told us how far it is ordered."""
+        """Whether the local lane accepts batches. That requires ISR membership, and a cut that
+        shows how far the lane is ordered."""
         self.sender = LaneSender(self)
         self._committed_end = last.end_of(me) if last.end_offset <= self.high_watermark else 0
-        """How far our lane is committed, at least."""
+        """A position below which the local lane is known to be committed."""
         self._handlers: dict[type, Callable[[BrokerId, Any, Instant], Effects]] = {
             LaneData: self._data,
             LaneRelay: self._relay,
@@ -135,36 +135,36 @@ class ActiveActiveLanes:
             LaneFenced: self._fenced,
         }
 
-    # What is known.
+    # State.
 
     @property
     def view(self) -> PartitionView | None:
-        """The newest we were told."""
+        """The newest view received."""
         return self.office.view
 
     @property
     def isr(self) -> tuple[BrokerId, ...]:
-        """The in-sync set, as far as we know."""
+        """The ISR of the newest view."""
         return self.office.isr
 
     @property
     def in_sync(self) -> bool:
-        """Whether we are in it."""
+        """Whether the newest view has this replica in the ISR."""
         return self.office.in_sync
 
     @property
     def known_epoch(self) -> int:
-        """The highest epoch we have acted in.  [R2]"""
+        """The highest epoch that this replica has acted in. [S004:R2]"""
         return self.store.kept.known_epoch
 
     @property
     def takes_produce(self) -> bool:
-        """Whether our lane takes batches.  [S004:4.3]"""
+        """Whether the local lane accepts batches. [S004:4.3]"""
         return self.is_open
 
     @property
     def is_blank(self) -> bool:
-        """Whether we do not know that we ever had what was committed, or what our log is."""
+        """Whether the log may lack committed records, or is a partial copy without a cut."""
         return self.store.kept.is_blank or not self.store.last.whole
 
     @property
@@ -174,13 +174,13 @@ class ActiveActiveLanes:
 
     @property
     def assigned_end(self) -> int:
-        """One behind the last offset that a cut gave."""
+        """The offset after the last one that a cut has assigned."""
         return self.log.end_offset
 
     # Views.
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
-        """Take what ZooKeeper says."""
+        """Apply a view: its epoch, recorded losses, leader and ISR."""
         office = self.office
         before = office.view
         said = office.viewed(view, now)
@@ -191,7 +191,7 @@ class ActiveActiveLanes:
             self.store.take_as_whole(each for each in view.replicas if each != self.me)
         effects = self._whole(said)
         if before is not None and (before.original, before.epoch) != (view.original, view.epoch):
-            effects += self.intake.refuse_asked()  # who was asked may be gone
+            effects += self.intake.refuse_asked()  # The old leader may never respond.
         floor = office.floor(self.high_watermark, self.log)
         if floor is not None:
             self._go_back(floor, now)
@@ -206,7 +206,7 @@ class ActiveActiveLanes:
         elif office.epoch is not None:
             if fresh:
                 effects += self._elected(view.epoch, now)
-            else:  # an earlier life of ours has acted in this epoch
+            else:  # An earlier incarnation of this replica has acted in this epoch.
                 effects += office.resign()
         elif view.original is not None and view.original != self.me:
             effects += self.member.viewed(now)
@@ -216,32 +216,32 @@ class ActiveActiveLanes:
         return effects + self.push(now)
 
     def _go_back(self, high_watermark: int, now: Instant) -> None:
-        """What is committed behind this is lost.  [S004:4.8]"""
+        """Lower the high watermark after a recorded loss. [S004:4.8]"""
         self.high_watermark = high_watermark
-        if high_watermark < self.log.start_offset:  # all of our log is
+        if high_watermark < self.log.start_offset:  # The whole log is lost.
             self.store.reset(high_watermark, now // NS_PER_MS)
         last = self.store.last
         self._committed_end = last.end_of(self.me) if last.end_offset <= high_watermark else 0
 
     @property
     def known_committed(self) -> int:
-        """S + 1 as we have ever noted it; our log may have lost that since."""
+        """The highest high watermark on record here; above the log if that lost its tail."""
         return max(self.high_watermark, self.store.noted_committed)
 
     def _whole(self, effects: Effects) -> Effects:
-        """Leave out an election that we should not win: we do not know what our log is."""
+        """Drop `Elect` while the log is a partial copy, whose lane positions are unknown."""
         if self.store.last.whole:
             return effects
         return [each for each in effects if not isinstance(each, Elect)]
 
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
-        """Go on with other settings."""
+        """Apply new settings."""
         self.settings = self.settings.changed_to(settings)
         self.office.retry_ns = self.settings.round_timeout_ns
         return [] if self.original is None else self.original.go_on(now)
 
     def session_lost(self, now: Instant) -> Effects:
-        """Stop being original at once.  [S004:4.6]"""
+        """Step down at once. [S004:4.6]"""
         self.office.lose()
         return [] if self.original is None else self._depose("the session is lost")
 
@@ -257,7 +257,7 @@ class ActiveActiveLanes:
         return [Note(Deposed(epoch, reason)), *self.intake.refuse_asked()]
 
     def _left_out(self) -> Effects:
-        """We are not in sync: nobody orders our lane before we are again.  What is in it stays."""
+        """Close the lane on leaving the ISR. Its batches stay, and are ordered after a rejoin."""
         if not self.is_open:
             return []
         self.is_open = False
@@ -266,19 +266,20 @@ class ActiveActiveLanes:
         )
 
     def open_lane(self) -> None:
-        """Our log is the original's, so we know how far our lane is ordered: take batches."""
+        """Start accepting batches, if in sync. The caller ensures that the log matches the
+        leader's, so the last cut shows how far the lane is ordered."""
         if not self.is_open and self.in_sync:
             self.store.lane.begin(self.store.last.end_of(self.me))
             self.sender.restart()
             self.is_open = True
 
     def raise_epoch(self, epoch: int) -> None:
-        """Promise to refuse lower epochs.  [R2]"""
+        """Checkpoint the epoch if it is higher, which fences the lower ones. [S004:R2]"""
         if epoch > self.known_epoch:
             self.store.kept.raise_epoch(epoch)
 
     def superseded(self, epoch: int) -> Effects:
-        """Somebody acts in an epoch above ours."""
+        """Adopt an epoch that a peer reports, and step down if this replica leads an older one."""
         self.raise_epoch(epoch)
         if self.original is None or self.original.epoch >= epoch:
             return []
@@ -288,7 +289,7 @@ class ActiveActiveLanes:
     # Links.
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
-        """Begin anew with another replica."""
+        """Resynchronise with a peer over a new connection."""
         self.links.add(broker)
         self.lost_at.pop(broker, None)
         self.gone.discard(broker)
@@ -304,7 +305,7 @@ class ActiveActiveLanes:
         return effects + self.push(now)
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
-        """What was on its way is lost."""
+        """Abandon every exchange with this peer, because messages in flight are lost."""
         if broker in self.links:
             self.links.discard(broker)
             self.lost_at[broker] = now
@@ -323,7 +324,7 @@ class ActiveActiveLanes:
         return []
 
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
-        """As original, go on without it."""
+        """As leader, stop waiting for a broker whose process has exited."""
         if broker not in self.links:
             self.gone.add(broker)
         return self.wake(now)
@@ -333,40 +334,39 @@ class ActiveActiveLanes:
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
-        """Append to our lane, or hand on what belongs to another."""
+        """Append to the local lane, or forward to the lane that the producer is bound to."""
         return self.intake.produce(token, records, acks, now)
 
     def forget(self, token: int) -> None:
-        """Nobody waits for this answer any more; the batch stays."""
+        """Drop the response to a request whose client no longer waits. The batch stays."""
         self.waiting.forget(token)
         self.producers.forget(token)
 
     @property
     def pending_bytes(self) -> int:
-        """Of our lane, as far as they are not known to be committed."""
+        """The bytes of the local lane that are not known to be committed."""
         return self.store.lane.uncommitted_bytes
 
     # Lanes.
 
     def orderable(self, broker: int) -> int:
-        """How far a lane can be ordered now: whole requests that we have."""
+        """Return the position up to which a lane can be ordered now; always a request boundary."""
         if broker != self.me:
             return self.store.copy(broker).end
         return self.sender.orderable()
 
     def push(self, now: Instant, *, everything: bool = False) -> Effects:
-        """Send our lane to the other members: at once when nothing of it is on its way, else with
-        what gathers until that is ordered.  [R10]
-        """
+        """Send the local lane to the other members. Unless `everything` is set, a few new bytes
+        wait until the earlier ones are ordered. [S004:R10]"""
         return self.sender.push(now, everything=everything) if self.is_open else []
 
     def taken(self, size: int, now: Instant) -> Effects:
-        """Our lane has so many bytes more."""
+        """Handle `size` new bytes in the local lane: start a round if leading, and send them."""
         effects = [] if self.original is None else self.original.taken(now)
         return effects + self.sender.taken(size, now) if self.is_open else effects
 
     def _relay(self, source: BrokerId, message: LaneRelay, now: Instant) -> Effects:
-        """Pass a part on before any cut that orders it, and take it."""
+        """Forward a relayed part, then store it, so that it precedes any cut that orders it."""
         effects: Effects = []
         onward = [BrokerId(each) for each in message.onward if each in self.links]
         if onward:
@@ -393,7 +393,7 @@ class ActiveActiveLanes:
         return [Tell(owner, LaneResend(copy.end))]
 
     def _resend(self, source: BrokerId, message: LaneResend, now: Instant) -> Effects:
-        """Another replica has our lane to there only."""
+        """Resend the local lane from the position that a peer reports."""
         if self.is_open:
             self.sender.resend(source, max(message.position, self._committed_end), now)
         effects = [] if self.original is None else self.original.repeat_commit(source)
@@ -406,7 +406,7 @@ class ActiveActiveLanes:
         self.sender.ordered(slices, now)
 
     def ordered(self, slices: tuple[LaneSlice, ...], placed: dict[int, Placed]) -> Effects:
-        """A cut stands in our main log: answer, and note whose lane brought which producer."""
+        """Handle a written cut: answer local requests, and bind each producer to its lane."""
         effects: Effects = []
         for piece in slices:
             found = placed[piece.broker]
@@ -418,7 +418,7 @@ class ActiveActiveLanes:
         return effects
 
     def committed(self, stamp: Stamp, high_watermark: int) -> Effects:
-        """Everything up to this cut is committed; it is our last, or one before."""
+        """Commit everything up to the cut `stamp`, and reclaim that part of the local lane."""
         effects = self.advance(high_watermark)
         for record in reversed(self.store.cuts.records):
             if record.stamp <= stamp and record.whole:
@@ -428,7 +428,7 @@ class ActiveActiveLanes:
         return effects
 
     def advance(self, high_watermark: int) -> Effects:
-        """Let consumers read on, and answer acks=all."""
+        """Raise the high watermark, and answer the requests that wait for the commit."""
         if high_watermark <= self.high_watermark:
             return self.waiting.committed(self.high_watermark)
         self.high_watermark = high_watermark
@@ -449,35 +449,35 @@ class ActiveActiveLanes:
         return self.superseded(message.epoch)
 
     def fetch(self, source: BrokerId, now: Instant) -> Effects:
-        """Copy another's log from where ours ends."""
+        """Copy a peer's log from the end of the local one."""
         return self.member.fetch(source, now)
 
-    # The rest of the contract.
+    # The rest of `Replica`.
 
     def wanted(self, now: Instant) -> Effects:
-        """A fetch waits: a round begins as soon as there is anything, so nothing more to do."""
+        """Do nothing: a round starts as soon as any lane has new batches."""
         return []
 
     def start_moved(self, now: Instant) -> Effects:
-        """Tell the members where our log begins."""
+        """Send the new log start offset to the members."""
         return [] if self.original is None else self.original.start_moved()
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
-        """Give the epoch up between two rounds; what waits in lanes the next original orders."""
+        """Transfer leadership between two rounds. The next leader orders what the lanes hold."""
         original = self.original
         if original is None or not original.recovered or not self.office.leave(to, now):
             return []
         return original.go_on(now)
 
     def leave(self) -> Effects:
-        """Nothing of ours is open."""
+        """Complete a leadership transfer, now that every proposed cut is committed."""
         return self.office.hand_over() + self._depose("leadership was transferred")
 
     def _min_insync_replicas(self) -> int:
         return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
-        """Whether, as recovered leader, we know that a member has the committed records."""
+        """As recovered leader, return whether a member is known to have the committed records."""
         original = self.original
         if original is None or not original.recovered:
             return False
@@ -485,15 +485,15 @@ class ActiveActiveLanes:
         return running and original.done.get(member, 0) >= max(original.committed_round, 1)
 
     def locked(self, now: Instant) -> Effects:
-        """Rounds need no request by ZooKeeper here."""
+        """Do nothing: ZooKeeper does not drive rounds in this mode."""
         return []
 
     def sync_end_seen(self, end: int, epoch: int, round_number: int, now: Instant) -> Effects:
-        """Rounds are not run by ZooKeeper here."""
+        """Do nothing: ZooKeeper does not drive rounds in this mode."""
         return []
 
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
-        """Take a message of another replica.  Raises RemoteProtocolError."""
+        """Handle a message from another replica. Raises RemoteProtocolError."""
         handler = self._handlers.get(type(message))
         if handler is None:
             raise RemoteProtocolError(
@@ -502,11 +502,11 @@ class ActiveActiveLanes:
         return handler(source, message, now)
 
     def begin_sync(self, now: Instant) -> SyncWork | None:
-        """Collect what is not durable yet."""
+        """Return the writes that are not durable yet."""
         return self.store.begin_sync()
 
     def end_sync(self, work: SyncWork, now: Instant, error: StorageError | None = None) -> Effects:
-        """Tell the original what is durable now.  [R5]"""
+        """Complete an fsync, and send Done for the newest durable cut. [S004:R5]"""
         assert isinstance(work, LaneSync)
         self.store.end_sync(work, error)
         return [] if error is not None else self.member.synced(now)
@@ -519,7 +519,7 @@ class ActiveActiveLanes:
         return effects + self.member.wake(now)
 
     def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
+        """Return when `wake` is next due."""
         return earliest(
             self.member.next_deadline(),
             self.office.next_deadline(),
@@ -527,7 +527,7 @@ class ActiveActiveLanes:
         )
 
     def status(self) -> dict[str, Any]:
-        """What `orderwire cluster status` shows."""
+        """Return the fields of `orderwire cluster status`."""
         last = self.store.last
         original = self.original
         return {
@@ -548,5 +548,5 @@ class ActiveActiveLanes:
         }
 
     def close(self) -> None:
-        """Close the files properly."""
+        """Checkpoint the high watermark and close the files."""
         self.store.close(self.high_watermark)

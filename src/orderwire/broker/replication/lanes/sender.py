@@ -1,4 +1,4 @@
-"""Sends a replica's own lane to the other members.  [R10, S004:4.3]
+"""Sends a replica's own lane to the other members. [S004:R10, 4.3]
 
 The unordered bytes in flight are limited to what the links carry in a quarter of the round timeout,
 because cuts and Done messages queue behind them. On a saturated link each cut releases only a part
@@ -32,7 +32,7 @@ _DIRECT_TIMEOUTS = 10
 
 
 class LaneSender:
-    """How far each member has been sent the lane."""
+    """Flow control for the local lane: how far each member has been sent it."""
 
     def __init__(self, replica: LaneReplica) -> None:
         self._replica = replica
@@ -41,14 +41,14 @@ class LaneSender:
         self._released = 0
         """The end of the last part that was sent to any member."""
         self._credit_from = 0
-        """The same at the last cut."""
+        """The value of `_released` at the last cut, from which the credit counts."""
         self._relayed = 0
         """The end of the last part that was relayed."""
         self._direct_until = Instant(0)
         self._gathering = False
-        """Whether something of our lane is on its way and not ordered."""
+        """Whether unordered bytes are in flight, so that small appends wait."""
         self._gathered = 0
-        """Bytes taken since the last look at that."""
+        """The bytes appended since the last `push`."""
         self._recent: dict[int, int] = {}
         """Recently ordered bytes by lane."""
         self._ordered_at = Instant(0)
@@ -57,7 +57,7 @@ class LaneSender:
         self._saturated_until = Instant(0)
 
     def restart(self) -> None:
-        """Send everything that is not ordered again."""
+        """Forget what was sent, so that all unordered bytes are sent again."""
         self._pushed.clear()
         self._released = self._credit_from = self._relayed = 0
 
@@ -79,7 +79,7 @@ class LaneSender:
             self._direct_until = Instant(now + _DIRECT_TIMEOUTS * timeout)
 
     def saturated(self, now: Instant) -> None:
-        """Note that a link to a member has a standing queue."""
+        """Record that a link to a member has a standing queue."""
         self._saturated_until = Instant(now + 2 * self._replica.settings.round_timeout_ns)
 
     def ordered(self, slices: tuple[LaneSlice, ...], now: Instant) -> None:
@@ -87,7 +87,7 @@ class LaneSender:
         settings = self._replica.settings
         for piece in slices:
             size = piece.end - piece.start
-            if size <= settings.pending_bytes_max:  # not a jump to a new ISR membership
+            if size <= settings.pending_bytes_max:  # Not a jump to a new stay.
                 self._recent[piece.broker] = self._recent.get(piece.broker, 0) + size
         horizon, interval = self._horizon, max(now - self._ordered_at, 0)
         isr, shortest = self._round_trip
@@ -111,9 +111,10 @@ class LaneSender:
         return min(max(self._own_bytes, WINDOW_BYTES_MIN), self._replica.settings.message_bytes_max)
 
     def _credit(self, now: Instant) -> int:
-        """Return the new bytes per cut: at least two round trips' worth, so that they can grow.
+        """Return how many new bytes each cut releases.
 
-        Rounds that are slow for another reason than the links, such as a disk, need the window.
+        On a saturated link it is a part of the window, but at least two round trips' worth, so that
+        the rate can grow. Otherwise it is the whole window, which slow disks need.
         """
         window = self._window
         if now >= self._saturated_until:
@@ -143,7 +144,7 @@ class LaneSender:
         replica, lane = self._replica, self._store.lane
         self._gathered = 0
         self._gathering = False
-        if not (lane.uncommitted_bytes or lane.pending_bytes(0)):  # an unused lane
+        if not (lane.uncommitted_bytes or lane.pending_bytes(0)):  # An unused lane.
             return []
         ordered, end = self._store.last.end_of(replica.me), lane.end
         groups: dict[int, list[BrokerId]] = {}
@@ -171,7 +172,7 @@ class LaneSender:
     ) -> int:
         lane, window = self._store.lane, self._window
         route = self._route(members, now)
-        credit = self._credit(now) * max(len(route), 1)  # a relay adds a hop to every round
+        credit = self._credit(now) * max(len(route), 1)  # A relay adds a hop to every round.
         held_back = max(
             lane.pending_bytes(ordered) - window,
             lane.pending_bytes(max(self._credit_from, ordered)) - credit,
@@ -184,7 +185,7 @@ class LaneSender:
             except BesideDamaged:
                 if at >= ordered:
                     raise
-                at = ordered  # what is ordered, others have in their logs
+                at = ordered  # Peers can copy ordered bytes from the log.
                 continue
             if not data:
                 break
@@ -214,19 +215,19 @@ class LaneSender:
         leader = replica.office.original
         if leader != replica.me and leader not in members:
             return ()
-        unit = self._own_bytes // 4 + 1  # small differences do not change the route
+        unit = self._own_bytes // 4 + 1  # Small differences do not change the route.
         return tuple(
             sorted(members, key=lambda each: (each != leader, self._recent.get(each, 0) // unit))
         )
 
     def _part(self, position: int, limit: int) -> tuple[int, Batches]:
-        """Whole requests from here on, of at most `limit` bytes but for the first."""
+        """Read whole requests from `position` on: up to `limit` bytes, but at least one."""
         replica, lane = self._replica, self._store.lane
         if cached := lane.cached(position, limit):
             return position, cached
         start, data = lane.read(position, limit + replica.log.config.max_message_bytes)
         end = replica.waiting.boundary(start, start + limit)
-        if end - start > len(data):  # a request of several large batches
+        if end - start > len(data):  # A request of several large batches.
             start, data = lane.read(start, end - start)
         if len(data) <= limit:
             return start, data

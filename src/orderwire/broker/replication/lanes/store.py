@@ -1,4 +1,4 @@
-"""What a replica with lanes has on its disk, and what it has of others' lanes in memory."""
+"""The storage of a replica with lanes: its files, and in-memory copies of its peers' lanes."""
 
 from collections.abc import Iterable
 
@@ -15,12 +15,12 @@ from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 STAYS_PASSED = 1 << 14
-"""No replica has been in sync so many times more often than another: a lane's positions go on
-behind."""
+"""Stays to skip so as to pass every position of a peer's lane. This assumes that no peer has begun
+this many more stays than the local lane."""
 
 
 class LaneSync:
-    """Main log and cuts that are not durable yet."""
+    """An fsync of the cuts and the log, which may run in a worker thread."""
 
     def __init__(
         self,
@@ -36,12 +36,12 @@ class LaneSync:
         self.record = record
         """The last cut that it covers."""
         self.changes = changes
-        """Of the file of cuts, so far."""
+        """The change counter of the cuts file when the job began."""
         self.undone = undone
-        """How often cuts had been taken back."""
+        """The undo counter when the job began. If that has moved since, `record` is obsolete."""
 
     def run(self) -> None:
-        """Wait for the disk.  Raises StorageError."""
+        """Sync the cuts, then the log. Raises StorageError."""
         if self._cuts is not None:
             self._cuts.sync()
         if self.log is not None:
@@ -49,7 +49,7 @@ class LaneSync:
 
 
 class LaneStore:
-    """Files: the main log, its cuts, our lane, the epoch we promised to keep to."""
+    """The log, its cuts, the local lane and the checkpoint."""
 
     def __init__(
         self,
@@ -60,14 +60,14 @@ class LaneStore:
         *,
         waits_for_disk: bool = True,
     ) -> None:
-        """Open what is there; a cut of which only a part was written is cut off."""
+        """Open the files, and truncate the log to its last complete cut."""
         self.me = me
         self._waits_for_disk = waits_for_disk
         self.log = log
         self.kept = Kept(storage)
         self.doubtful = not waits_for_disk and not log.recovery.clean
-        """Where nobody waits for the disk, what was not closed may have lost something that is
-        committed.  [S004:4.8]"""
+        """Whether the log may have lost committed records: it is not synced and was not closed
+        cleanly. [S004:4.8]"""
         self.cuts = CutHistory(
             storage,
             log.end_offset,
@@ -86,48 +86,48 @@ class LaneStore:
         self._synced: Stamp = self.last.stamp
         """The last cut that is on disk."""
         self._flushed_end = log.end_offset
-        """Where counting towards `flush.messages` starts."""
+        """The offset from which `flush.messages` counts."""
         self._undone_times = 0
-        """How often something was taken back."""
-        if begun_anew:  # a crash came before the cuts were
+        """How often cuts have been undone."""
+        if begun_anew:  # A crash interrupted `reset`.
             self.reset(log.start_offset, now_ms)
 
     @property
     def last(self) -> CutRecord:
-        """The cut that the main log is."""
+        """The newest cut. The log ends with it, except while batches are being added."""
         return self.cuts.records[-1]
 
     @property
     def noted_committed(self) -> int:
-        """S + 1 as files say; what a cut says that was made before the last loss is over."""
+        """The highest high watermark on disk, ignoring a cut from before the last recorded loss."""
         last, kept = self.last, self.kept
         said = last.committed if last.epoch >= kept.lost_epoch else 0
         return max(said, kept.high_watermark)
 
     def copy(self, broker: int) -> LaneCopy:
-        """What we have of another's lane."""
+        """Return the copy of a peer's lane, creating it at the last cut if needed."""
         found = self.copies.get(broker)
         if found is None:
             found = self.copies[broker] = LaneCopy(self.last.end_of(broker))
         return found
 
     def parts(self, broker: int, start: int, end: int) -> list[tuple[int, Batches]]:
-        """A lane between two positions, as far as it is here."""
+        """Return the locally held parts of a lane between two positions."""
         if broker == self.me:
             return list(self.lane.parts(start, end))
         return self.copy(broker).parts(start, end)
 
     def has(self, cut: LaneCut) -> bool:
-        """Whether everything that a cut orders seems to be here."""
+        """Return whether the copies of the peers' lanes reach the ends of a cut."""
         return all(
             piece.broker == self.me or self.copy(piece.broker).end >= piece.end
             for piece in cut.slices
         )
 
     def apply(self, cut: LaneCut, now_ms: int) -> dict[int, Placed] | None:
-        """Write a cut that continues our last one; None when something is missing.
+        """Append a cut that follows the last one; return None if bytes are missing.
 
-        Raises RemoteProtocolError when what is here is not what was cut.
+        Raises RemoteProtocolError if a slice does not consist of whole batches.
         """
         assert cut.previous == self.last.stamp
         assert cut.start_offset == self.log.end_offset
@@ -142,33 +142,33 @@ class LaneStore:
             found.place(self.parts(piece.broker, piece.start, piece.end), piece)
             offset = found.next_offset
         if offset != cut.end_offset:
-            return None  # a power failure took a part of our lane; others have it
+            return None  # A power failure erased part of the local lane; peers have it.
         for found in placed.values():
             self.write(found, now_ms)
         self.close_cut(cut)
         return placed
 
     def write(self, placed: Placed, now_ms: int) -> None:
-        """Append a slice to the main log."""
+        """Append a slice to the log."""
         for run in placed.runs:
             self.copy_in(run, now_ms)
 
     def copy_in(self, records: Buffer, now_ms: int) -> None:
-        """Append batches that have their places.  Raises RemoteProtocolError, StorageError."""
+        """Append batches that have their offsets. Raises RemoteProtocolError, StorageError."""
         done = self.log.append_placed(records, now_ms)
         if not isinstance(done, Appended):
             raise RemoteProtocolError(f"cannot append replicated records: {done.message}")
 
     def close_cut(self, cut: LaneCut) -> None:
-        """Note that the main log is this cut now."""
+        """Store a cut whose batches have all been appended."""
         self.take_record(CutRecord(cut.epoch, cut.round, cut.end_offset, cut.ends, cut.committed))
 
     def take_record(self, record: CutRecord) -> None:
-        """Note what the main log is now."""
+        """Store the cut at the log's end, and release the ordered bytes of the lane copies."""
         assert record.end_offset == self.log.end_offset
         self.cuts.append(record)
         if record.end_offset - self._flushed_end >= self.log.config.flush_messages:
-            self.log.flush_requested = True  # recovery drops records that no cut covers
+            self.log.flush_requested = True  # Recovery drops records that no cut covers.
             self._flushed_end = record.end_offset
         if record.whole:
             for broker, copy in self.copies.items():
@@ -186,15 +186,18 @@ class LaneStore:
         return record
 
     def reset(self, offset: int, now_ms: int) -> None:
-        """Begin anew at this offset, knowing nothing of lanes."""
+        """Discard the log and restart it at this offset, with unknown lane positions."""
         record = CutRecord(-1, 0, offset, (), 0, whole=False)
         self.log.reset(offset, now_ms)
         self.cuts.reset(record)
         self._undone(record)
 
     def take_as_whole(self, others: Iterable[BrokerId]) -> None:
-        """The log is all there is, though nobody here can say how much of each lane it has: nothing
-        more is ordered of what lanes have now, lest it be twice in the log.  Durable on return."""
+        """For an unclean election, durably accept a partial copy as the whole log.
+
+        Its lane positions are unknown, so all bytes now in any lane are skipped. Ordering them
+        could duplicate records.
+        """
         last = self.last
         if last.whole:
             return
@@ -216,19 +219,19 @@ class LaneStore:
 
     @property
     def durable(self) -> Stamp:
-        """The last cut that survives a power failure; with `flush=none`, the process."""
+        """The last cut that survives a power failure or, with `flush=none`, a crash."""
         return self._synced if self._waits_for_disk else self.last.stamp
 
     @property
     def is_durable(self) -> bool:
-        """Whether the last cut survives a power failure."""
+        """Whether the last cut is as durable as `flush` requires."""
         return self.durable == self.last.stamp
 
     def begin_sync(self) -> LaneSync | None:
-        """Collect what is not durable yet; None when all is, and known to be.
+        """Return the pending fsync, or None if the last cut is known to be durable.
 
-        A cut without batches whose record came with a new file of cuts is on the disk already:
-        who asked hears of it like of any other.
+        An empty cut may be on disk through a rewrite of the cuts file. It still gets a job, so that
+        `end_sync` triggers its Done.
         """
         job = self.log.begin_sync()
         cuts = self.cuts
@@ -240,7 +243,7 @@ class LaneStore:
         return LaneSync(file, job, self.last, changes=cuts.changes, undone=self._undone_times)
 
     def end_sync(self, work: LaneSync, error: StorageError | None) -> None:
-        """Take note of work that has run."""
+        """Complete an fsync. It makes no cut durable if cuts were undone meanwhile."""
         if work.log is not None:
             self.log.end_sync(work.log, error)
         if error is None and work.undone == self._undone_times:
@@ -249,7 +252,7 @@ class LaneStore:
             self.cuts.safe = work.record
 
     def close(self, high_watermark: int) -> None:
-        """Close the files properly."""
+        """Sync the cuts, close the log and checkpoint the high watermark."""
         if not self.log.is_closed:
             self.cuts.file.sync()
             self.log.close()

@@ -1,4 +1,4 @@
-"""Produce requests in a replica's lane that wait for their order, or for the commit of it."""
+"""Produce requests in the local lane that wait to be ordered or committed."""
 
 from collections import deque
 
@@ -12,57 +12,57 @@ from orderwire.broker.replication.view import BrokerId
 
 
 class Waiting(msgspec.Struct, gc=False):
-    """One request."""
+    """One request in the lane."""
 
     position: int
     end: int
-    """Where the next one begins."""
+    """The position after its last byte."""
     asker: BrokerId | None
-    """Who forwarded it; None: it is ours."""
+    """The broker that forwarded it; None for a local client."""
     token: int
-    """Of the runtime, or the forwarder's number; −1: nobody waits any more."""
+    """The runtime's token or the forwarder's number; −1 once no response is owed."""
     at_commit: bool
-    """Whether the order is not enough."""
+    """Whether the response waits for the commit, rather than only for the cut."""
     count: int
-    """Records."""
+    """The number of offsets that it takes."""
     offset: int = -1
-    """−1: no order yet."""
+    """Its base offset; −1 until a cut orders it."""
     duplicate: bool = False
 
 
 class WaitingRequests:
-    """In the order of the lane."""
+    """The waiting requests, in lane order."""
 
     def __init__(self) -> None:
         self._requests: deque[Waiting] = deque()
         self._unordered = 0
-        """How many at the end have no order yet."""
+        """How many requests at the tail are not ordered yet. All before them are."""
         self._by_token: dict[int, Waiting] = {}
 
     def __len__(self) -> int:
         return len(self._requests)
 
     def add(self, request: Waiting) -> None:
-        """Take a request that was just appended to the lane."""
+        """Add a request that was just appended to the lane."""
         self._requests.append(request)
         self._unordered += 1
         if request.asker is None:
             self._by_token[request.token] = request
 
     def forget(self, token: int) -> None:
-        """Nobody waits any more; the batch stays."""
+        """Drop the response to a request whose client no longer waits. The batch stays."""
         request = self._by_token.pop(token, None)
         if request is not None:
             request.token = -1
 
     def forget_asker(self, asker: BrokerId) -> None:
-        """The connection to a forwarder is gone."""
+        """Drop the responses to a forwarder that has disconnected."""
         for request in self._requests:
             if request.asker == asker:
                 request.token = -1
 
     def boundary(self, start: int, limit: int) -> int:
-        """The end of the last request from `start` on that ends by `limit`, else of the first."""
+        """Return the last request end in (start, limit], or else the first request's end."""
         found = start
         for request in self._requests:
             if request.end > limit:
@@ -72,7 +72,7 @@ class WaitingRequests:
         return found
 
     def ordered(self, piece: LaneSlice, places: dict[int, int]) -> Effects:
-        """Note the offsets that a cut gives to our lane; answer whom the order is enough."""
+        """Apply a cut's offsets, and answer the requests that need no commit or were rejected."""
         effects: Effects = []
         left_out = {position: (code, offset) for position, code, offset in piece.left_out}
         kept: deque[Waiting] = deque()
@@ -108,7 +108,7 @@ class WaitingRequests:
         return effects
 
     def passed(self, end: int) -> Effects:
-        """What lies before this position is ordered, we did not see where: ask to send again."""
+        """Fail the unordered requests below `end`, which a copied log has at unknown offsets."""
         effects: Effects = []
         while self._unordered and self._requests[-self._unordered].end <= end:
             request = self._requests[-self._unordered]
@@ -125,7 +125,7 @@ class WaitingRequests:
         return effects
 
     def committed(self, high_watermark: int) -> Effects:
-        """Answer what waited for this commit."""
+        """Answer the requests below the high watermark."""
         effects: Effects = []
         requests = self._requests
         while len(requests) > self._unordered:
@@ -137,7 +137,7 @@ class WaitingRequests:
         return effects
 
     def reverted(self, end: int) -> None:
-        """The cut is undone: what lies behind this position has no order again."""
+        """Mark the requests from position `end` on as unordered, because their cut was undone."""
         number = len(self._requests)
         for request in self._requests:
             if request.position >= end:
@@ -149,7 +149,7 @@ class WaitingRequests:
             self._requests[index].duplicate = False
 
     def refuse_all(self, error: ErrorCode, message: str) -> Effects:
-        """Nobody waits any more; the batches stay in the lane."""
+        """Fail every request. The batches stay in the lane and may still be committed."""
         effects: Effects = []
         refused = Refused(error, message)
         for request in self._requests:
@@ -167,7 +167,7 @@ class WaitingRequests:
         request.token = self._answer(request, result, effects)
 
     def _answer(self, request: Waiting, result: Appended | Refused, effects: Effects) -> int:
-        """Answer, should somebody wait; returns the token of nobody."""
+        """Send the response if one is owed; return −1, the token of an answered request."""
         if request.token != -1:
             if request.asker is None:
                 self._by_token.pop(request.token, None)
