@@ -54,7 +54,7 @@ def seeds():
 
 def parse(data):
     link = Link(0, 1, WAY.target, Ignoring(), monotonic_ns=lambda: NOW)
-    link.greet(WAY.session)
+    link.set_peer_session(WAY.session)
     lane = link.lane(0, None, Ignoring())
     for number in range(2):  # for reports to refer to
         header = frames.data_head(lane.way, number, 0, 1, frames.LONG | frames.COUNTED)

@@ -84,7 +84,7 @@ def parse(data):
 
 def _parse(data):
     link = Link(0, 1, WAY.target, Ignoring(), monotonic_ns=lambda: NOW)
-    link.greet(WAY.session)
+    link.set_peer_session(WAY.session)
     endpoint, problems = Offline(link), []
     endpoint.clock, endpoint.multicasts = CLOCK, False
     endpoint.callback_failed = lambda error: Loop().call_exception_handler({"exception": error})

@@ -147,21 +147,21 @@ class End:
         now = Instant(self.network.now)
         self.link.trip.unanswered = 0
         if kind == Kind.PING:
-            self.link.answer(first)
+            self.link.on_ping(first)
         elif kind == Kind.PONG:
-            self.link.pong(first)
+            self.link.on_pong(first)
         elif (session, target) != (self.link.peer_session, self.session):
             self.link.stale += 1
         elif kind == Kind.REPORT:
-            self.link.report(self.lane, frames.parse_report(data, count, first, last), now)
+            self.link.on_report(self.lane, frames.parse_report(data, count, first, last), now)
         elif kind == Kind.GONE:
-            self.link.gone(self.lane, frames.parse_gone(data, count))
+            self.link.on_gone(self.lane, frames.parse_gone(data, count))
         elif kind == Kind.SEGMENT:
             run = segments.Run(bytes(data), 0, len(data), len(data))
-            self.link.segments(self.lane, flags, first, last, run, now)
+            self.link.on_segments(self.lane, flags, first, last, run, now)
             self.link.after_batch(self.lane, now)
         elif kind == Kind.DATA:
-            self.link.data(self.lane, flags, count, first, last, data, HEAD_BYTES, now)
+            self.link.on_data(self.lane, flags, count, first, last, data, HEAD_BYTES, now)
             self.link.after_batch(self.lane, now)
 
 
@@ -175,5 +175,5 @@ def pair(fate: Fate, lifetime_ns: int | None = None) -> tuple[Network, End, End]
 
 def meet(one: End, two: End) -> None:
     """Say hello, as over a stream."""
-    one.link.greet(two.session)
-    two.link.greet(one.session)
+    one.link.set_peer_session(two.session)
+    two.link.set_peer_session(one.session)

@@ -152,11 +152,11 @@ class Channel:
         for lane in self._lanes.values():
             lane.header_only = header_only
 
-    def limit_lead(self, copies: int) -> None:
+    def limit_lead(self, pdus: int) -> None:
         """Send at most this many copies beyond a missing one: receivers must hold them all."""
-        self._lead_max = copies
+        self._lead_max = pdus
         for lane in self._lanes.values():
-            lane.lead_max = copies
+            lane.lead_max = pdus
 
     def pause(self, peers: int) -> None:
         """Leave the input from the peers in this bit mask unacknowledged, so that they stop.
@@ -222,7 +222,7 @@ class Channel:
     def report_skipped(self, peer: ProcessId, topic: int, total: int, stamp: int) -> None:
         """Notify a peer of the total number of a topic's samples that were not sent to it."""
         lane = self._lane(peer)
-        lane.link.skipped(lane, topic, total, stamp)
+        lane.link.send_skipped(lane, topic, total, stamp)
 
     def slow_for(self, size: int) -> int:
         """Return the part of `slow` that cannot take this size: small messages pass large ones."""
@@ -271,7 +271,7 @@ class Channel:
         if link.local is not None:
             return BURST_BYTES_MAX
         rtt_ns = link.trip.rtt_ns
-        count, content = 1, out.fit - segments.EXTRA_BYTES
+        count, content = 1, out.payload_bytes_max - segments.EXTRA_BYTES
         if lifetime_ns >= rtt_ns + REPAIRS_MIN * (rtt_ns + out.heartbeat_pause_ns):
             size = out.bulk_flow.burst_bytes()
             if link.is_near and out.last_sent_at >= lane.repairing_until:
@@ -280,7 +280,7 @@ class Channel:
                 return min(size, BURST_BYTES_MAX)
             datagram = content + segments.HEADER_BYTES + self._endpoint.overhead_bytes
             count = min(SEGMENTS_MAX, min(SEGMENTED_BYTES_MAX, out.flow.burst_bytes()) // datagram)
-        return count * content if count > 1 else out.fit - LENGTH_BYTES
+        return count * content if count > 1 else out.payload_bytes_max - LENGTH_BYTES
 
     def share(self, front: bytes, data: bytes | memoryview, destinations: int) -> memoryview | None:
         """Copy a large payload into shared memory, if destinations on this host can map it."""
@@ -348,19 +348,21 @@ class Channel:
                     self._endpoint.watch(link, now)
                 return
         size = len(data) + LENGTH_BYTES
-        if via is not _DATAGRAM or size > out.fit:
-            self._send_alone(lane, data, deadline, via, samples)
+        if via is not _DATAGRAM or size > out.payload_bytes_max:
+            self._send_single(lane, data, deadline, via, samples)
             return
         if deadline is not out.deadline:
             self._open_until(lane, deadline)
-        if out.open and (out.open_bytes + size > out.fit or len(out.open) == COUNT_MAX):
+        if out.open and (
+            out.open_bytes + size > out.payload_bytes_max or len(out.open) == COUNT_MAX
+        ):
             self.seal(lane)
-            self._check_waiting(lane)
+            self._check_backlog(lane)
             out.deadline = deadline
         out.open.append(data)
         out.open_bytes += size
         if samples > 1:
-            out.open_surplus += samples - 1
+            out.open_extra_samples += samples - 1
             self._counted = True
         if at_once:
             self._transmit(lane)
@@ -393,7 +395,7 @@ class Channel:
             if self._group_bytes + size > self._group_fit or len(self._group) == COUNT_MAX:
                 self._seal_group()
                 for lane in self._lanes.values():
-                    self._check_waiting(lane)
+                    self._check_backlog(lane)
         else:
             for lane in self._lanes.values():
                 self.seal(lane)
@@ -427,7 +429,7 @@ class Channel:
             if empty and out.steady_pause_ns:
                 out.end_steady()
                 lane.link.wake_at = now = self._now()
-                if lane.link.local is not None and out.untold:
+                if lane.link.local is not None and out.needs_heartbeat:
                     lane.link.heartbeat(lane, now)
                 self._endpoint.watch(lane.link, now)
         if not empty and not self.full:
@@ -462,7 +464,7 @@ class Channel:
     def resize(self, lane: Lane, fit: int) -> None:
         """Pack at most `fit` bytes into this lane's future datagrams."""
         lane.outbound.resize(fit)
-        self._group_fit = min(each.outbound.fit for each in self._lanes.values())
+        self._group_fit = min(each.outbound.payload_bytes_max for each in self._lanes.values())
         if self._endpoint.multicasts:
             self._group_fit -= frames.multicast_entry_bytes(len(self._lanes))
 
@@ -486,23 +488,27 @@ class Channel:
         out = lane.outbound
         pdus = out.open
         first = out.next_number
-        told = self._deadline(now)
-        deadline = told if out.deadline is None else min(told, out.deadline)
+        expires = self._deadline(now)
+        deadline = expires if out.deadline is None else min(expires, out.deadline)
         # What is told bounds the copies before these as well, which may live longer.
-        way, body, samples = lane.way, b"", len(pdus) + out.open_surplus
+        way, body, samples = lane.way, b"", len(pdus) + out.open_extra_samples
         if len(pdus) == 1:
             body = pdus[0]
-            data = frames.single_header(way, first, told, len(body), out.surplus, samples)
+            data = frames.single_header(
+                way, first, expires, len(body), out.packed_extra_samples, samples
+            )
         else:
-            data = frames.data_datagram(way, first, told, pdus, out.surplus, out.open_surplus)
+            data = frames.data_datagram(
+                way, first, expires, pdus, out.packed_extra_samples, out.open_extra_samples
+            )
         out.next_number = first + len(pdus)
         out.open = []
         out.open_bytes = 0
         out.deadline = None
         packet = Packet(first, out.next_number - 1, deadline, data, False, body)
-        packet.expires, packet.samples = told, samples
-        out.surplus += out.open_surplus
-        out.open_surplus = 0
+        packet.expires, packet.samples = expires, samples
+        out.packed_extra_samples += out.open_extra_samples
+        out.open_extra_samples = 0
         self._enqueue(lane, packet)
 
     def flush_group(self) -> None:
@@ -574,7 +580,7 @@ class Channel:
     def _deadline(self, now: Instant) -> int:
         return 0 if self.lifetime_ns is None else now + self.lifetime_ns
 
-    def _own(self, deadline: Instant) -> Instant:
+    def _checked_deadline(self, deadline: Instant) -> Instant:
         if self.lifetime_ns is None:
             raise LocalProtocolError(
                 f"deadline {deadline} is not allowed on channel {self.number}, which has no "
@@ -587,7 +593,7 @@ class Channel:
         out = lane.outbound
         if deadline is None or out.deadline is None:
             self.seal(lane)
-            out.deadline = None if deadline is None else self._own(deadline)
+            out.deadline = None if deadline is None else self._checked_deadline(deadline)
         else:
             out.deadline = max(out.deadline, deadline)
 
@@ -605,11 +611,13 @@ class Channel:
             if self.lifetime_ns is None:
                 return
             if packet.large:
-                lane.link.dropped(lane, out.drop_large(WAITING_BYTES_MAX + 2 * packet.size))
+                lane.link.send_drop_notices(
+                    lane, out.drop_large(WAITING_BYTES_MAX + 2 * packet.size)
+                )
             else:
-                lane.link.dropped(lane, out.drop_oldest(WAITING_BYTES_MAX))
+                lane.link.send_drop_notices(lane, out.drop_oldest(WAITING_BYTES_MAX))
 
-    def _check_waiting(self, lane: Lane) -> None:
+    def _check_backlog(self, lane: Lane) -> None:
         if (
             self.enforces_limit
             and self.lifetime_ns is None
@@ -623,29 +631,31 @@ class Channel:
 
     def _segments_of(self, lane: Lane, size: int) -> int:
         """Return into how many segments a PDU is cut, or 0 if it must use the stream."""
-        content = lane.outbound.fit - segments.EXTRA_BYTES
+        content = lane.outbound.payload_bytes_max - segments.EXTRA_BYTES
         if size > min(LARGE_BYTES, content * segments.SEGMENTS_MAX):
             return 0
         return (size + content - 1) // content
 
-    def _send_alone(
+    def _send_single(
         self, lane: Lane, data: bytes, deadline: Instant | None, via: Via, samples: int
     ) -> None:
         if len(data) > PDU_BYTES_MAX:
             raise MessageTooLargeError(
                 f"PDU of {len(data)} bytes is larger than PDU_BYTES_MAX = {PDU_BYTES_MAX}"
             )
-        self._check_waiting(lane)
+        self._check_backlog(lane)
         self.seal(lane)
         out = lane.outbound
         count = self._segments_of(lane, len(data)) if via is _DATAGRAM else 0
         first = out.next_number
-        told = self._deadline(self._now())
-        until = told if deadline is None else min(told, self._own(deadline))
+        expires = self._deadline(self._now())
+        until = expires if deadline is None else min(expires, self._checked_deadline(deadline))
         flags = frames.LONG | frames.COUNTED
-        head = frames.data_head(lane.way, first, told, 1, flags, out.surplus, samples - 1)
+        head = frames.data_head(
+            lane.way, first, expires, 1, flags, out.packed_extra_samples, samples - 1
+        )
         out.next_number = first + 1
-        out.surplus += samples - 1
+        out.packed_extra_samples += samples - 1
         self._counted |= samples > 1
         body: bytes | memoryview = data
         if isinstance(data, Gathered):
@@ -654,7 +664,7 @@ class Channel:
         packet.large &= samples == 1  # a burst counts against the limits for small messages
         if count:
             packet.divide(count, segments.HEADER_BYTES)
-        packet.expires, packet.samples = told, samples
+        packet.expires, packet.samples = expires, samples
         self._enqueue(lane, packet)
 
     def _seal_group(self) -> None:
@@ -663,13 +673,13 @@ class Channel:
         pdus, deadline = self._group, self._deadline(now)
         self._group, self._group_bytes = [], 0
         lanes = list(self._lanes.values())
-        together = endpoint.multicasts and all(
+        use_multicast = endpoint.multicasts and all(
             lane.link.has_room()
             and not lane.outbound.queue
-            and lane.outbound.flight_bytes < lane.outbound.flow.window
+            and lane.outbound.bytes_in_flight < lane.outbound.flow.window
             for lane in lanes
         )
-        if together:
+        if use_multicast:
             way = Way(endpoint.me, endpoint.session, 0, self.number)
             firsts = [
                 (lane.link.peer, lane.way.target, lane.outbound.next_number) for lane in lanes
@@ -682,9 +692,9 @@ class Channel:
             out = lane.outbound
             first = out.next_number
             out.next_number = first + len(pdus)
-            if together:
+            if use_multicast:
                 packet = Packet(first, out.next_number - 1, deadline, data, False)
-                lane.link.sent_to_all(lane, packet, now)
+                lane.link.on_multicast_sent(lane, packet, now)
                 endpoint.watch(lane.link, now)
                 continue
             head = frames.data_head(lane.way, first, deadline, len(pdus))

@@ -109,23 +109,23 @@ class Connections:
         self.silence_s = silence_s
         """How long the kernel of a member's host may not answer."""
         self._known = known
-        self._is_over = is_over
-        self._welcome = welcome
-        self._parted = parted
-        self._data = data
-        self._settled = settled
+        self._is_superseded = is_over
+        self._on_handshake = welcome
+        self._on_stream_ended = parted
+        self._on_data = data
+        self._end_batch = settled
         self._loop = asyncio.get_running_loop()
         self._addresses: dict[ProcessId, Address] = {}
         self._streams: dict[ProcessId, Stream] = {}
-        self._anonymous: dict[Stream, asyncio.TimerHandle] = {}
-        self._waiting: dict[ProcessId, deque[bytes]] = {}
+        self._handshaking: dict[Stream, asyncio.TimerHandle] = {}
+        self._queued_control: dict[ProcessId, deque[bytes]] = {}
         self.dialler = Dialler(me, local_host, self._addresses, self._is_wanted, self.protocol)
         self._connected_at: dict[ProcessId, float] = {}
         self._tickets: dict[ProcessId, bytes] = {}
         self._issued: dict[ProcessId, bytes] = {}
         self.tokens: dict[ProcessId, bytes] = {}
         """The `Hello.token` that each member has sent."""
-        self._watch: asyncio.TimerHandle | None = None
+        self._address_timer: asyncio.TimerHandle | None = None
         self._places: dict[ProcessId, Address] = {}
         """The address of each member's datagrams, by which the keyring knows it."""
         self._keyed: dict[Address, ProcessId] = {}
@@ -160,7 +160,13 @@ class Connections:
         self._discard_keys(peer)
         self.dialler.stop(peer)
         del self._addresses[peer]
-        for each in (self._waiting, self.incompatible, self._tickets, self.tokens, self._places):
+        for each in (
+            self._queued_control,
+            self.incompatible,
+            self._tickets,
+            self.tokens,
+            self._places,
+        ):
             each.pop(peer, None)
         stream = self._streams.get(peer)
         if stream is not None:
@@ -234,7 +240,7 @@ class Connections:
         if stream is not None:
             stream.send(FrameKind.CONTROL, data)
             return
-        waiting = self._waiting.setdefault(to, deque())
+        waiting = self._queued_control.setdefault(to, deque())
         if len(waiting) >= CONTROL_WAITING_MAX:
             raise LocalProtocolError(
                 f"control queue full: {CONTROL_WAITING_MAX} messages queued for process {to}"
@@ -244,12 +250,12 @@ class Connections:
     async def close(self) -> None:
         """Stop dialling and close all streams, after what was written has gone out."""
         self._closing = True
-        if self._watch is not None:
-            self._watch.cancel()
+        if self._address_timer is not None:
+            self._address_timer.cancel()
         await self.dialler.close()
-        for stream in [*self._streams.values(), *self._anonymous]:
+        for stream in [*self._streams.values(), *self._handshaking]:
             stream.close()
-        for timer in self._anonymous.values():
+        for timer in self._handshaking.values():
             timer.cancel()
 
     def protocol(
@@ -267,22 +273,24 @@ class Connections:
         if peer not in self.incompatible:
             self.dialler.hurry(peer)
 
-    def _is_greeting(self, peer: ProcessId) -> bool:
+    def _is_in_handshake(self, peer: ProcessId) -> bool:
         """Whether a connection that we dialled to this member is in its handshake."""
-        return any(stream.dialled == peer for stream in self._anonymous)
+        return any(stream.dialled == peer for stream in self._handshaking)
 
     def stream_opened(self, stream: Stream) -> None:
         """Wait to hear who they are; who dials speaks first."""
         peer = stream.dialled
-        superfluous = peer is not None and (not self._is_wanted(peer) or self._is_greeting(peer))
+        superfluous = peer is not None and (
+            not self._is_wanted(peer) or self._is_in_handshake(peer)
+        )
         if self._closing or superfluous:
             stream.abort()
             return
-        if len(self._anonymous) >= ANONYMOUS_MAX:
+        if len(self._handshaking) >= ANONYMOUS_MAX:
             self.unknown += 1
             stream.abort()
             return
-        self._anonymous[stream] = self._loop.call_later(HELLO_WAIT_S, stream.abort)
+        self._handshaking[stream] = self._loop.call_later(HELLO_WAIT_S, stream.abort)
         if stream.dialled is None:
             return
         if self._probes_legacy(stream.dialled):
@@ -327,7 +335,7 @@ class Connections:
     def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
         """Take a frame; the first must be a member's hello."""
         if stream.peer is None:
-            self._greet(stream, kind, content)
+            self._on_first_frame(stream, kind, content)
             return
         peer = ProcessId(stream.peer)
         if kind == FrameKind.CONTROL:
@@ -339,7 +347,7 @@ class Connections:
                         {"message": "a control callback failed", "exception": error}
                     )
         elif kind == FrameKind.DATA:
-            self._data(peer, content)
+            self._on_data(peer, content)
         elif kind == FrameKind.KEY and self.keyring is not None:
             address = self._places.get(peer)
             if address is not None and self._keyed.get(address) == peer:
@@ -350,7 +358,7 @@ class Connections:
         else:
             raise RemoteProtocolError(f"unexpected frame of kind {kind} after the handshake")
 
-    def _greet(self, stream: Stream, kind: int, content: memoryview) -> None:
+    def _on_first_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
         if self.screen is not None and self.screen(stream, kind, content):
             return
         if kind == FrameKind.STATISTICS and self.on_statistics is not None:
@@ -367,7 +375,7 @@ class Connections:
         peer = ProcessId(hello.source)
         self._admit(stream, peer, hello)
         identity = stream.identity
-        self._anonymous.pop(stream).cancel()
+        self._handshaking.pop(stream).cancel()
         stream.peer = peer
         if stream.dialled is None:
             # Only now: who hears our hello may rely on being known.
@@ -375,7 +383,7 @@ class Connections:
         old = self._streams.pop(peer, None)
         if old is not None:
             old.abort()
-            self._part(peer)
+            self._notify_disconnected(peer)
         self._streams[peer] = stream
         self.agreements[peer] = agreement
         self._moved.discard(peer)
@@ -384,8 +392,8 @@ class Connections:
         self.incompatible.pop(peer, None)
         self.tokens[peer] = hello.token
         self._connected_at[peer] = self._loop.time()
-        if self._watch is None and not is_loopback(stream.local_host):
-            self._watch = self._loop.call_later(ADDRESS_CHECK_S, self._check_addresses)
+        if self._address_timer is None and not is_loopback(stream.local_host):
+            self._address_timer = self._loop.call_later(ADDRESS_CHECK_S, self._check_addresses)
         self.locate(peer, stream)
         if self.keyring is not None:
             assert identity is not None
@@ -394,10 +402,10 @@ class Connections:
                 timer.cancel()
             self._keyed[self._places[peer]] = peer
             self.keyring.connect(self._places[peer], identity, partial(stream.send, FrameKind.KEY))
-        self._welcome(peer, hello)
+        self._on_handshake(peer, hello)
         if agreement.features & version.LOCAL_LINK and self._me < peer:
             self.invite(peer, stream)
-        for data in self._waiting.pop(peer, ()):
+        for data in self._queued_control.pop(peer, ()):
             stream.send(FrameKind.CONTROL, data)
         if self.on_connected is not None:
             self.on_connected(peer)
@@ -426,17 +434,17 @@ class Connections:
             why = f"its certificate is for {identity.name!r}"
             stream.send(FrameKind.REFUSED, f"its id is that of {name!r}, but {why}".encode())
             raise HandshakeError(f"the peer claims to be {name!r}, but {why}")
-        if self._is_over(peer, hello.session):
+        if self._is_superseded(peer, hello.session):
             raise RemoteProtocolError(f"handshake from a stale incarnation of process {peer}")
         if stream.dialled is None and self._me < peer:  # the lower id decides between two
             recent = self._loop.time() - CROSSING_S
             crossed = peer in self._streams and self._connected_at[peer] > recent
-            if crossed or self._is_greeting(peer):
+            if crossed or self._is_in_handshake(peer):
                 raise RemoteProtocolError(f"process {peer} dialled while it was being dialled")
 
     def _check_addresses(self) -> None:
         """Reconnect at once where TCP would take `silence_s` to notice a lost address."""
-        self._watch = self._loop.call_later(ADDRESS_CHECK_S, self._check_addresses)
+        self._address_timer = self._loop.call_later(ADDRESS_CHECK_S, self._check_addresses)
         for host in {stream.local_host for stream in self._streams.values()}:
             if not is_assigned(host):
                 self._lost_host = host
@@ -450,11 +458,11 @@ class Connections:
         """Settle what the frames of this read brought."""
         if stream.peer is not None:
             self.on_read(ProcessId(stream.peer), stream)
-        self._settled()
+        self._end_batch()
 
     def stream_closed(self, stream: Stream, error: Exception | None) -> None:
         """Connect again unless we are closing or the stream was replaced."""
-        timer = self._anonymous.pop(stream, None)
+        timer = self._handshaking.pop(stream, None)
         if timer is not None:
             timer.cancel()
         if stream.peer is None:
@@ -478,7 +486,7 @@ class Connections:
             if not self._closing:
                 if isinstance(error, OSError) and error.errno in _UNREACHABLE:
                     self.report_unreachable(peer)
-                self._part(peer)
+                self._notify_disconnected(peer)
             self._connect(peer)
 
     def _report_handshake(self, stream: Stream, error: Exception | None) -> None:
@@ -492,8 +500,8 @@ class Connections:
         ):  # the first failure may be a member that is shutting down
             self.refusals.add(f"member {self.name_of(peer)}", str(error))
 
-    def _part(self, peer: ProcessId) -> None:
-        self._parted(peer)
+    def _notify_disconnected(self, peer: ProcessId) -> None:
+        self._on_stream_ended(peer)
         if self.on_disconnected is not None:
             self.on_disconnected(peer)
 

@@ -49,9 +49,9 @@ TAIL_PROBE_S = 0.003
 KEEPALIVE_S = 15.0
 """Interval of the datagrams that keep a NAT's mapping or a firewall's state alive."""
 _FIRST_SIGNAL = int(Kind.PROBE)
-_HERE = struct.Struct(f"<4sH{TOKEN_BYTES}s")
+_KEEPALIVE = struct.Struct(f"<4sH{TOKEN_BYTES}s")
 """A member's id and `Hello.token`: its datagrams come from this port. Shorter than any header."""
-_HERE_MAGIC = b"\xffOWH"
+_KEEPALIVE_MAGIC = b"\xffOWH"
 
 
 class Endpoint:
@@ -93,18 +93,18 @@ class Endpoint:
             self.address[0],
             silence_s=settings.silence_s,
             known=lambda peer: self._links[peer].first_session,
-            is_over=self._is_over,
-            welcome=self._welcome,
-            parted=self._parted,
+            is_over=self._is_superseded,
+            welcome=self._on_handshake,
+            parted=self._on_disconnected,
             data=self._over_stream,
-            settled=self._drained,
+            settled=self._end_batch,
         )
         self._turn = Turn()
         self._udp = DatagramSocket(
             udp,
             offload=offload,
             received=self._received,
-            drained=self._drained,
+            drained=self._end_batch,
             now=clock.now,
             merged=self._merged,
             turn=self._turn,
@@ -125,7 +125,7 @@ class Endpoint:
         self._dialled: set[ProcessId] = set()
         """Members on other hosts that we dialled, so that a NAT may lie between."""
         self._keepalive: asyncio.TimerHandle | None = None
-        self.connections.locate = self._locate
+        self.connections.locate = self._choose_address
         self._paths: dict[ProcessId, Path] = {}
         self._channels: dict[int, Channel] = {}
         self._timers: dict[ProcessId, tuple[int, asyncio.TimerHandle]] = {}
@@ -134,7 +134,7 @@ class Endpoint:
             clock.now,
             dispatch=self._dispatch_streamed,
             touched=lambda lane: self._touched.setdefault(lane),
-            drained=self._drained,
+            drained=self._end_batch,
         )
         self._presence = Presence(
             self.session,
@@ -152,16 +152,16 @@ class Endpoint:
             self._turn,
             clock.now,
             dispatch=self._dispatch_streamed,
-            drained=self._drained,
+            drained=self._end_batch,
             watch=self.watch,
         )
         self.pool = self._local.pool
         self._static: set[ProcessId] = set()
         """Members from a list, whose liveness neither discovery nor a relay watches."""
         self._liveness = Liveness(
-            settings.silence_ns, clock.now, self._probe_liveness, self._unresponsive
+            settings.silence_ns, clock.now, self._probe_liveness, self._on_unresponsive
         )
-        self.connections.on_read = self._heard
+        self.connections.on_read = self._on_stream_read
         self._dirty: dict[Lane, None] = {}
         self._dirty_groups: dict[Channel, None] = {}
         self._flushing = self._probing = False
@@ -205,7 +205,9 @@ class Endpoint:
         from orderwire.aio.security.keyring import Keyring  # imports cryptography
 
         group = self.settings.multicast
-        keyring = Keyring(credentials.identity, self._received, self._drained, self.rejected, group)
+        keyring = Keyring(
+            credentials.identity, self._received, self._end_batch, self.rejected, group
+        )
         self.connections.credentials, self.connections.keyring = credentials, keyring
         self.overhead_bytes = keyring.overhead_bytes
         keyring.on_plaintext = self._take_plaintext
@@ -222,7 +224,7 @@ class Endpoint:
             open_multicast_socket(group, interface, offload=self._udp.offload),
             offload=self._udp.offload,
             received=self._received,
-            drained=self._drained,
+            drained=self._end_batch,
             now=self.clock.now,
         )
 
@@ -245,7 +247,7 @@ class Endpoint:
         address = as_received(self._udp_host, resolved)
         holder = self._by_address.get(address or resolved)
         # Members behind different NATs may have the same private address.
-        self._place(peer, None if holder and self.is_connected(holder.peer) else address)
+        self._set_address(peer, None if holder and self.is_connected(holder.peer) else address)
         limit = self.settings.datagram_bytes_max
         self._paths[peer] = Path(
             partial(self.name_of, peer),
@@ -261,14 +263,14 @@ class Endpoint:
         link.ping(self.clock.now())
         self.connections.add(peer, resolved, ticket)
 
-    def _place(self, peer: ProcessId, address: Address | None) -> None:
+    def _set_address(self, peer: ProcessId, address: Address | None) -> None:
         """Exchange datagrams with a member at this address, or with None only use its stream."""
         address = address or (f"0.0.{peer >> 8}.{peer & 0xFF}", 0)
         link, old = self._links[peer], self._addresses.get(peer)
         if address == old:
             return
         if (holder := self._by_address.get(address)) is not None:
-            self._place(holder.peer, None)
+            self._set_address(holder.peer, None)
         if old is not None:
             del self._by_address[old]
         self._addresses[peer], self._by_address[address] = address, link
@@ -276,7 +278,7 @@ class Endpoint:
         if peer in self._paths:
             self._paths[peer].moved(has_udp=address[1] != 0)
 
-    def _locate(self, peer: ProcessId, stream: Stream) -> None:
+    def _choose_address(self, peer: ProcessId, stream: Stream) -> None:
         """Send datagrams only to a host that has completed a handshake."""
         listed = self._listed[peer]
         direct = stream.host == listed[0] and not stream.tunnelled
@@ -284,35 +286,35 @@ class Endpoint:
             with contextlib.suppress(OSError):  # the stream then carries everything
                 self._udp.rebind((stream.local_host, self.address[1]))
                 self._udp_host = stream.local_host
-        self._place(peer, as_received(self._udp_host, listed) if direct else None)
+        self._set_address(peer, as_received(self._udp_host, listed) if direct else None)
         self._links[peer].is_near = direct and stream.is_near
         self._dialled.discard(peer)
         if direct and stream.dialled is not None and not is_loopback(stream.host):
             self._dialled.add(peer)
-            self._say_here(peer)
+            self._send_keepalive(peer)
             if self._keepalive is None:
-                self._keepalive = self._loop.call_later(KEEPALIVE_S, self._keep_alive)
+                self._keepalive = self._loop.call_later(KEEPALIVE_S, self._on_keepalive_timer)
 
-    def _say_here(self, peer: ProcessId) -> None:
+    def _send_keepalive(self, peer: ProcessId) -> None:
         if peer in self._dialled and self.is_connected(peer) and self._addresses[peer][1]:
-            here = _HERE.pack(_HERE_MAGIC, self.me, self.connections.tokens[peer])
-            self._udp.send_unprotected([here], self._addresses[peer])
+            keepalive = _KEEPALIVE.pack(_KEEPALIVE_MAGIC, self.me, self.connections.tokens[peer])
+            self._udp.send_unprotected([keepalive], self._addresses[peer])
 
-    def _keep_alive(self) -> None:
-        self._keepalive = self._loop.call_later(KEEPALIVE_S, self._keep_alive)
+    def _on_keepalive_timer(self) -> None:
+        self._keepalive = self._loop.call_later(KEEPALIVE_S, self._on_keepalive_timer)
         for peer in self._dialled:
-            self._say_here(peer)
+            self._send_keepalive(peer)
 
     def _take_plaintext(self, data: memoryview, address: Address, _: Instant) -> bool:
         """Learn the port that a NAT has given to a member; return whether this names it."""
-        if len(data) != _HERE.size:
+        if len(data) != _KEEPALIVE.size:
             return False
-        magic, peer, token = _HERE.unpack(data)
-        if magic != _HERE_MAGIC or peer not in self._addresses or not address[1]:
+        magic, peer, token = _KEEPALIVE.unpack(data)
+        if magic != _KEEPALIVE_MAGIC or peer not in self._addresses or not address[1]:
             return False
         if not self.connections.is_from(peer, token, unmapped(address[0])):
             return False
-        self._place(peer, address)
+        self._set_address(peer, address)
         return True
 
     def remove_peer(self, peer: ProcessId) -> None:
@@ -323,8 +325,8 @@ class Endpoint:
         if peer not in self._addresses:
             raise LocalProtocolError(f"process {peer} is not a peer")
         link = self._links[peer]
-        self._local.part(link)
-        self._presence.is_over(link)
+        self._local.disconnect(link)
+        self._presence.on_removed(link)
         self.connections.remove(peer)
         self._paths.pop(peer).reset()
         self._static.discard(peer)
@@ -366,7 +368,7 @@ class Endpoint:
         """Whether every other member has said which incarnation it is."""
         return all(self._links[peer].peer_session for peer in self._addresses)
 
-    def _is_over(self, peer: ProcessId, session: int) -> bool:
+    def _is_superseded(self, peer: ProcessId, session: int) -> bool:
         """Whether a later incarnation has taken the place of this one.
 
         That may have ended before we heard of it: its late hello is older than the stream that
@@ -414,7 +416,7 @@ class Endpoint:
             return
         probe = frames.signal(Kind.PROBE, self._way(link), check, size)
         if size:
-            self._say_here(link.peer)
+            self._send_keepalive(link.peer)
             self._send_now(link.peer, [probe.ljust(size, b"\0")])
         else:
             self.over_stream(link.peer, probe)
@@ -422,15 +424,15 @@ class Endpoint:
     def _way(self, link: Link, channel: int = 0) -> Way:
         return Way(self.me, self.session, link.peer_session, channel)
 
-    def _welcome(self, peer: ProcessId, hello: Hello) -> None:
-        self._presence.welcome(peer, hello)
+    def _on_handshake(self, peer: ProcessId, hello: Hello) -> None:
+        self._presence.on_handshake(peer, hello)
         self._paths[peer].reset()
         self._paths[peer].use(0)
         if peer in self._static:
             self._liveness.watch(self._links[peer])
 
-    def _heard(self, peer: ProcessId, stream: Stream) -> None:
-        self._links[peer].heard_at = self.clock.now()
+    def _on_stream_read(self, peer: ProcessId, stream: Stream) -> None:
+        self._links[peer].last_received_at = self.clock.now()
         if self._turn.left_ns < 0:
             self._turn.throttle(stream)
 
@@ -441,15 +443,15 @@ class Endpoint:
         else:
             self.over_stream(link.peer, frames.signal(Kind.MARK, self._way(link), 0))
 
-    def _unresponsive(self, link: Link) -> None:
+    def _on_unresponsive(self, link: Link) -> None:
         self.connections.report_unreachable(link.peer)
         self.connections.cut(link.peer)
-        self._presence.is_silent(link)
+        self._presence.on_unresponsive(link)
 
-    def _parted(self, peer: ProcessId) -> None:
-        self._local.part(self._links[peer])
+    def _on_disconnected(self, peer: ProcessId) -> None:
+        self._local.disconnect(self._links[peer])
         self._liveness.forget(self._links[peer])
-        self._presence.parted(peer, closed=not self.connections.is_unreachable(peer))
+        self._presence.on_disconnected(peer, closed=not self.connections.is_unreachable(peer))
 
     # Callbacks.
 
@@ -492,7 +494,7 @@ class Endpoint:
     def acknowledge(self) -> None:
         """Acknowledge everything received so far, over the streams."""
         for link in self._links.values():
-            link.farewell()
+            link.acknowledge_over_stream()
 
     async def close(self) -> None:
         """Send what is packed and close in reverse order of opening.
@@ -503,7 +505,7 @@ class Endpoint:
             return
         self._flush()
         for link in self._links.values():
-            link.farewell()
+            link.acknowledge_over_stream()
             link.close()
         self._closing = True
         self._local.close()
@@ -624,7 +626,7 @@ class Endpoint:
             if address != self.address and not self._take_plaintext(data, address, arrived):
                 self.unknown += 1
             return
-        link.heard_at = arrived
+        link.last_received_at = arrived
         try:
             self._dispatch(link, data, arrived)
         except (RemoteProtocolError, struct.error):
@@ -639,7 +641,7 @@ class Endpoint:
             if link is None or buffer[at] != frames.SEGMENT:
                 self._received(memoryview(buffer)[at : min(end, at + stride)], address, arrived)
             else:
-                link.heard_at = arrived
+                link.last_received_at = arrived
                 try:
                     taken = self._segments(link, buffer, at, end, stride, arrived)
                 except RemoteProtocolError:
@@ -665,7 +667,7 @@ class Endpoint:
                 self._pausing.defer(lane, bytes(buffer[start : min(end, start + stride)]), now)
         else:
             self._touched[lane] = None
-            link.segments(lane, flags, first, last, run, now)
+            link.on_segments(lane, flags, first, last, run, now)
         return len(run.parts)
 
     def _dispatch(self, link: Link, data: memoryview, arrived: Instant) -> None:
@@ -674,7 +676,7 @@ class Endpoint:
             raise RemoteProtocolError(f"process {source} at the address of {link.peer}")
         if kind >= _FIRST_SIGNAL:
             if session == link.peer_session and target == self.session:
-                self._signal(link, kind, number, first, last, data, arrived)
+                self._on_signal(link, kind, number, first, last, data, arrived)
             return
         link.trip.unanswered = 0
         if kind == frames.DATA and session == link.peer_session and target == self.session:
@@ -682,18 +684,18 @@ class Endpoint:
             if lane is not None and self._channels[number].attached:
                 if lane.paused and self._pausing.defer(lane, data, arrived):
                     return
-                link.data(lane, flags, count, first, last, data, HEAD_BYTES, arrived)
+                link.on_data(lane, flags, count, first, last, data, HEAD_BYTES, arrived)
                 self._touched[lane] = None
                 return
         if kind == frames.SEGMENT:
             self._segments(link, bytes(data), 0, len(data), len(data), arrived)
             return
         if kind == Kind.PING:
-            link.answer(first)
+            link.on_ping(first)
             self.connections.dial_now(link.peer)
             return
         if kind == Kind.PONG:
-            link.pong(first)
+            link.on_pong(first)
             return
         if session != link.peer_session or (target != self.session and kind != Kind.MULTICAST):
             link.stale += 1
@@ -704,7 +706,7 @@ class Endpoint:
             return
         if kind == Kind.REPORT:
             report = frames.parse_report(data, count, first, last)
-            link.report(lane, report, arrived)
+            link.on_report(lane, report, arrived)
             self.watch(link, arrived)
             return
         if not self._channels[number].attached:
@@ -718,15 +720,15 @@ class Endpoint:
                 return
             first = mine
         elif kind == Kind.GONE:
-            link.gone(lane, frames.parse_gone(data, count))
+            link.on_gone(lane, frames.parse_gone(data, count))
             self._touched[lane] = None
             return
         else:
             raise RemoteProtocolError(f"unknown datagram kind {kind:#x}")
-        link.data(lane, flags, count, first, last, data, at, arrived)
+        link.on_data(lane, flags, count, first, last, data, at, arrived)
         self._touched[lane] = None
 
-    def _signal(
+    def _on_signal(
         self,
         link: Link,
         kind: int,
@@ -769,7 +771,7 @@ class Endpoint:
                 raise RemoteProtocolError(f"fragmented datagram of kind {whole[0]:#x}")
             self._dispatch(link, whole, now)
 
-    def _drained(self) -> None:
+    def _end_batch(self) -> None:
         if not self._touched:
             return
         touched, self._touched = self._touched, {}
@@ -807,8 +809,8 @@ class Endpoint:
         for lane, before in zip(link.lanes.values(), lost, strict=True):
             if lane.counters.lost != before:
                 self._channels[lane.channel].settle()
-        if link.is_silent(now):
-            self._unresponsive(link)
+        if link.is_unresponsive(now):
+            self._on_unresponsive(link)
         self._arm(link, now)
 
     def _over_stream(self, peer: ProcessId, content: memoryview) -> None:

@@ -31,7 +31,7 @@ Another incarnation of either drops it: copies are numbered from 0 between each 
 A PDU too long for a u16 length travels alone: count 1 and the flag LONG, no length at all.
 
 A PDU may hold several samples. With the flag COUNTED, the head of a DATA datagram is followed by
-the surplus of samples over PDUs: in all earlier datagrams (u64), and in this one (u32).
+the extra_samples of samples over PDUs: in all earlier datagrams (u64), and in this one (u32).
 """
 
 import struct
@@ -136,13 +136,13 @@ def _lengths(count: int) -> struct.Struct:
 
 
 def data_datagram(
-    way: Way, first: int, deadline: int, pdus: list[bytes], before: int = 0, surplus: int = 0
+    way: Way, first: int, deadline: int, pdus: list[bytes], before: int = 0, extra_samples: int = 0
 ) -> bytes:
     """Return a DATA datagram; without PDUs a heartbeat."""
     count = len(pdus)
     if count == 1 and len(pdus[0]) > 0xFFFF:
-        return data_head(way, first, deadline, 1, LONG, before, surplus) + pdus[0]
-    return data_body(pdus, data_head(way, first, deadline, count, 0, before, surplus))
+        return data_head(way, first, deadline, 1, LONG, before, extra_samples) + pdus[0]
+    return data_body(pdus, data_head(way, first, deadline, count, 0, before, extra_samples))
 
 
 def single_header(
@@ -163,14 +163,14 @@ def data_head(
     count: int,
     flags: int = 0,
     before: int = 0,
-    surplus: int = 0,
+    extra_samples: int = 0,
 ) -> bytes:
     """Return the head of a DATA datagram."""
     source, session, target, channel = way
-    if before or surplus:
+    if before or extra_samples:
         flags |= COUNTED
     head = HEAD.pack(DATA, flags, source, channel, count, session, target, first, deadline)
-    return head + COUNTS.pack(before, surplus) if flags & COUNTED else head
+    return head + COUNTS.pack(before, extra_samples) if flags & COUNTED else head
 
 
 def signal(kind: Kind, way: Way, first: int, last: int = 0) -> bytes:
@@ -217,9 +217,9 @@ def notice_datagrams(
         kind, flags, source, channel, count, session, target, first, last = HEAD.unpack_from(data)
         if kind != Kind.DATA or not count:
             continue
-        at, surplus = HEAD_BYTES, 0
+        at, extra_samples = HEAD_BYTES, 0
         if flags & COUNTED:
-            at, surplus = at + COUNTS.size, sum(COUNTS.unpack_from(data, at))
+            at, extra_samples = at + COUNTS.size, sum(COUNTS.unpack_from(data, at))
         if body and flags & LONG:
             pdus = [memoryview(data[at:] or body)]
         else:
@@ -234,7 +234,7 @@ def notice_datagrams(
         merged += notices
         size, end = size + more, first + count
         way = Way(source, session, target, channel)
-        head = data_head(way, end - len(merged), last, len(merged), flag, surplus)
+        head = data_head(way, end - len(merged), last, len(merged), flag, extra_samples)
     if merged:
         yield data_body(merged, head)
 

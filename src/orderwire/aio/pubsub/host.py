@@ -81,7 +81,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         self._codec = codec
         self._channel = channel
         self._clock = clock
-        self._tell = tell
+        self._on_indication = tell
         self._lost = lost
         self._restarted = restarted
         self._record = record
@@ -160,7 +160,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
             return
         self._before_input()
         if self._channel.lifetime_ns is None:
-            self._learn(cast(CommandT, ClockStepped(by_ns)))
+            self._submit_event(cast(CommandT, ClockStepped(by_ns)))
         else:
             now = self._clock.now()
             while (deadline := self._core.next_deadline()) is not None and deadline <= now:
@@ -171,7 +171,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         """Postpone the core's timeouts: what it waits for may be in a paused lane."""
         if not self._closed and self._core.next_deadline() is not None:
             self._before_input()
-            self._learn(cast(CommandT, ClockStepped(paused_ns)))
+            self._submit_event(cast(CommandT, ClockStepped(paused_ns)))
             self._wake_if_due()
 
     def close(self) -> None:
@@ -211,14 +211,14 @@ class Host(Generic[CommandT, PduT, IndicationT]):
 
     def _on_lost(self, source: ProcessId, first: int, last: int) -> None:
         self._before_input()
-        self._learn(self._lost(source, first, last))
+        self._submit_event(self._lost(source, first, last))
 
     def _on_restarted(self, peer: ProcessId) -> None:
         self._before_input()
         if self._restarted is not None:
-            self._learn(self._restarted(peer))
+            self._submit_event(self._restarted(peer))
 
-    def _learn(self, command: CommandT) -> None:
+    def _submit_event(self, command: CommandT) -> None:
         """Give the core a command that is the link's."""
         now = self._clock.now()
         if now > self.now:
@@ -257,7 +257,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
                         channel.send(effect.to, encoded, until, effect.via, samples, at_once)
                     elif isinstance(effect, Indicate):
                         try:
-                            self._tell(effect.indication)
+                            self._on_indication(effect.indication)
                         except Exception as error:
                             self._failed(error)  # the effects behind it must not be lost for it
                     elif isinstance(effect, Broadcast):

@@ -7,8 +7,10 @@ No I/O and no clock: the link passes the time.
 
 from bisect import bisect_left, bisect_right
 from collections import deque
+from dataclasses import dataclass, field
 
 from orderwire.aio.pubsub.frames import Range
+from orderwire.aio.pubsub.packet import alias_slots
 from orderwire.aio.pubsub.segments import Assembly, Run
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
@@ -21,7 +23,7 @@ GIVEN_UP_MAX = 64
 JUMP_MAX = 1 << 32
 """Copies that one datagram may skip; more is a broken peer."""
 
-ASK_GRACE_NS = 1 * NS_PER_MS
+REORDER_WINDOW_NS = 1 * NS_PER_MS
 """How long a gap may be mere reordering, on a way that has been seen to reorder."""
 
 REORDER_MEMORY_NS = 10 * NS_PER_S
@@ -36,34 +38,38 @@ ASSEMBLY_BYTES_MAX = 8 << 20
 ASSEMBLY_NS_MIN = 200 * NS_PER_MS
 """Time for the segments of a late PDU to arrive. The core must see it to notice a clock error."""
 
-ASK_PAUSE_MIN_NS = 1 * NS_PER_MS
-QUICK_ASKS = 16
-ASK_PAUSE_MAX_NS = 200 * NS_PER_MS
+NACK_INTERVAL_MIN_NS = 1 * NS_PER_MS
+QUICK_NACKS = 16
+NACK_INTERVAL_MAX_NS = 200 * NS_PER_MS
+
+# Released names.
+ASK_GRACE_NS, QUICK_ASKS = REORDER_WINDOW_NS, QUICK_NACKS
+ASK_PAUSE_MIN_NS, ASK_PAUSE_MAX_NS = NACK_INTERVAL_MIN_NS, NACK_INTERVAL_MAX_NS
 
 
-class _Tally:
+class _Remainder:
     """What is still missing of a gap, shared by the parts into which it splits."""
 
-    __slots__ = ("copies", "surplus")
+    __slots__ = ("extra_samples", "pdus")
 
-    def __init__(self, copies: int) -> None:
-        self.copies = copies
-        self.surplus = 0
+    def __init__(self, pdus: int) -> None:
+        self.pdus = pdus
+        self.extra_samples = 0
 
 
 class Gap:
     """Copies first … last have not come."""
 
     __slots__ = (
-        "answer_by",
-        "ask_at",
-        "asked_at",
-        "asks",
         "deadline",
         "first",
+        "first_nack_at",
         "last",
+        "nack_at",
+        "nacks",
         "opened_at",
-        "tally",
+        "remainder",
+        "repair_due_at",
     )
 
     def __init__(self, first: int, last: int, deadline: int, opened_at: int, ask_at: int) -> None:
@@ -72,65 +78,51 @@ class Gap:
         self.deadline = deadline
         """No copy of the gap can be in time after this instant; 0: never given up."""
         self.opened_at = opened_at
-        self.tally = _Tally(last - first + 1)
-        self.ask_at = ask_at
-        self.asks = 0
-        self.asked_at = 0
+        self.remainder = _Remainder(last - first + 1)
+        self.nack_at = ask_at
+        self.nacks = 0
+        self.first_nack_at = 0
         """When it was asked for first."""
-        self.answer_by = 0
-        """When the answer to the last ask has come, unless it is lost."""
+        self.repair_due_at = 0
+        """When the answer to the last nack has come, unless it is lost."""
 
     def part(self, first: int, last: int) -> "Gap":
         """Return what is left of it between these numbers."""
-        rest = Gap(first, last, self.deadline, self.opened_at, self.ask_at)
-        rest.asks, rest.asked_at, rest.answer_by = self.asks, self.asked_at, self.answer_by
-        rest.tally = self.tally
+        rest = Gap(first, last, self.deadline, self.opened_at, self.nack_at)
+        rest.nacks, rest.first_nack_at, rest.repair_due_at = (
+            self.nacks,
+            self.first_nack_at,
+            self.repair_due_at,
+        )
+        rest.remainder = self.remainder
         return rest
 
 
+@dataclass(slots=True, eq=False, repr=False, kw_only=True)
 class Inbound:
-    """What one peer sent on one channel.
+    """A lane's receive state. For PDUs in sequence, the link advances `expected` directly."""
 
-    The link reads `expected` and `gaps` on its fast path; nobody else writes them.
-    """
-
-    __slots__ = (
-        "assemblies",
-        "assembly_bytes",
-        "expected",
-        "gaps",
-        "given_up",
-        "notices",
-        "received",
-        "reordered_at",
-        "surplus",
-        "surplus_lost",
-        "unreported_bytes",
-        "unreported_datagrams",
-    )
-
-    def __init__(self) -> None:
-        self.expected = 0
-        """Every number from here on is new."""
-        self.gaps: list[Gap] = []
-        """Ascending, disjoint, all below `expected`."""
-        self.assemblies: dict[int, Assembly] = {}
-        """Incomplete PDUs by number, each in a gap or else `expected`."""
-        self.assembly_bytes = 0
-        self.given_up: deque[Range] = deque(maxlen=GIVEN_UP_MAX)
-        """The ranges given up last: a copy of them that comes after all is late, no duplicate."""
-        self.notices: dict[int, bytes] = {}
-        """What stands in the place of a missing copy if it does not come."""
-        self.reordered_at: int | None = None
-        """When a copy last came that had been overtaken and not asked for."""
-        self.surplus = 0
-        """Samples minus PDUs, over all copies below `expected`."""
-        self.surplus_lost = 0
-        """The same over lost copies, until the link has counted them."""
-        self.received = 0
-        """Samples that came before their deadline."""
-        self.unreported_bytes = 0
-        self.unreported_datagrams = 0
+    expected: int = 0
+    """One more than the highest number known to be sent, not counting an incomplete last PDU."""
+    gaps: list[Gap] = field(default_factory=list)
+    """Ascending and disjoint, all below `expected`."""
+    assemblies: dict[int, Assembly] = field(default_factory=dict)
+    """Incomplete PDUs by number. Each number is in a gap or equals `expected`."""
+    assembly_bytes: int = 0
+    declared_lost: deque[Range] = field(default_factory=lambda: deque(maxlen=GIVEN_UP_MAX))
+    """The latest lost ranges. A PDU of one that still arrives counts as late, not as duplicate."""
+    notices: dict[int, bytes] = field(default_factory=dict)
+    """Advance loss notices by number. Each is delivered only if its PDU cannot arrive in time."""
+    reordered_at: int | None = None
+    """When a gap was last filled by a PDU that cannot have been a retransmission."""
+    extra_samples: int = 0
+    """Samples minus PDUs, over all numbers below `expected`."""
+    lost_extra_samples: int = 0
+    """The same over the lost PDUs that the link has not reported yet."""
+    received: int = 0
+    """Samples that arrived by their deadline."""
+    unreported_bytes: int = 0
+    unreported_datagrams: int = 0
 
     @property
     def settled(self) -> int:
@@ -138,14 +130,14 @@ class Inbound:
         return self.gaps[0].first if self.gaps else self.expected
 
     def skip_to(
-        self, first: int, deadline: int, now: Instant, grace_ns: int, surplus: int = 0
+        self, first: int, deadline: int, now: Instant, grace_ns: int, extra_samples: int = 0
     ) -> bool:
         """Open a gap up to `first`; False when that is more than we keep track of."""
         if first - self.expected > JUMP_MAX or len(self.gaps) >= GAPS_MAX:
             return False
         self.gaps.append(Gap(self.expected, first - 1, deadline, now, now + grace_ns))
-        self.gaps[-1].tally.surplus = surplus - self.surplus
-        self.expected, self.surplus = first, surplus
+        self.gaps[-1].remainder.extra_samples = extra_samples - self.extra_samples
+        self.expected, self.extra_samples = first, extra_samples
         return True
 
     def is_missing(self, number: int) -> bool:
@@ -173,7 +165,7 @@ class Inbound:
             self.assembly_bytes += run.size
         gap = self._gap_of(number) if number < self.expected else None
         if gap is not None:
-            self._note_arrival(gap, now, fastest_ns)
+            self._detect_reordering(gap, now, fastest_ns)
         return assembly.add(run)
 
     def discard(self, number: int) -> None:
@@ -188,19 +180,19 @@ class Inbound:
             if 0 < assembly.deadline < now or not self.is_missing(number):
                 self.discard(number)
 
-    def _note_arrival(self, gap: Gap, now: Instant, fastest_ns: int) -> None:
+    def _detect_reordering(self, gap: Gap, now: Instant, fastest_ns: int) -> None:
         """What comes sooner than an answer can, or was not asked for, was merely overtaken."""
-        if not gap.asks or now - gap.asked_at < fastest_ns * 3 // 4:
+        if not gap.nacks or now - gap.first_nack_at < fastest_ns * 3 // 4:
             self.reordered_at = now
 
     def grace_ns(self, now: Instant, rtt_ns: int) -> int:
         """How long a gap that opens now may be mere reordering."""
-        return max(ASK_GRACE_NS, rtt_ns // 4) if self._reorders(now) else 0
+        return max(REORDER_WINDOW_NS, rtt_ns // 4) if self._reorders(now) else 0
 
     def _reorders(self, now: int) -> bool:
         return self.reordered_at is not None and now - self.reordered_at <= REORDER_MEMORY_NS
 
-    def splits_too_often(self, first: int, count: int) -> bool:
+    def exceeds_gap_limit(self, first: int, count: int) -> bool:
         """Whether these copies would cut a gap in two when as many are remembered as may be."""
         if len(self.gaps) < GAPS_MAX:
             return False
@@ -208,16 +200,16 @@ class Inbound:
         return gap.first < first and first + count - 1 < gap.last
 
     def fill(
-        self, first: int, count: int, now: Instant, fastest_ns: int, surplus: int = 0
+        self, first: int, count: int, now: Instant, fastest_ns: int, extra_samples: int = 0
     ) -> list[int]:
         """Take copies below `expected`; return the offsets of those that were missing."""
         last = first + count - 1
         at = bisect_right(self.gaps, first, key=_first_of) - 1
         if at >= 0 and first <= self.gaps[at].last:
             gap = self.gaps[at]
-            self._note_arrival(gap, now, fastest_ns)
+            self._detect_reordering(gap, now, fastest_ns)
             if last <= gap.last:
-                gap.tally.surplus -= surplus
+                gap.remainder.extra_samples -= extra_samples
                 self._cut(at, first, last)
                 return list(range(count))
         return [index for index in range(count) if self._fill_one(first + index)]
@@ -241,12 +233,12 @@ class Inbound:
         if last < gap.last:
             parts.append(gap.part(last + 1, gap.last))
         self.gaps[at : at + 1] = parts
-        self._account(gap.tally, last - first + 1)
+        self._deduct(gap.remainder, last - first + 1)
 
-    def _account(self, tally: _Tally, copies: int) -> None:
-        tally.copies -= copies
-        if not tally.copies:
-            self.surplus_lost += max(0, tally.surplus)
+    def _deduct(self, remainder: _Remainder, pdus: int) -> None:
+        remainder.pdus -= pdus
+        if not remainder.pdus:
+            self.lost_extra_samples += max(0, remainder.extra_samples)
 
     def gone(self, ranges: list[Range]) -> list[Range]:
         """Give up what the sender no longer has; return what of it was missing."""
@@ -256,29 +248,29 @@ class Inbound:
             while at < len(self.gaps) and self.gaps[at].first <= last:
                 gap = self.gaps[at]
                 low, high = max(first, gap.first), min(last, gap.last)
-                if low > high or self.splits_too_often(low, high - low + 1):
+                if low > high or self.exceeds_gap_limit(low, high - low + 1):
                     at += 1
                     continue
                 before = len(self.gaps)
                 self._cut(at, low, high)
                 lost.append(Range(low, high))
                 at += 1 if len(self.gaps) >= before else 0
-        self.given_up.extend(lost)
+        self.declared_lost.extend(lost)
         return lost
 
-    def give_up(self, now: Instant) -> list[Range]:
+    def expire_gaps(self, now: Instant) -> list[Range]:
         """Give up every gap whose deadline has passed; return them."""
         expired = [gap for gap in self.gaps if gap.deadline and gap.deadline < now]
         if not expired:
             return []
         self.gaps = [gap for gap in self.gaps if not (gap.deadline and gap.deadline < now)]
         for gap in expired:
-            self._account(gap.tally, gap.last - gap.first + 1)
+            self._deduct(gap.remainder, gap.last - gap.first + 1)
         lost = [Range(gap.first, gap.last) for gap in expired]
-        self.given_up.extend(lost)
+        self.declared_lost.extend(lost)
         return lost
 
-    def note(self, first: int, pdus: list[memoryview]) -> None:
+    def add_notices(self, first: int, pdus: list[memoryview]) -> None:
         """Keep notices of copies first …, those that are missing."""
         if len(self.notices) + len(pdus) > NOTICES_MAX:
             self.notices = {
@@ -288,7 +280,7 @@ class Inbound:
             if len(self.notices) < NOTICES_MAX and self._gap_of(number) is not None:
                 self.notices[number] = bytes(pdu)
 
-    def conclude(self, now: Instant, fastest_ns: int) -> tuple[list[Range], list[bytes]]:
+    def substitute_notices(self, now: Instant, fastest_ns: int) -> tuple[list[Range], list[bytes]]:
         """Give up the copies with a notice that cannot be asked for in time; return both."""
         ranges: list[Range] = []
         found: list[bytes] = []
@@ -297,7 +289,7 @@ class Inbound:
             if gap is None:
                 del self.notices[number]
                 continue
-            at = self._hopeless_at(gap, fastest_ns)
+            at = self._unrepairable_at(gap, fastest_ns)
             if at is None or at > now:
                 continue
             notice = self.notices.pop(number)
@@ -306,22 +298,24 @@ class Inbound:
                 found.append(notice)
         return ranges, found
 
-    def _hopeless_at(self, gap: Gap, fastest_ns: int) -> int | None:
+    def _unrepairable_at(self, gap: Gap, fastest_ns: int) -> int | None:
         """When a copy is neither mere reordering nor asked for nor can be asked for in time.
 
         None: not before its deadline.  On a way that reorders it may still be under way.
         """
         if not gap.deadline or self._reorders(gap.opened_at):
             return None
-        return max(gap.deadline - fastest_ns + 1, gap.opened_at + ASK_GRACE_NS, gap.answer_by)
+        return max(
+            gap.deadline - fastest_ns + 1, gap.opened_at + REORDER_WINDOW_NS, gap.repair_due_at
+        )
 
     def _gap_of(self, number: int) -> Gap | None:
         at = bisect_right(self.gaps, number, key=_first_of) - 1
         return self.gaps[at] if at >= 0 and number <= self.gaps[at].last else None
 
-    def was_given_up(self, number: int) -> bool:
+    def was_declared_lost(self, number: int) -> bool:
         """Whether this copy was given up not long ago."""
-        return any(each.first <= number <= each.last for each in self.given_up)
+        return any(each.first <= number <= each.last for each in self.declared_lost)
 
     def unrequested(self) -> list[Range]:
         """Return all gaps, without requesting any."""
@@ -335,24 +329,25 @@ class Inbound:
         ranges: list[Range] = []
         asked = 0
         incomplete = sorted(self.assemblies)
-        pause = max(ASK_PAUSE_MIN_NS, rtt_ns + rtt_ns // 2)
+        pause = max(NACK_INTERVAL_MIN_NS, rtt_ns + rtt_ns // 2)
         for gap in self.gaps:
-            ask = gap.ask_at <= now
-            if ask and gap.deadline and now + fastest_ns > gap.deadline:
-                ask = False
-                gap.ask_at = gap.deadline  # too late: only the giving up is left
-            if ask:
-                if not gap.asks:
-                    gap.asked_at = now
-                gap.asks += 1
-                gap.answer_by = now + rtt_ns + max(ASK_GRACE_NS, rtt_ns // 8)
+            nack = gap.nack_at <= now
+            if nack and gap.deadline and now + fastest_ns > gap.deadline:
+                nack = False
+                gap.nack_at = gap.deadline  # too late: only the giving up is left
+            if nack:
+                if not gap.nacks:
+                    gap.first_nack_at = now
+                gap.nacks += 1
+                gap.repair_due_at = now + rtt_ns + max(REORDER_WINDOW_NS, rtt_ns // 8)
                 # A lifetime's worth of quick tries, then pauses that double.
-                gap.ask_at = now + min(
-                    max(ASK_PAUSE_MAX_NS, pause), pause << min(max(0, gap.asks - QUICK_ASKS), 16)
+                gap.nack_at = now + min(
+                    max(NACK_INTERVAL_MAX_NS, pause),
+                    pause << min(max(0, gap.nacks - QUICK_NACKS), 16),
                 )
                 asked += gap.last - gap.first + 1
             first = gap.first
-            if ask and incomplete:
+            if nack and incomplete:
                 low, high = bisect_left(incomplete, first), bisect_right(incomplete, gap.last)
                 for number in incomplete[low:high]:
                     if first < number:
@@ -360,7 +355,7 @@ class Inbound:
                     ranges.append(Range(number, number, self.assemblies[number].missing << 1))
                     first = number + 1
             if first <= gap.last:
-                ranges.append(Range(first, gap.last, int(ask)))
+                ranges.append(Range(first, gap.last, int(nack)))
         return ranges, asked
 
     def next_due(self, fastest_ns: int) -> int | None:
@@ -368,17 +363,26 @@ class Inbound:
         newest = self.assemblies.get(self.expected)
         due = newest.deadline + 1 if newest is not None and newest.deadline else None
         for gap in self.gaps:
-            at = gap.ask_at
+            at = gap.nack_at
             if gap.deadline and at + fastest_ns > gap.deadline:
                 at = gap.deadline + 1
             if due is None or at < due:
                 due = at
         for number in self.notices:
             gap_of = self._gap_of(number)
-            hopeless = None if gap_of is None else self._hopeless_at(gap_of, fastest_ns)
-            if hopeless is not None and (due is None or hopeless < due):
-                due = hopeless
+            unrepairable = None if gap_of is None else self._unrepairable_at(gap_of, fastest_ns)
+            if unrepairable is not None and (due is None or unrepairable < due):
+                due = unrepairable
         return due
+
+    # Released names.
+    note, conclude, give_up = add_notices, substitute_notices, expire_gaps
+    splits_too_often, was_given_up = exceeds_gap_limit, was_declared_lost
+
+
+alias_slots(Gap, ask_at="nack_at", asked_at="first_nack_at", asks="nacks")
+alias_slots(Gap, answer_by="repair_due_at")
+alias_slots(Inbound, given_up="declared_lost")
 
 
 def _first_of(gap: Gap) -> int:

@@ -41,7 +41,7 @@ _SMALL_BYTES = LANE_BYTES_MIN // (2 * REPORT_DATAGRAMS)
 NOTICE_BYTES_MAX = 16 << 10
 """Notices of dropped messages may take this much at once, and an eighth of a lane's traffic."""
 
-STREAM_DOUBT_NS = 1 * NS_PER_S
+STREAM_RETRANSMIT_NS = 1 * NS_PER_S
 """A message that is still missing this long after the stream delivered it is sent again."""
 
 FORMER_MAX = 64
@@ -80,7 +80,7 @@ class Counters(msgspec.Struct):
     heartbeats: int = 0
     """Heartbeats sent, in datagrams."""
     lost_samples: int = 0
-    """`lost` in samples, the unit of `retransmitted`, `dropped` and `unconfirmed` too."""
+    """`lost` in samples, the unit of `retransmitted`, `send_drop_notices` and `unconfirmed` too."""
     missed: int = 0
     """Samples that the peer did not receive in time, or never acknowledged, for any reason."""
 
@@ -90,27 +90,21 @@ class Receiver(Protocol):
 
     def take(self, source: ProcessId, pdus: list[memoryview], arrived: Instant) -> None:
         """Take PDUs, each for the first time."""
-        ...
 
     def lose(self, source: ProcessId, lost: list[Range]) -> None:
         """Learn that these copies will never come."""
-        ...
 
     def settle(self) -> None:
         """A batch of calls of the others has ended."""
-        ...
 
     def has_room(self) -> None:
         """Something that waited for a window was sent or settled."""
-        ...
 
     def pack(self, lane: "Lane") -> None:
         """Let everything that was written to this peer so far be in the lane's queue."""
-        ...
 
     def restarted(self, source: ProcessId) -> None:
         """The peer is a new incarnation: copies to it and from it count from 0."""
-        ...
 
 
 class Wire(Protocol):
@@ -118,11 +112,9 @@ class Wire(Protocol):
 
     def datagrams(self, to: ProcessId, data: list[bytes]) -> None:
         """Send these; any may be lost."""
-        ...
 
     def over_stream(self, to: ProcessId, data: bytes, body: bytes | memoryview = b"") -> bool:
         """Send a datagram's content over the stream; False when there is none."""
-        ...
 
 
 class Lane:
@@ -182,12 +174,12 @@ class Lane:
         """The channel's number."""
         return self.way.channel
 
-    def meet(self, session: int) -> None:
+    def readdress(self, session: int) -> None:
         """The peer has said for the first time who it is: what waits is for it."""
         self.way = self.way._replace(target=session)
         self.outbound.readdress(session)
 
-    def meet_again(self, session: int) -> list[Range]:
+    def restart(self, session: int) -> list[Range]:
         """The peer is a new incarnation.  Nothing that was meant for the one before is for it.
 
         Returns the copies of the earlier one that were missing: nobody has them any more.
@@ -195,10 +187,10 @@ class Lane:
         missing = self.inbound.unrequested()
         self.inbound.gone(missing)
         before, self.inbound = self.inbound, Inbound()
-        self.inbound.surplus_lost = before.surplus_lost
+        self.inbound.lost_extra_samples = before.lost_extra_samples
         self.peer_flags = 0
         self.sent_before += self.outbound.next_number
-        self.outbound = self.outbound.renewed()
+        self.outbound = self.outbound.for_new_incarnation()
         self.way = self.way._replace(target=session)
         return missing
 
@@ -208,6 +200,8 @@ class Lane:
         self.counters.missed = self.outbound.missed
         self.counters.dropped = self.outbound.dropped
         self.counters.unconfirmed = self.outbound.unconfirmed
+
+    meet, meet_again = readdress, restart  # released names
 
 
 class Link:
@@ -235,7 +229,7 @@ class Link:
         """Earlier ones: what they say late is refused."""
         self.lanes: dict[int, Lane] = {}
         self.trip = RoundTrip(silence_ns)
-        self.heard_at = 0
+        self.last_received_at = 0
         """When a datagram or a part of the stream last arrived from the peer."""
         self.window = WINDOW_BYTES_START
         self.has_udp = True
@@ -266,8 +260,8 @@ class Link:
         """When the present stream was opened."""
         self._receive_window = receive_window
         self._peer_window = WINDOW_BYTES_MAX
-        self._threshold = WINDOW_BYTES_MAX
-        self._cut_at = 0
+        self._ssthresh = WINDOW_BYTES_MAX
+        self._reduced_at = 0
         self._paced_at = 0
         self._delayed: set[Lane] = set()
         """Lanes whose datagrams in flight are in the peer's backlog, and so not in its socket."""
@@ -287,10 +281,10 @@ class Link:
         if not self.peer_session:
             out.drop_expired(now)
             return
-        room, flow, queue, local = self._room(), out.flow, out.queue, self.local
+        window, flow, queue, local = self._send_window(), out.flow, out.queue, self.local
         if self._delayed and lane not in self._delayed:
-            room += sum(each.outbound.flight_cost for each in self._delayed)
-        if flow.blocked or self.flight_cost >= room:
+            window += sum(each.outbound.flight_cost for each in self._delayed)
+        if flow.blocked or self.flight_cost >= window:
             self.flight_cost -= out.expire(now)
         if out.stream.queued:
             self._pump_stream(lane, now)
@@ -305,13 +299,13 @@ class Link:
                 batch += self._drop_notices(lane, [each for each in late if each.deadline >= now])
                 continue
             if lane.lead_max != NEVER and (
-                (out.flight and packet.first - out.flight[0].first > lane.lead_max)
+                (out.sent_packets and packet.first - out.sent_packets[0].first > lane.lead_max)
                 or (out.stream.large and not packet.large)
             ):
                 break  # the receiver would have to hold it, and may run out of space or time
             if local is not None:
                 if blocked := not local.has_room(out):
-                    if not out.heartbeats and out.untold:
+                    if not out.heartbeats and out.needs_heartbeat:
                         self.heartbeat(lane, now)
                     break
                 self.flight_cost += local.send(out, out.pop(), now)
@@ -330,11 +324,11 @@ class Link:
                 if batch:
                     self._wire.datagrams(self.peer, batch)
                     batch = []
-                out.in_flight(out.pop(), now)
+                out.on_packet_sent(out.pop(), now)
                 self._pump_stream(lane, now)
                 continue
-            blocked = out.flight_bytes >= flow.window or (
-                self.flight_cost >= room and out.flight_cost >= LANE_BYTES_MIN
+            blocked = out.bytes_in_flight >= flow.window or (
+                self.flight_cost >= window and out.flight_cost >= LANE_BYTES_MIN
             )
             if blocked:
                 break
@@ -343,10 +337,10 @@ class Link:
                 self.wake_at = self._paced_at = min(self._paced_at or NEVER, flow.send_at)
                 break
             packet = out.pop_merged(lane.way) if flow.blocked else out.pop()
-            out.in_flight(packet, now)
+            out.on_packet_sent(packet, now)
             self.flight_cost += packet.cost
             size = packet.size
-            poll = flow.sent(size, out.unsent, out.flight_bytes, now, packet.segments)
+            poll = flow.sent(size, out.next_to_send, out.bytes_in_flight, now, packet.segments)
             poll = poll or self._fills_window(size)
             if packet.segments > 1:
                 batch += segments.cut(packet.data, bytes(packet.body), packet.segments, poll)
@@ -355,9 +349,9 @@ class Link:
             if lane.notice_credit < NOTICE_BYTES_MAX:
                 lane.notice_credit += size >> 3
             if now < out.lossy_until and lane.header_only is not None:
-                doubtful = out.doubtful(now, self.trip.fastest_ns)
-                if doubtful is not None:
-                    batch += self._notice(lane, doubtful, sure=False)
+                at_risk = out.packet_at_risk(now, self.trip.fastest_ns)
+                if at_risk is not None:
+                    batch += self._notice(lane, at_risk, sure=False)
         flow.blocked = blocked
         if batch:
             if now < lane.repairing_until and not queue:
@@ -370,7 +364,7 @@ class Link:
                     self._wire.datagrams(self.peer, list(equal))
             else:
                 self._wire.datagrams(self.peer, batch)
-        if self.wake_at == NEVER and out.settled < out.unsent:
+        if self.wake_at == NEVER and out.settled < out.next_to_send:
             pause_ns = 0 if queue else out.steady_pause_ns
             self.wake_at = now + max(pause_ns, out.heartbeat_pause_ns, 2 * self.trip.rtt_ns)
 
@@ -385,7 +379,7 @@ class Link:
 
     def _fills_window(self, size: int) -> bool:
         """Whether datagrams of this size could fill the window before the peer reports unasked."""
-        return size > _SMALL_BYTES and 2 * (self.flight_cost + size) > self._room()
+        return size > _SMALL_BYTES and 2 * (self.flight_cost + size) > self._send_window()
 
     def _pump_stream(self, lane: Lane, now: Instant) -> None:
         out = lane.outbound
@@ -400,9 +394,9 @@ class Link:
         for packet in done:
             out.left_stream(packet)
         if late := [each for each in done if not each.position and each.deadline >= now]:
-            self.dropped(lane, late)
+            self.send_drop_notices(lane, late)
 
-    def dropped(self, lane: Lane, packets: list[Packet]) -> None:
+    def send_drop_notices(self, lane: Lane, packets: list[Packet]) -> None:
         """Tell the peer which copies were dropped before they were sent."""
         batch = self._drop_notices(lane, packets)
         if batch:
@@ -414,7 +408,7 @@ class Link:
             return notices
         parts = ((packet.data, packet.body) for packet in packets)
         for notice in frames.notice_datagrams(
-            parts, lane.header_only, lane.outbound.fit, sure=True
+            parts, lane.header_only, lane.outbound.payload_bytes_max, sure=True
         ):
             notices.append(notice)
             lane.counters.notices += frames.HEAD.unpack_from(notice)[4]
@@ -423,7 +417,7 @@ class Link:
                 break
         return notices
 
-    def skipped(self, lane: Lane, topic: int, total: int, stamp: int) -> None:
+    def send_skipped(self, lane: Lane, topic: int, total: int, stamp: int) -> None:
         """Send a SKIPPED: as a datagram to precede the next data, and reliably over the stream."""
         data = frames.signal(Kind.SKIPPED, lane.way, topic, total) + frames.STAMP.pack(stamp)
         self._wire.datagrams(self.peer, [data])
@@ -437,32 +431,32 @@ class Link:
         lane.counters.notices += packet.last - packet.first + 1
         return [notice]
 
-    def sent_to_all(self, lane: Lane, packet: Packet, now: Instant) -> None:
+    def on_multicast_sent(self, lane: Lane, packet: Packet, now: Instant) -> None:
         """Note that this datagram goes out as a part of a multicast."""
         out = lane.outbound
-        out.unsent = packet.last + 1
+        out.next_to_send = packet.last + 1
         out.last_deadline = max(out.last_deadline, packet.deadline)
-        out.in_flight(packet, now)
+        out.on_packet_sent(packet, now)
         self.flight_cost += packet.cost
-        if out.flow.sent(packet.size, out.unsent, out.flight_bytes, now):
+        if out.flow.sent(packet.size, out.next_to_send, out.bytes_in_flight, now):
             self._wire.datagrams(self.peer, [self._heartbeat_datagram(lane, 0)])
 
     def has_room(self) -> bool:
         """Whether a datagram could be sent at once."""
-        return self.peer_session != 0 and self.flight_cost < self._room()
+        return self.peer_session != 0 and self.flight_cost < self._send_window()
 
-    def _room(self) -> int:
+    def _send_window(self) -> int:
         return min(self.window, self._peer_window)
 
     def ping(self, now: Instant) -> None:
         """Measure the round-trip time."""
-        self.trip.pinged(now)
+        self.trip.on_ping_sent(now)
         ping = frames.ping_datagram(Kind.PING, self.me, self.session, self._monotonic_ns())
         self._wire.datagrams(self.peer, [ping])
 
-    # Receiving.  `data` begins with the head, which the caller has parsed.
+    # Receiving.  `on_data` begins with the head, which the caller has parsed.
 
-    def greet(self, session: int) -> None:
+    def set_peer_session(self, session: int) -> None:
         """The peer has said which incarnation it is; another one than before is met afresh."""
         before = self.peer_session
         if session == before:
@@ -471,19 +465,19 @@ class Link:
         if not before:
             self.first_session = self.first_session or session
             for lane in self.lanes.values():
-                lane.meet(session)
+                lane.readdress(session)
             return
         self.former.append(before)
         self.restarts += 1
         for lane in self.lanes.values():
             lane.receiver.pack(lane)
             self.flight_cost -= lane.outbound.abandon()
-            missing = lane.meet_again(session)
+            missing = lane.restart(session)
             lane.receiver.restarted(self.peer)
-            self._lose(lane, missing)
+            self._report_lost(lane, missing)
             lane.receiver.has_room()
 
-    def data(
+    def on_data(
         self,
         lane: Lane,
         flags: int,
@@ -498,9 +492,9 @@ class Link:
         inbound = lane.inbound
         if deadline and self.clock_offset_ns:
             deadline = max(1, deadline - self.clock_offset_ns)
-        before = surplus = 0
+        before = extra_samples = 0
         if flags & frames.COUNTED:
-            before, surplus = frames.COUNTS.unpack_from(data, at)
+            before, extra_samples = frames.COUNTS.unpack_from(data, at)
             at += frames.COUNTS.size
         if count == 0:
             missing = first > inbound.expected
@@ -514,11 +508,11 @@ class Link:
             lane.report_now = True
         pdus = frames.split(data, at, count, flags)
         if flags & frames.NOTICE:
-            self._noticed(lane, flags, first, deadline, pdus, arrived, before + surplus)
+            self._on_notices(lane, flags, first, deadline, pdus, arrived, before + extra_samples)
         else:
-            self._accept(lane, first, deadline, pdus, before, surplus, len(data), arrived)
+            self._accept(lane, first, deadline, pdus, before, extra_samples, len(data), arrived)
 
-    def segments(
+    def on_segments(
         self, lane: Lane, flags: int, number: int, deadline: int, run: Run, arrived: Instant
     ) -> None:
         """Take SEGMENT datagrams of one copy.  Raises RemoteProtocolError."""
@@ -529,7 +523,7 @@ class Link:
         if not inbound.is_missing(number):
             if not run.is_last:
                 return
-        elif number > inbound.expected and not self._skip(
+        elif number > inbound.expected and not self._open_gap(
             lane, number, deadline, run.before, arrived
         ):
             lane.counters.refused += run.is_last
@@ -540,11 +534,15 @@ class Link:
             if flags & frames.POLL:
                 lane.report_now = True
             pdus = [memoryview(pdu)]
-            self._accept(lane, number, deadline, pdus, run.before, run.surplus, run.size, arrived)
+            self._accept(
+                lane, number, deadline, pdus, run.before, run.extra_samples, run.size, arrived
+            )
         elif run.is_last and number == inbound.expected:
-            self._skip(lane, number + 1, deadline, run.before + run.surplus, arrived)
+            self._open_gap(lane, number + 1, deadline, run.before + run.extra_samples, arrived)
 
-    def _skip(self, lane: Lane, first: int, deadline: int, before: int, arrived: Instant) -> bool:
+    def _open_gap(
+        self, lane: Lane, first: int, deadline: int, before: int, arrived: Instant
+    ) -> bool:
         """Open a gap up to `first`; return False if there are too many."""
         grace = lane.inbound.grace_ns(arrived, self.trip.rtt_ns)
         opened = lane.inbound.skip_to(first, deadline, arrived, grace, before)
@@ -559,7 +557,7 @@ class Link:
         deadline: int,
         pdus: list[memoryview],
         before: int,
-        surplus: int,
+        extra_samples: int,
         size: int,
         arrived: Instant,
     ) -> None:
@@ -568,28 +566,28 @@ class Link:
         if inbound.assemblies:
             inbound.discard(first)
         if first == inbound.expected:
-            inbound.expected, inbound.surplus = first + count, before + surplus
+            inbound.expected, inbound.extra_samples = first + count, before + extra_samples
         elif first > inbound.expected:
-            if not self._skip(lane, first, deadline, before, arrived):
+            if not self._open_gap(lane, first, deadline, before, arrived):
                 counters.refused += count
                 return
-            inbound.expected, inbound.surplus = first + count, before + surplus
-        elif inbound.splits_too_often(first, count):
+            inbound.expected, inbound.extra_samples = first + count, before + extra_samples
+        elif inbound.exceeds_gap_limit(first, count):
             counters.refused += count
             return
         else:
-            offsets = inbound.fill(first, count, arrived, self.trip.fastest_ns, surplus)
-            if inbound.surplus_lost:
-                self._lose(lane, [])
+            offsets = inbound.fill(first, count, arrived, self.trip.fastest_ns, extra_samples)
+            if inbound.lost_extra_samples:
+                self._report_lost(lane, [])
             if len(offsets) < count:
-                given_up = sum(
-                    inbound.was_given_up(first + index)
+                late = sum(
+                    inbound.was_declared_lost(first + index)
                     for index in set(range(count)).difference(offsets)
                 )
-                counters.late += given_up
-                if given_up and arrived <= deadline:
+                counters.late += late
+                if late and arrived <= deadline:
                     inbound.reordered_at = arrived  # it was under way after all
-                counters.duplicate += count - len(offsets) - given_up
+                counters.duplicate += count - len(offsets) - late
                 pdus = [pdus[index] for index in offsets]
                 if not pdus:
                     return
@@ -597,10 +595,10 @@ class Link:
         inbound.unreported_datagrams += 1
         counters.received += len(pdus)
         if not deadline or arrived <= deadline:
-            inbound.received += len(pdus) + surplus
+            inbound.received += len(pdus) + extra_samples
         lane.receiver.take(self.peer, pdus, arrived)
 
-    def _noticed(
+    def _on_notices(
         self,
         lane: Lane,
         flags: int,
@@ -608,38 +606,38 @@ class Link:
         deadline: int,
         pdus: list[memoryview],
         arrived: Instant,
-        surplus: int,
+        extra_samples: int,
     ) -> None:
         """Take notices of copies first …, which have been sent or dropped."""
         inbound = lane.inbound
         end = first + len(pdus)
         if end > inbound.expected:
             grace = inbound.grace_ns(arrived, self.trip.rtt_ns)
-            if not inbound.skip_to(end, deadline, arrived, grace, surplus):
+            if not inbound.skip_to(end, deadline, arrived, grace, extra_samples):
                 return
             lane.report_now = True
         if flags & frames.SURE:
             lost = inbound.gone([Range(first, end - 1)])
             numbers = [number for each in lost for number in range(each.first, each.last + 1)]
-            self._settle(lane, lost, [pdus[number - first] for number in numbers], arrived)
+            self._deliver_notices(lane, lost, [pdus[number - first] for number in numbers], arrived)
         else:
-            inbound.note(first, pdus)
-            self._conclude(lane, arrived)
+            inbound.add_notices(first, pdus)
+            self._substitute_notices(lane, arrived)
 
-    def _conclude(self, lane: Lane, now: Instant) -> None:
+    def _substitute_notices(self, lane: Lane, now: Instant) -> None:
         """Let notices stand for the copies that cannot come in time any more."""
         if lane.inbound.notices:
-            lost, notices = lane.inbound.conclude(now, self.trip.fastest_ns)
-            self._settle(lane, lost, [memoryview(each) for each in notices], now)
+            lost, notices = lane.inbound.substitute_notices(now, self.trip.fastest_ns)
+            self._deliver_notices(lane, lost, [memoryview(each) for each in notices], now)
 
-    def _settle(
+    def _deliver_notices(
         self, lane: Lane, lost: list[Range], notices: list[memoryview], now: Instant
     ) -> None:
-        self._lose(lane, lost)
+        self._report_lost(lane, lost)
         if notices:
             lane.receiver.take(self.peer, notices, now)
 
-    def report(self, lane: Lane, report: Report, now: Instant) -> None:
+    def on_report(self, lane: Lane, report: Report, now: Instant) -> None:
         """Take a REPORT."""
         if report.missing:
             lane.outbound.lossy_until = now + LOSSY_NS
@@ -651,17 +649,17 @@ class Link:
         elif self._delayed:
             self._delayed.discard(lane)
         self._peer_window = max(WINDOW_BYTES_MIN, min(WINDOW_BYTES_MAX, report.window))
-        freed, again, gone = lane.outbound.take_report(report, now, self.trip.fastest_ns)
+        freed, retransmit, gone = lane.outbound.on_report(report, now, self.trip.fastest_ns)
         self.flight_cost -= freed
-        self._grow(freed)
-        if again:
-            self._resend(lane, again, now)
+        self._grow_window(freed)
+        if retransmit:
+            self._retransmit(lane, retransmit, now)
         if gone:
             self._wire.datagrams(self.peer, [frames.gone_datagram(lane.way, gone)])
         self.pump(lane, now)
         lane.receiver.has_room()
 
-    def _resend(self, lane: Lane, packets: list[tuple[Packet, int]], now: Instant) -> None:
+    def _retransmit(self, lane: Lane, packets: list[tuple[Packet, int]], now: Instant) -> None:
         batch: list[bytes] = []
         flow = lane.outbound.flow
         for packet, asked in packets:
@@ -686,10 +684,10 @@ class Link:
             lane.counters.retransmitted += packet.samples
         if batch:
             self._wire.datagrams(self.peer, batch)
-            if now - self._cut_at > self.trip.rtt_ns:
-                self._cut_at = now
+            if now - self._reduced_at > self.trip.rtt_ns:
+                self._reduced_at = now
                 least = min(self.window, WINDOW_BYTES_MIN + flow.path_bytes())
-                self.window = self._threshold = max(least, self.window * 7 // 10)
+                self.window = self._ssthresh = max(least, self.window * 7 // 10)
 
     def _lost_segments(self, lane: Lane, packet: Packet, asked: int, now: Instant) -> list[bytes]:
         """Return the requested segments, or none if the stream takes the packet over."""
@@ -710,17 +708,17 @@ class Link:
             return False
         if packet.position <= stream.broken_at:
             return True
-        if now - packet.sent_at < STREAM_DOUBT_NS:
+        if now - packet.sent_at < STREAM_RETRANSMIT_NS:
             return False
-        if packet.position <= stream.doubted:
+        if packet.position <= stream.acknowledged_at_nack:
             return True
         # This request may be older than the stream's acknowledgement, so wait for another.
-        packet.sent_at, stream.doubted = now, stream.acknowledged
+        packet.sent_at, stream.acknowledged_at_nack = now, stream.acknowledged
         self._write(frames.signal(Kind.MARK, lane.way, stream.sent), b"")
         return False
 
-    def _grow(self, freed: int) -> None:
-        if self.window < self._threshold:
+    def _grow_window(self, freed: int) -> None:
+        if self.window < self._ssthresh:
             self.window += freed
         else:
             self.window += (64 << 10) * freed // self.window
@@ -730,7 +728,7 @@ class Link:
         """Give up what waits for this peer, which has been away for long, and what it owes us."""
         self.flight_cost -= lane.outbound.abandon()
         lane.peer_flags &= frames.LOSSLESS
-        self._lose(lane, lane.inbound.gone(lane.inbound.unrequested()))
+        self._report_lost(lane, lane.inbound.gone(lane.inbound.unrequested()))
         lane.inbound.discard(lane.inbound.expected)
         lane.receiver.has_room()
 
@@ -743,30 +741,30 @@ class Link:
                 self.flight_cost -= out.expire(now) + out.abandon()
                 lane.receiver.has_room()
 
-    def gone(self, lane: Lane, ranges: list[Range]) -> None:
+    def on_gone(self, lane: Lane, ranges: list[Range]) -> None:
         """Take a GONE."""
-        self._lose(lane, lane.inbound.gone(ranges))
+        self._report_lost(lane, lane.inbound.gone(ranges))
 
-    def _lose(self, lane: Lane, lost: list[Range]) -> None:
-        copies = sum(each.last - each.first + 1 for each in lost)
-        samples, lane.inbound.surplus_lost = copies + lane.inbound.surplus_lost, 0
+    def _report_lost(self, lane: Lane, lost: list[Range]) -> None:
+        pdus = sum(each.last - each.first + 1 for each in lost)
+        samples, lane.inbound.lost_extra_samples = pdus + lane.inbound.lost_extra_samples, 0
         if lost:
             lane.inbound.release()
-        lane.counters.lost += copies
+        lane.counters.lost += pdus
         lane.counters.lost_samples += samples
         if samples and lane.on_missed is not None:
             lane.on_missed(self.peer, samples)
         if lost:
             lane.receiver.lose(self.peer, lost)
 
-    def answer(self, echoed: int) -> None:
+    def on_ping(self, echoed: int) -> None:
         """Take a PING."""
         pong = frames.ping_datagram(Kind.PONG, self.me, self.session, echoed)
         self._wire.datagrams(self.peer, [pong])
 
-    def pong(self, echoed: int) -> None:
+    def on_pong(self, echoed: int) -> None:
         """Take a PONG."""
-        self.trip.measured(self._monotonic_ns() - echoed)
+        self.trip.add_sample(self._monotonic_ns() - echoed)
 
     # Time.
 
@@ -788,7 +786,7 @@ class Link:
         """Open the peer's window after a pause, and request what is missing."""
         gaps = lane.inbound.gaps
         # What was requested before may be waiting in the backlog.
-        if gaps and not (lane.backlog.size and all(gap.asks for gap in gaps)):
+        if gaps and not (lane.backlog.size and all(gap.nacks for gap in gaps)):
             self._report_missing(lane, now)
         elif lane.inbound.unreported_datagrams:
             lane.report_now = True
@@ -817,7 +815,7 @@ class Link:
                 lane.report_now = True
                 self.after_batch(lane, now)
 
-    def farewell(self) -> None:
+    def acknowledge_over_stream(self) -> None:
         """Tell the peer what has come before leaving, so that it does not wait to hear that."""
         for lane in self.lanes.values():
             inbound = lane.inbound
@@ -830,7 +828,7 @@ class Link:
         for lane in self.lanes.values():
             out = lane.outbound
             out.abandon()
-            if lane.peer_flags & frames.LOSSLESS and out.settled < out.unsent:
+            if lane.peer_flags & frames.LOSSLESS and out.settled < out.next_to_send:
                 self._wire.over_stream(self.peer, self._heartbeat_datagram(lane, 0))
 
     def on_timer(self, now: Instant) -> None:
@@ -841,10 +839,10 @@ class Link:
             if inbound.assemblies:
                 inbound.release(now)
             if inbound.gaps and not lane.paused:
-                lost = inbound.give_up(now)
+                lost = inbound.expire_gaps(now)
                 if lost:
-                    self._lose(lane, lost)
-                self._conclude(lane, now)
+                    self._report_lost(lane, lost)
+                self._substitute_notices(lane, now)
                 missing, asked = inbound.missing(now, self.trip.rtt_ns, self.trip.fastest_ns)
                 if asked or lost:
                     self._report(lane, now, missing, asked)
@@ -861,9 +859,9 @@ class Link:
         if self._waits_for_peer():
             self._ping_when_due(now)
 
-    def is_silent(self, now: Instant) -> bool:
+    def is_unresponsive(self, now: Instant) -> bool:
         """Whether the peer has not said a word for so long that nobody should wait for it."""
-        return self.peer_session != 0 and self._waits_for_peer() and self.trip.is_silent(now)
+        return self.peer_session != 0 and self._waits_for_peer() and self.trip.is_unresponsive(now)
 
     def _ping_when_due(self, now: Instant) -> None:
         if now >= self.trip.due_at:
@@ -873,7 +871,7 @@ class Link:
         """Reveal a lost last datagram before the next one would. The peer responds only to that."""
         while self.tails:
             lane = self.lanes[self.tails.pop()]
-            if lane.outbound.flight:
+            if lane.outbound.sent_packets:
                 self._wire.datagrams(self.peer, [self._heartbeat_datagram(lane, frames.QUIET)])
 
     def heartbeat(self, lane: Lane, now: Instant) -> None:
@@ -885,10 +883,14 @@ class Link:
 
     def _heartbeat_datagram(self, lane: Lane, flags: int) -> bytes:
         out = lane.outbound
-        return frames.data_head(lane.way, out.unsent, out.last_deadline, 0, flags, out.surplus_sent)
+        return frames.data_head(
+            lane.way, out.next_to_send, out.last_deadline, 0, flags, out.sent_extra_samples
+        )
 
     def _waits_for_peer(self) -> bool:
-        return any(lane.outbound.untold or lane.outbound.queue for lane in self.lanes.values())
+        return any(
+            lane.outbound.needs_heartbeat or lane.outbound.queue for lane in self.lanes.values()
+        )
 
     def next_due(self, now: Instant) -> int | None:
         """When `on_timer` is next due."""
@@ -906,12 +908,17 @@ class Link:
                     due = at
         return due
 
+    # Released names.
+    data, report, gone, answer, pong = on_data, on_report, on_gone, on_ping, on_pong
+    greet, farewell, is_silent = set_peer_session, acknowledge_over_stream, is_unresponsive
+    dropped, sent_to_all = send_drop_notices, on_multicast_sent
+
 
 def _expiry(out: Outbound, now: Instant) -> int | None:
     """When waiting or kept datagrams next expire, when somebody waits for the room."""
-    if not out.queue and not out.flight:
+    if not out.queue and not out.sent_packets:
         return now + HEARTBEAT_PAUSE_MAX_NS if out.stream.queued else None
-    first = out.flight[0] if out.flight else out.queue[0]
+    first = out.sent_packets[0] if out.sent_packets else out.queue[0]
     if first.deadline:
         return max(now, first.deadline + 1)
     return now + HEARTBEAT_PAUSE_MAX_NS if out.queue else None

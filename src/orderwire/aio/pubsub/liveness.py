@@ -17,7 +17,7 @@ class Liveness:
 
     Args:
         silence_ns: The failure-detection timeout.
-        now: The clock of `Link.heard_at`.
+        now: The clock of `Link.last_received_at`.
         probe: Requests a response. The flag marks a repetition.
         unresponsive: Disconnects a member.
     """
@@ -40,7 +40,7 @@ class Liveness:
 
     def watch(self, link: Link) -> None:
         """Start watching a member that has just connected."""
-        link.heard_at, self._probes[link] = self._now(), 0
+        link.last_received_at, self._probes[link] = self._now(), 0
         if self._timer is None:
             self._timer = self._loop.call_later(self._interval_ns / NS_PER_S, self._check)
 
@@ -56,8 +56,8 @@ class Liveness:
     def _check(self) -> None:
         now, wait_ns = self._now(), self._interval_ns
         for link, probes in list(self._probes.items()):
-            quiet_ns = now - link.heard_at
-            if link.heard_at >= self._checked_at:
+            quiet_ns = now - link.last_received_at
+            if link.last_received_at >= self._checked_at:
                 probes = 0
             if probes >= PROBES_MIN and quiet_ns >= self._silence_ns:
                 self.forget(link)

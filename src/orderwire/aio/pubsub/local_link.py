@@ -92,7 +92,7 @@ class LocalLink:
         """Send a packet for the first time; return its cost."""
         packet.streamed, packet.segments = False, 1
         cost = packet.cost = packet.size + OVERHEAD_BYTES * (packet.last - packet.first + 1)
-        out.in_flight(packet, now)
+        out.on_packet_sent(packet, now)
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
         if not self._send_shared(packet.data, packet.body):  # that is acknowledged unasked
             out.unpolled_cost += cost
@@ -120,7 +120,7 @@ class LocalLink:
             or now > out.poll_at
         ):
             return 0
-        number, deadline = out.unsent, now + out.lifetime_ns if out.lifetime_ns else 0
+        number, deadline = out.next_to_send, now + out.lifetime_ns if out.lifetime_ns else 0
         source, session, target, channel = way
         head = _SINGLE_HEAD.pack(
             frames.DATA,
@@ -132,19 +132,19 @@ class LocalLink:
             target,
             number,
             deadline,
-            out.surplus,
+            out.packed_extra_samples,
             samples - 1,
         )
         self.socket.send(DATA, head, pdu)
         packet = Packet(number, number, deadline, head, False, pdu)
         packet.cost, packet.samples, packet.sends = cost, samples, 1
-        out.flight.append(packet)
-        out.next_number = out.unsent = number + 1
-        out.surplus = out.surplus_sent = out.surplus + samples - 1
+        out.sent_packets.append(packet)
+        out.next_number = out.next_to_send = number + 1
+        out.packed_extra_samples = out.sent_extra_samples = out.packed_extra_samples + samples - 1
         out.last_deadline, out.last_sent_at = deadline, now
         out.heartbeats = out.expired_heartbeats = 0
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
-        out.flight_bytes += packet.size
+        out.bytes_in_flight += packet.size
         out.flight_cost += cost
         out.unpolled_cost += cost
         return cost

@@ -82,9 +82,9 @@ class LocalLinks:
 
     def _receive(self, link: Link, data: memoryview) -> None:
         """Take a datagram. For the next PDU of a lane without gaps, do `Link.data`'s work here."""
-        link.heard_at = now = self._now()
+        link.last_received_at = now = self._now()
         if len(data) >= _SINGLE_HEAD.size:
-            kind, flags, channel, count, number, deadline, before, surplus = (
+            kind, flags, channel, count, number, deadline, before, extra_samples = (
                 _SINGLE_HEAD.unpack_from(data)
             )
             lane = link.lanes.get(channel)
@@ -98,11 +98,11 @@ class LocalLinks:
                 and (receiver := self._channels[channel]).attached
             ):
                 link.trip.unanswered = 0
-                inbound.expected, inbound.surplus = number + 1, before + surplus
+                inbound.expected, inbound.extra_samples = number + 1, before + extra_samples
                 inbound.unreported_datagrams += 1
                 lane.counters.received += 1
                 if not deadline or now <= deadline - link.clock_offset_ns:
-                    inbound.received += 1 + surplus
+                    inbound.received += 1 + extra_samples
                 receiver.take(link.peer, [data[_SINGLE_HEAD.size :]], now)
                 receiver.settle()
                 return
@@ -126,7 +126,7 @@ class LocalLinks:
                 lane.receiver.has_room()
             self._watch(link, now)
 
-    def part(self, link: Link) -> None:
+    def disconnect(self, link: Link) -> None:
         """Take what a member has sent before its stream ended, and close its socket."""
         self._pairing.withdraw(link.peer)
         if link.local is not None:

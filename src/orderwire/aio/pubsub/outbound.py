@@ -1,4 +1,4 @@
-"""The sending half of one channel of one link: numbers, packs, keeps until settled, sends again.
+"""The sending half of a transport lane: queueing, retransmission and heartbeats.
 
 Small PDUs of one loop turn are packed into a datagram, and a larger PDU is cut into segments.
 Either is one packet, which is kept until the peer has settled it or its deadline has passed.
@@ -6,6 +6,7 @@ No I/O and no clock: the link passes the time.
 """
 
 from collections import deque
+from dataclasses import KW_ONLY, dataclass, field
 
 from orderwire.aio.pubsub.congestion import Flow
 from orderwire.aio.pubsub.frames import (
@@ -19,7 +20,7 @@ from orderwire.aio.pubsub.frames import (
     pdus_of,
     readdressed,
 )
-from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet
+from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet, alias_slots
 from orderwire.aio.pubsub.segments import HEADER_BYTES as SEGMENT_HEADER_BYTES
 from orderwire.aio.pubsub.streaming import StreamSender
 from orderwire.kernel import NS_PER_MS, Instant
@@ -52,110 +53,87 @@ Nothing can come any more; a peer that answers none of them stops nobody.
 """
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Outbound:
-    """What one peer is sent on one channel."""
+    """A lane's send state. Invariant: `settled <= next_to_send <= next_number`."""
 
-    __slots__ = (
-        "_data_at",
-        "_interval_ns",
-        "_received",
-        "_steady_max_ns",
-        "_unreceived",
-        "bulk_flow",
-        "deadline",
-        "dropped",
-        "expired_heartbeats",
-        "fit",
-        "flight",
-        "flight_bytes",
-        "flight_cost",
-        "flow",
-        "heartbeat_pause_ns",
-        "heartbeats",
-        "large_bytes",
-        "last_burst",
-        "last_deadline",
-        "last_sent_at",
-        "lifetime_ns",
-        "lossy_until",
-        "missed",
-        "next_number",
-        "open",
-        "open_bytes",
-        "open_surplus",
-        "poll_at",
-        "queue",
-        "queue_bytes",
-        "settled",
-        "steady_pause_ns",
-        "stream",
-        "surplus",
-        "surplus_sent",
-        "unconfirmed",
-        "unpolled_cost",
-        "unsent",
-    )
+    lifetime_ns: int | None = None
+    _: KW_ONLY
+    payload_bytes_max: int = 0
+    """Space for PDUs and their lengths in one datagram. It follows the path MTU."""
+    flow: Flow = field(init=False)
+    """The congestion controller of the datagrams. `stream` has its own."""
+    stream: StreamSender = field(init=False)
+    bulk_flow: Flow = field(init=False)
+    """The flow of the latest PDU that exceeded a datagram, whose rate is the most recent."""
 
-    def __init__(self, lifetime_ns: int | None = None) -> None:
-        self.lifetime_ns = lifetime_ns
-        self.flow = Flow(lifetime_ns)
+    open: list[bytes] = field(default_factory=list)
+    """The PDUs of the datagram being filled. The first will be numbered `next_number`."""
+    open_bytes: int = 0
+    deadline: Instant | None = None
+    """The latest explicit deadline in `open`. Either all its PDUs have one, or none has."""
+    next_number: int = 0
+    queue: deque[Packet] = field(default_factory=deque)
+    """Unsent packets, which hold the numbers from `next_to_send` to `next_number - 1`."""
+    queue_bytes: int = 0
+    large_bytes: int = 0
+    """The sizes of the small and of the large packets in `queue` and in the stream's queues."""
+    next_to_send: int = 0
+    """TCP's SND.NXT: lower numbers were sent, passed to `stream` or dropped."""
+    sent_packets: deque[Packet] = field(default_factory=deque)
+    """Packets kept for retransmission, in ascending order. It includes those in `stream`."""
+    bytes_in_flight: int = 0
+    flight_cost: int = 0
+    """The sums of `size` and of `cost` over the `sent_packets` that are not streamed."""
+    settled: int = 0
+    """TCP's SND.UNA: the peer has received or declared lost every lower number."""
+    last_burst: int = -1
+    """The number of the latest streamed burst. Datagrams must not overtake it."""
+
+    open_extra_samples: int = 0
+    packed_extra_samples: int = 0
+    sent_extra_samples: int = 0
+    """Samples minus PDUs: in `open`, below `next_number`, and below `next_to_send`."""
+    dropped: int = 0
+    """Samples that expired or were dropped before transmission."""
+    unconfirmed: int = 0
+    """Samples that were in flight at an `abandon`. The peer may or may not have them."""
+    missed: int = 0
+    """Samples that the peer has not acknowledged as received in time. It never decreases."""
+    _samples_acked: int = 0
+    _samples_unacked: int = 0
+
+    heartbeat_pause_ns: int = HEARTBEAT_PAUSE_NS
+    heartbeats: int = 0
+    """Heartbeats since the last new packet: the backoff exponent (RFC 9002's `pto_count`)."""
+    expired_heartbeats: int = 0
+    """Those of them that were sent while `sent_packets` was empty."""
+    last_sent_at: int = 0
+    last_deadline: int = 0
+    """The latest deadline below `next_to_send`. A heartbeat gives it to the gap that it reveals."""
+    steady_pause_ns: int = 0
+    """Delays the first heartbeat in steady traffic, or on a local link; otherwise 0."""
+    _steady_max_ns: int = 0
+    _last_data_at: int = 0
+    _interval_ns: int = 0
+    lossy_until: int = 0
+    """The path counts as lossy until this instant."""
+    unpolled_cost: int = 0
+    poll_at: int = 0
+    """A local link's cost since it last requested a report, and when it requests the next."""
+
+    def __post_init__(self) -> None:
+        lifetime_ns = self.lifetime_ns
+        self.flow = self.bulk_flow = Flow(lifetime_ns)
         self.stream = StreamSender(lifetime_ns)
-        self.bulk_flow = self.flow
-        """The flow of the latest PDU that exceeded a datagram. Its rate is the most recent."""
-        self.last_burst = -1
-        """The number of the latest burst that was too large for datagrams."""
-        self.unpolled_cost = self.poll_at = 0
-        """A local link requests an acknowledgement by the cost since the last, or at this time."""
-        self.flight_bytes = 0
-        """Of the datagrams in `flight`."""
-        self.large_bytes = 0
-        """Of unsent large messages, which `queue_bytes` leaves out."""
-        self.open_surplus = self.surplus = self.surplus_sent = 0
-        """Samples minus PDUs: in `open`, below `next_number`, and below `unsent`."""
-        self.fit = 0
-        """Bytes of PDUs and lengths that one datagram takes; set by the endpoint."""
-        self.heartbeat_pause_ns = HEARTBEAT_PAUSE_NS
         if lifetime_ns is not None:
-            self.heartbeat_pause_ns = max(
-                HEARTBEAT_PAUSE_MIN_NS, min(HEARTBEAT_PAUSE_NS, lifetime_ns // 8)
-            )
-        self.steady_pause_ns = 0
-        """0 unless the traffic is steady."""
-        self._steady_max_ns = min(STEADY_PAUSE_MAX_NS, (lifetime_ns or 0) // 6)
-        self._data_at = self._interval_ns = 0
-        self.open: list[bytes] = []
-        """PDUs of the datagram being filled; their numbers begin at `next_number`."""
-        self.open_bytes = 0
-        self.deadline: Instant | None = None
-        """Latest deadline of the open PDUs, which all have one of their own; None: none has."""
-        self.next_number = 0
-        self.queue: deque[Packet] = deque()
-        """Packed, not sent: waits for the window."""
-        self.queue_bytes = 0
-        self.flight: deque[Packet] = deque()
-        """Sent or passed to `stream`, not settled; ascending."""
-        self.flight_cost = 0
-        self.unsent = 0
-        """Numbers below have been sent, or dropped before they could be."""
-        self.settled = 0
-        """Numbers below are settled, says the peer."""
-        self.dropped = 0
-        """Samples that expired or were dropped before they were sent at all."""
-        self.unconfirmed = 0
-        """Samples that were under way when the peer was given up."""
-        self.missed = 0
-        """Samples that did not reach the peer in time, or that it never acknowledged."""
-        self._received = self._unreceived = 0
-        self.heartbeats = 0
-        self.expired_heartbeats = 0
-        self.last_sent_at = 0
-        self.last_deadline = 0
-        self.lossy_until = 0
-        """The peer has missed copies not long before this."""
+            pause_ns = min(HEARTBEAT_PAUSE_NS, lifetime_ns // 8)
+            self.heartbeat_pause_ns = max(HEARTBEAT_PAUSE_MIN_NS, pause_ns)
+            self._steady_max_ns = min(STEADY_PAUSE_MAX_NS, lifetime_ns // 6)
 
     def resize(self, fit: int) -> None:
         """Follow the size of the path's datagrams."""
-        self.fit = fit
+        self.payload_bytes_max = fit
         self.flow.set_segment(fit)
         self.stream.flow.set_segment(2 * fit)
 
@@ -173,9 +151,9 @@ class Outbound:
         if packet.streamed or packet.segments > 1:
             self.stream.flow.newest = packet.expires
             self.bulk_flow = self.stream.flow if packet.streamed else self.flow
-        self._count_waiting(packet, packet.size)
+        self._count_queued(packet, packet.size)
 
-    def _count_waiting(self, packet: Packet, size: int) -> None:
+    def _count_queued(self, packet: Packet, size: int) -> None:
         if packet.large:
             self.large_bytes += size
         else:
@@ -189,23 +167,23 @@ class Outbound:
     def pop(self) -> Packet:
         """Take the first packet of the queue."""
         packet = self.queue.popleft()
-        self._count_waiting(packet, -packet.size)
-        self.unsent = packet.last + 1
-        self.surplus_sent += packet.samples - (self.unsent - packet.first)
+        self._count_queued(packet, -packet.size)
+        self.next_to_send = packet.last + 1
+        self.sent_extra_samples += packet.samples - (self.next_to_send - packet.first)
         if packet.deadline > self.last_deadline:
             self.last_deadline = packet.deadline
         return packet
 
     def pop_merged(self, way: Way) -> Packet:
         """Take the first datagram, with the waiting ones that fit in: one header serves all."""
-        before, queue = self.surplus_sent, self.queue
+        before, queue = self.sent_extra_samples, self.queue
         first = self.pop()
         parts, size = [first], first.size - HEAD_BYTES
         while queue and first.deadline == first.expires:
             after = queue[0]
             size += after.size - HEAD_BYTES
             if (
-                size > self.fit
+                size > self.payload_bytes_max
                 or after.streamed
                 or after.deadline != after.expires
                 or after.last - first.first >= COUNT_MAX
@@ -215,45 +193,45 @@ class Outbound:
         if len(parts) == 1:
             return first
         pdus, last = [pdu for part in parts for pdu in pdus_of(part.datagram())], parts[-1]
-        surplus = self.surplus_sent - before
-        data = data_datagram(way, first.first, last.deadline, pdus, before, surplus)
+        extra_samples = self.sent_extra_samples - before
+        data = data_datagram(way, first.first, last.deadline, pdus, before, extra_samples)
         merged = Packet(first.first, last.last, last.deadline, data, False)
-        merged.samples += surplus
+        merged.samples += extra_samples
         return merged
 
-    def in_flight(self, packet: Packet, now: Instant) -> None:
+    def on_packet_sent(self, packet: Packet, now: Instant) -> None:
         """Note that this datagram was sent for the first time."""
         packet.sends = 1
         packet.sent_at = self.last_sent_at = now
         self.heartbeats = self.expired_heartbeats = 0
-        if self._steady_max_ns and now - self._data_at > NS_PER_MS:
-            latest = min(now - self._data_at, self._steady_max_ns)
+        if self._steady_max_ns and now - self._last_data_at > NS_PER_MS:
+            latest = min(now - self._last_data_at, self._steady_max_ns)
             interval = self._interval_ns = max(latest, (3 * self._interval_ns + latest) >> 2)
             self.steady_pause_ns = 3 * interval if 3 * interval <= self._steady_max_ns else 0
-            self._data_at = now
-        self.flight.append(packet)
+            self._last_data_at = now
+        self.sent_packets.append(packet)
         if packet.streamed:
             self.to_stream(packet)
         else:
             self.flight_cost += packet.cost
-            self.flight_bytes += packet.size
+            self.bytes_in_flight += packet.size
 
     def end_steady(self) -> None:
         """Expect no further datagram, because the application waits for an acknowledgement."""
         self.steady_pause_ns, self._interval_ns = 0, self._steady_max_ns
 
     def to_stream(self, packet: Packet) -> None:
-        """Queue a packet of `flight` for the stream."""
+        """Queue a packet of `sent_packets` for the stream."""
         self.stream.add(packet)
-        self._count_waiting(packet, packet.size)
+        self._count_queued(packet, packet.size)
 
     def left_stream(self, packet: Packet) -> None:
         """Account for a packet that the stream has sent or dropped."""
-        self._count_waiting(packet, -packet.size)
+        self._count_queued(packet, -packet.size)
         if not packet.position:
             self.dropped += packet.samples
-            if packet in self.flight:
-                self.flight.remove(packet)
+            if packet in self.sent_packets:
+                self.sent_packets.remove(packet)
 
     def drop_late(self, now: Instant) -> Packet | None:
         """Drop the first waiting packet, which has a deadline, if it would not arrive in time."""
@@ -264,7 +242,7 @@ class Outbound:
         elif (
             packet.deadline < now
             or flow.is_stale(packet.expires, now)
-            or flow.is_hopeless(packet.deadline, self.flight_bytes + packet.size, now)
+            or flow.is_hopeless(packet.deadline, self.bytes_in_flight + packet.size, now)
         ):
             flow.dropped(now)
         else:
@@ -303,14 +281,14 @@ class Outbound:
             dropped.append(self._drop_first())
         return dropped
 
-    def doubtful(self, now: Instant, fastest_ns: int) -> Packet | None:
+    def packet_at_risk(self, now: Instant, fastest_ns: int) -> Packet | None:
         """Return the datagram before the last one if, once lost, it cannot be repaired in time.
 
         The last one shows that it is missing, half a round trip later; repair takes a whole one.
         """
-        if now >= self.lossy_until or len(self.flight) < 2:
+        if now >= self.lossy_until or len(self.sent_packets) < 2:
             return None
-        before = self.flight[-2]
+        before = self.sent_packets[-2]
         left_ns = before.deadline - now
         return (
             before if not before.streamed and fastest_ns <= 2 * left_ns < 3 * fastest_ns else None
@@ -323,13 +301,13 @@ class Outbound:
 
     def expire(self, now: Instant) -> int:
         """Forget sent datagrams whose deadline has passed; return the cost they had."""
-        flight = self.flight
+        flight = self.sent_packets
         freed = 0
         while flight and flight[0].deadline and flight[0].deadline < now:
             packet = flight.popleft()
             if not packet.streamed:
                 freed += packet.cost
-                self.flight_bytes -= packet.size
+                self.bytes_in_flight -= packet.size
         self.flight_cost -= freed
         return freed
 
@@ -341,25 +319,25 @@ class Outbound:
             self._drop_streamed(packet)
         self.flow.interrupted()
         freed = self.flight_cost
-        self.unconfirmed += sum(packet.samples for packet in self.flight)
-        self.flight.clear()
-        self.flight_cost = self.flight_bytes = 0
+        self.unconfirmed += sum(packet.samples for packet in self.sent_packets)
+        self.sent_packets.clear()
+        self.flight_cost = self.bytes_in_flight = 0
         self.expired_heartbeats = HEARTBEATS_AFTER_EXPIRY_MAX + 1
         self.count_missed()
         return freed
 
     def count_missed(self) -> None:
         """Update `missed`, unless a report on some sample is still expected."""
-        if not self.flight and not self.unsettled:
-            unreceived = self.unsent + self.surplus_sent - self._received
-            self.missed += max(0, unreceived - self._unreceived)
-            self._unreceived = unreceived
+        if not self.sent_packets and not self.unsettled:
+            unacked = self.next_to_send + self.sent_extra_samples - self._samples_acked
+            self.missed += max(0, unacked - self._samples_unacked)
+            self._samples_unacked = unacked
 
-    def renewed(self) -> "Outbound":
+    def for_new_incarnation(self) -> "Outbound":
         """Return the sending half for a new incarnation of the peer; this one was abandoned."""
         assert not self.open, "abandoned with PDUs that are not packed"
         fresh = Outbound(self.lifetime_ns)
-        fresh.resize(self.fit)
+        fresh.resize(self.payload_bytes_max)
         fresh.dropped, fresh.unconfirmed = self.dropped, self.unconfirmed
         fresh.missed = self.missed
         return fresh
@@ -368,7 +346,7 @@ class Outbound:
         """The peer is back: tell it how far we are, so that it learns what it lost."""
         self.heartbeats = self.expired_heartbeats = 0
 
-    def take_report(
+    def on_report(
         self, report: Report, now: Instant, fastest_ns: int
     ) -> tuple[int, list[tuple[Packet, int]], list[Range]]:
         """Forget what is settled, and what is missing and past its own deadline.
@@ -376,40 +354,42 @@ class Outbound:
         Returns the cost of what was forgotten, the packets to send again with their
         `Range.asked`, and the ranges asked for that will never come.
         """
-        self.settled = max(self.settled, min(report.settled, self.unsent))
-        seen = min(report.seen, self.unsent)
-        self._received = max(self._received, min(report.received, self.unsent + self.surplus_sent))
+        self.settled = max(self.settled, min(report.settled, self.next_to_send))
+        seen = min(report.seen, self.next_to_send)
+        self._samples_acked = max(
+            self._samples_acked, min(report.received, self.next_to_send + self.sent_extra_samples)
+        )
         self.flow.acknowledged(seen, now)
         missing = report.missing
         # A retransmission needs as long as other datagrams to pass the bottleneck's queue.
         pause_ns = self.flow.rtt_ns if self.flow.blocked else 0
-        flight = self.flight
+        flight = self.sent_packets
         freed = 0
         kept: list[Packet] = []
-        again: list[tuple[Packet, int]] = []
+        retransmit: list[tuple[Packet, int]] = []
         at = 0
         while flight and flight[0].last < seen:
             packet = flight.popleft()
             while at < len(missing) and missing[at].last < packet.first:
                 at += 1
-            came = at == len(missing) or missing[at].first > packet.last
-            if came or (packet.deadline and packet.deadline < now):
+            received = at == len(missing) or missing[at].first > packet.last
+            if received or (packet.deadline and packet.deadline < now):
                 if not packet.streamed:
                     freed += packet.cost
-                    self.flight_bytes -= packet.size
+                    self.bytes_in_flight -= packet.size
                 continue
             kept.append(packet)
-            asked = _asked(missing, at, packet)
+            asked = _requested(missing, at, packet)
             if asked and not asked & 1 and packet.segments > 1:
                 freed += self._keep_segments(packet, asked.bit_count())
             if packet.sends > 1 and now - packet.sent_at < min(pause_ns, RESEND_PAUSE_MAX_NS):
                 continue
-            if asked and _may_go_again(packet, now, fastest_ns):
-                again.append((packet, asked))
+            if asked and _may_retransmit(packet, now, fastest_ns):
+                retransmit.append((packet, asked))
         flight.extendleft(reversed(kept))
         self.flight_cost -= freed
         self.count_missed()
-        return freed, again, self._gone(missing, kept)
+        return freed, retransmit, self._gone_ranges(missing, kept)
 
     def _keep_segments(self, packet: Packet, count: int) -> int:
         """Count only this many segments of a packet as in flight; return the cost freed."""
@@ -417,29 +397,29 @@ class Outbound:
         if size >= packet.size:
             return 0
         freed = packet.cost - size - count * OVERHEAD_BYTES
-        self.flight_bytes -= packet.size - size
+        self.bytes_in_flight -= packet.size - size
         packet.size = size
         packet.cost -= freed
         return freed
 
     def divert(self, packet: Packet) -> int:
-        """Move a packet of `flight` to the stream; return the cost freed."""
+        """Move a packet of `sent_packets` to the stream; return the cost freed."""
         freed = packet.cost
         self.flight_cost -= freed
-        self.flight_bytes -= packet.size
+        self.bytes_in_flight -= packet.size
         packet.size = len(packet.data) + len(packet.body)
         packet.use_stream()
         self.to_stream(packet)
         return freed
 
-    def _gone(self, missing: list[Range], kept: list[Packet]) -> list[Range]:
+    def _gone_ranges(self, missing: list[Range], kept: list[Packet]) -> list[Range]:
         """Return which asked copies, of those sent once, are no longer kept."""
         gone: list[Range] = []
         at = 0
         for first, last, asked in missing:
             if not asked:
                 continue
-            last = min(last, self.unsent - 1)
+            last = min(last, self.next_to_send - 1)
             while at < len(kept) and kept[at].last < first:
                 at += 1
             index = at
@@ -456,19 +436,22 @@ class Outbound:
     @property
     def unsettled(self) -> bool:
         """Whether the peer has yet to say what became of some copies, and may soon say it."""
-        return self.settled < self.unsent and self.expired_heartbeats <= HEARTBEATS_AWAITED
+        return self.settled < self.next_to_send and self.expired_heartbeats <= HEARTBEATS_AWAITED
 
     @property
-    def untold(self) -> bool:
+    def needs_heartbeat(self) -> bool:
         """Whether the peer is still to be told how far we are."""
-        return self.settled < self.unsent and self.expired_heartbeats <= HEARTBEATS_AFTER_EXPIRY_MAX
+        return (
+            self.settled < self.next_to_send
+            and self.expired_heartbeats <= HEARTBEATS_AFTER_EXPIRY_MAX
+        )
 
     def heartbeat_due(self, rtt_ns: int) -> int | None:
         """When to tell the peer how far we are, because it has not settled everything yet."""
-        if not self.untold:
+        if not self.needs_heartbeat:
             return None
         doublings = self.heartbeats
-        if not self.flight:
+        if not self.sent_packets:
             doublings = max(0, self.expired_heartbeats - HEARTBEATS_AWAITED)
         pause = max(self.heartbeat_pause_ns, 2 * rtt_ns) << min(doublings, 16)
         if not self.heartbeats and not self.queue:
@@ -479,12 +462,19 @@ class Outbound:
         """Note that the peer has been told."""
         self.last_sent_at = now
         self.heartbeats += 1
-        if not self.flight:
+        if not self.sent_packets:
             self.expired_heartbeats += 1
             self.count_missed()
 
+    # Released names.
+    in_flight, take_report, untold = on_packet_sent, on_report, needs_heartbeat
+    doubtful, renewed = packet_at_risk, for_new_incarnation
 
-def _asked(missing: list[Range], at: int, packet: Packet) -> int:
+
+alias_slots(Outbound, fit="payload_bytes_max", flight="sent_packets", unsent="next_to_send")
+
+
+def _requested(missing: list[Range], at: int, packet: Packet) -> int:
     """Return what is asked for of this packet; ranges before `at` end before it."""
     while at < len(missing) and missing[at].first <= packet.last:
         if missing[at].asked:
@@ -493,10 +483,10 @@ def _asked(missing: list[Range], at: int, packet: Packet) -> int:
     return 0
 
 
-def _may_go_again(packet: Packet, now: Instant, fastest_ns: int) -> bool:
+def _may_retransmit(packet: Packet, now: Instant, fastest_ns: int) -> bool:
     """Whether sending again makes sense: not on its way already, and still in time.
 
-    Who asks less than a round trip after the last sending cannot have missed that one.
+    Who nacks less than a round trip after the last sending cannot have missed that one.
     """
     if packet.sends > 1 and now - packet.sent_at < fastest_ns * 3 // 4:
         return False

@@ -9,6 +9,12 @@ LARGE_BYTES = 64 << 10
 """Larger PDUs use the stream. A single sample of this size may be overtaken by smaller ones."""
 
 
+def alias_slots(cls: type, **renamed: str) -> None:
+    """Keep each released attribute (`old="new"`) as a second name for the same slot."""
+    for old, new in renamed.items():
+        setattr(cls, old, getattr(cls, new))
+
+
 class Gathered(bytes):
     """Headers and a large `body` that follows them, which is sent without being copied.
 

@@ -48,7 +48,7 @@ class Presence:
         self._loop = asyncio.get_running_loop()
         self._timers: dict[ProcessId, asyncio.TimerHandle] = {}
 
-    def welcome(self, peer: ProcessId, hello: Hello) -> None:
+    def on_handshake(self, peer: ProcessId, hello: Hello) -> None:
         """Take a member's hello: its stream stands."""
         link = self._links[peer]
         if hello.known not in (0, self._session):
@@ -57,7 +57,7 @@ class Presence:
             self._read_all()  # what its earlier incarnation has sent comes first
             self._end_backlogs(link)
         restarts = link.restarts
-        link.greet(hello.session)
+        link.set_peer_session(hello.session)
         if link.restarts != restarts:
             for channel in self._channels.values():
                 channel.settle()
@@ -74,39 +74,39 @@ class Presence:
             lane.outbound.stream.reconnected()
             lane.outbound.flow.interrupted()
             link.pump(lane, now)
-            if lane.outbound.settled < lane.outbound.unsent:
+            if lane.outbound.settled < lane.outbound.next_to_send:
                 lane.outbound.resume()
                 self._watch(link, now)
 
-    def parted(self, peer: ProcessId, *, closed: bool = False) -> None:
+    def on_disconnected(self, peer: ProcessId, *, closed: bool = False) -> None:
         """The stream to a member has ended: it was `closed`, or else it timed out."""
         self._end_backlogs(self._links[peer])
         for lane in self._links[peer].lanes.values():
             lane.reassembly = Reassembly()
-        self._timers[peer] = self._loop.call_later(GONE_AFTER_S, self._is_gone, peer, closed)
+        self._timers[peer] = self._loop.call_later(GONE_AFTER_S, self._on_timeout, peer, closed)
 
-    def is_over(self, link: Link) -> None:
+    def on_removed(self, link: Link) -> None:
         """A member has left for good, as far as this link goes."""
-        self._give_up(link)
+        self._abandon(link)
 
-    def is_silent(self, link: Link) -> None:
+    def on_unresponsive(self, link: Link) -> None:
         """A member has not answered for too long."""
         link.trip.unanswered = 0
-        self._give_up(link)
+        self._abandon(link)
 
     def close(self) -> None:
         """Stop waiting for members to come back."""
         for timer in self._timers.values():
             timer.cancel()
 
-    def _is_gone(self, peer: ProcessId, closed: bool) -> None:
+    def _on_timeout(self, peer: ProcessId, closed: bool) -> None:
         del self._timers[peer]
         link = self._links[peer]
-        self._give_up(link)
+        self._abandon(link)
         if closed:  # after an outage, by contrast, unexpired messages can still be repaired
             link.drop_unexpired(self._clock.now())
 
-    def _give_up(self, link: Link) -> None:
+    def _abandon(self, link: Link) -> None:
         """Give up what has no lifetime and waits for this member, or is missing from it."""
         self._end_backlogs(link)
         for lane in link.lanes.values():
@@ -115,3 +115,6 @@ class Presence:
                 channel.pack(lane)
                 link.abandon(lane)
                 channel.settle()
+
+    # Released names.
+    welcome, parted, is_over, is_silent = on_handshake, on_disconnected, on_removed, on_unresponsive

@@ -33,11 +33,11 @@ class RoundTrip:
     """What pings tell about one peer.  No I/O and no clock: the link passes the time."""
 
     __slots__ = (
-        "_pause_ns",
+        "_interval_ns",
         "_pinged_at",
         "_samples",
-        "_silence_ns",
-        "_since",
+        "_timeout_ns",
+        "_unanswered_since",
         "due_at",
         "fastest_ns",
         "rtt_ns",
@@ -53,10 +53,10 @@ class RoundTrip:
         """Pings sent since the peer was last heard; who hears it sets 0."""
         self.due_at = FIRST_PING_PAUSE_NS
         """When the next ping is due, if there is traffic."""
-        self._silence_ns = silence_ns
-        self._pause_ns = min(PING_PAUSE_NS, silence_ns // SILENT_PINGS)
+        self._timeout_ns = silence_ns
+        self._interval_ns = min(PING_PAUSE_NS, silence_ns // SILENT_PINGS)
         self._pinged_at = 0
-        self._since = 0
+        self._unanswered_since = 0
         self._samples: deque[int] = deque(maxlen=RTT_SAMPLES)
 
     @property
@@ -66,17 +66,17 @@ class RoundTrip:
 
     def _schedule(self) -> None:
         is_known = len(self._samples) >= FIRST_SAMPLES
-        self.due_at = self._pinged_at + (self._pause_ns if is_known else FIRST_PING_PAUSE_NS)
+        self.due_at = self._pinged_at + (self._interval_ns if is_known else FIRST_PING_PAUSE_NS)
 
-    def pinged(self, now: Instant) -> None:
+    def on_ping_sent(self, now: Instant) -> None:
         """Note that a ping is sent."""
         if not self.unanswered:
-            self._since = now
+            self._unanswered_since = now
         self.unanswered += 1
         self._pinged_at = now
         self._schedule()
 
-    def measured(self, sample_ns: int) -> None:
+    def add_sample(self, sample_ns: int) -> None:
         """Take how long a ping and its answer took."""
         if not 0 <= sample_ns <= RTT_MAX_NS:
             return
@@ -89,6 +89,8 @@ class RoundTrip:
         else:
             self.rtt_ns = (7 * self.rtt_ns + sample_ns) // 8
 
-    def is_silent(self, now: Instant) -> bool:
+    def is_unresponsive(self, now: Instant) -> bool:
         """Whether the peer has been asked for so long, and so often, without a word."""
-        return self.unanswered >= SILENT_PINGS and now - self._since >= self._silence_ns
+        return self.unanswered >= SILENT_PINGS and now - self._unanswered_since >= self._timeout_ns
+
+    pinged, measured, is_silent = on_ping_sent, add_sample, is_unresponsive  # released names

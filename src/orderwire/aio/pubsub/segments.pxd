@@ -8,7 +8,7 @@ cpdef list cut(bytes header, bytes pdu, Py_ssize_t count, bint poll=*)
 
 @cython.final
 cdef class Run:
-    cdef readonly object before, surplus
+    cdef readonly object before, extra_samples
     cdef readonly Py_ssize_t size, count, first
     cdef readonly list parts
     cdef readonly bint is_last

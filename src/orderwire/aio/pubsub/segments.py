@@ -47,7 +47,7 @@ class Run:
     def __init__(self, buffer: bytes | bytearray, at: int, end: int, stride: int) -> None:
         if min(end - at, stride) <= HEADER_BYTES:
             raise RemoteProtocolError(f"segment of {min(end - at, stride)} bytes has no content")
-        self.before, self.surplus = COUNTS.unpack_from(buffer, at + HEAD_BYTES)
+        self.before, self.extra_samples = COUNTS.unpack_from(buffer, at + HEAD_BYTES)
         self.size, self.count = _SHAPE.unpack_from(buffer, at + _SHAPE_AT)
         self._read(buffer, at, end, stride)
 

@@ -114,22 +114,18 @@ class StreamOwner(Protocol):
 
     def stream_opened(self, stream: "Stream") -> None:
         """A connection stands; nothing has been read."""
-        ...
 
     def stream_frame(self, stream: "Stream", kind: int, content: memoryview) -> None:
         """Take one whole frame; `content` is valid until this returns.
 
         Raises RemoteProtocolError, upon which the stream is closed.
         """
-        ...
 
     def stream_batch(self, stream: "Stream") -> None:
         """All frames of one read have been handed over."""
-        ...
 
     def stream_closed(self, stream: "Stream", error: Exception | None) -> None:
         """The connection is gone."""
-        ...
 
 
 class Stream(asyncio.BufferedProtocol):

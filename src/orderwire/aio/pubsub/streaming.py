@@ -46,7 +46,7 @@ class StreamSender:
         self.acknowledged = 0
         self.broken_at = 0
         """Bytes sent over earlier streams."""
-        self.doubted = 0
+        self.acknowledged_at_nack = 0
         """`acknowledged` when the peer last reported an old message as missing."""
         self._offset = 0
         """Bytes sent of the first large message's body."""

@@ -304,11 +304,11 @@ def test_who_comes_back_is_not_blamed_for_what_it_left_unanswered() -> None:
         async with endpoints(2) as (one, two):
             trip = two.link(A).trip
             silent: list[bool] = []
-            two.on_connected(lambda _: silent.append(trip.is_silent(two.clock.now())))
+            two.on_connected(lambda _: silent.append(trip.is_unresponsive(two.clock.now())))
             trip.unanswered = 0  # a real ping may be in flight
-            trip.pinged(Instant(0))  # long ago, and nothing was heard since
+            trip.on_ping_sent(Instant(0))  # long ago, and nothing was heard since
             trip.unanswered = SILENT_PINGS
-            assert trip.is_silent(two.clock.now())
+            assert trip.is_unresponsive(two.clock.now())
             one.connections.cut(B)
             await until(lambda: len(silent) == 1, "they have met again")
             assert silent == [False]
@@ -472,7 +472,7 @@ def test_only_copies_with_deadlines_of_their_own_share_one() -> None:
             sender.broadcast(b"usual, to all")
             sender.send(B, b"longer than usual", Instant(now + ms(90_000)))
             assert sender.counters(B).sent == 10
-            flight = one.link(B).lanes[1].outbound.flight
+            flight = one.link(B).lanes[1].outbound.sent_packets
             await until(lambda: len(flight) == 7, "all is under way")
             packed = [(packet.first, packet.last) for packet in flight]
             assert packed == [(0, 1), (2, 4), (5, 5), (6, 6), (7, 7), (8, 8), (9, 9)]

@@ -204,7 +204,7 @@ def test_a_lifetime_is_that_of_what_the_command_sends_alone() -> None:
                 Echo(), Codec(), channel, members[0].clock, tell, lost=Gone
             )
             host.submit(Say("first"), lifetime_ns=ms(20_000))
-            flight = members[0].link(B).lanes[1].outbound.flight
+            flight = members[0].link(B).lanes[1].outbound.sent_packets
             await until(lambda: len(flight) == 4, "all is under way")
             left_s = [(packet.deadline - host.now) / NS_PER_S for packet in flight]
             assert [round(seconds, -1) for seconds in left_s] == [20, 60, 60, 30]

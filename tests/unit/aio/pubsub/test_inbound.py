@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 
 from orderwire.aio.pubsub.frames import Range
 from orderwire.aio.pubsub.inbound import (
-    ASK_GRACE_NS,
     GAPS_MAX,
     JUMP_MAX,
     NOTICES_MAX,
-    QUICK_ASKS,
+    QUICK_NACKS,
     REORDER_MEMORY_NS,
+    REORDER_WINDOW_NS,
     Inbound,
 )
 from orderwire.kernel import Instant, ms, us
@@ -63,9 +63,9 @@ def test_only_a_way_that_reorders_gets_a_grace() -> None:
     assert inbound.grace_ns(NOW, RTT) == 0
     received(inbound, 3, 1)
     received(inbound, 0, 1)  # it comes before anybody has asked for it
-    assert inbound.grace_ns(NOW, RTT) == ASK_GRACE_NS
-    assert inbound.grace_ns(NOW, 8 * ASK_GRACE_NS) == 2 * ASK_GRACE_NS
-    assert inbound.grace_ns(Instant(NOW + REORDER_MEMORY_NS), RTT) == ASK_GRACE_NS
+    assert inbound.grace_ns(NOW, RTT) == REORDER_WINDOW_NS
+    assert inbound.grace_ns(NOW, 8 * REORDER_WINDOW_NS) == 2 * REORDER_WINDOW_NS
+    assert inbound.grace_ns(Instant(NOW + REORDER_MEMORY_NS), RTT) == REORDER_WINDOW_NS
     assert inbound.grace_ns(Instant(NOW + REORDER_MEMORY_NS + 1), RTT) == 0
 
 
@@ -84,13 +84,13 @@ def test_pauses_grow_and_are_bounded() -> None:
     received(inbound, 1, 1)
     now = NOW
     pauses = []
-    for _ in range(QUICK_ASKS + 20):
+    for _ in range(QUICK_NACKS + 20):
         due = inbound.next_due(FAST)
         assert due is not None
         pauses.append(due - now)
         now = Instant(due)
         assert inbound.missing(now, RTT, FAST)[1] == 1
-    assert pauses[1:QUICK_ASKS] == [ms(3)] * (QUICK_ASKS - 1)
+    assert pauses[1:QUICK_NACKS] == [ms(3)] * (QUICK_NACKS - 1)
     assert pauses[-1] == ms(200)
 
 
@@ -100,7 +100,7 @@ def test_nothing_is_asked_for_that_cannot_be_in_time() -> None:
     received(inbound, 3, 1, deadline)
     at_last = Instant(deadline - FAST)
     assert inbound.missing(at_last, RTT, FAST)[1] == 3
-    inbound.gaps[0].ask_at = 0
+    inbound.gaps[0].nack_at = 0
     assert inbound.missing(Instant(at_last + 1), RTT, FAST)[1] == 0
     assert inbound.next_due(FAST) == deadline + 1
 
@@ -109,18 +109,18 @@ def test_a_gap_is_given_up_after_its_deadline_and_not_at_it() -> None:
     inbound = Inbound()
     deadline = NOW + ms(10)
     received(inbound, 3, 1, deadline)
-    assert inbound.give_up(Instant(deadline)) == []
-    assert inbound.give_up(Instant(deadline + 1)) == [Range(0, 2)]
+    assert inbound.expire_gaps(Instant(deadline)) == []
+    assert inbound.expire_gaps(Instant(deadline + 1)) == [Range(0, 2)]
     assert inbound.settled == 4
     assert received(inbound, 1, 1) == []
-    assert inbound.was_given_up(1)
-    assert not inbound.was_given_up(3)
+    assert inbound.was_declared_lost(1)
+    assert not inbound.was_declared_lost(3)
 
 
 def test_without_a_deadline_nothing_is_given_up() -> None:
     inbound = Inbound()
     received(inbound, 3, 1)
-    assert inbound.give_up(Instant(1 << 62)) == []
+    assert inbound.expire_gaps(Instant(1 << 62)) == []
 
 
 @given(chance=st.randoms(use_true_random=False))
@@ -146,8 +146,8 @@ def noted(deadline_ns: int) -> Inbound:
     """Copies 0 to 2 are missing, and there is a notice of 1."""
     inbound = Inbound()
     received(inbound, 3, 1, NOW + deadline_ns)
-    inbound.note(1, [memoryview(b"one")])
-    inbound.note(3, [memoryview(b"three")])  # it has come
+    inbound.add_notices(1, [memoryview(b"one")])
+    inbound.add_notices(3, [memoryview(b"three")])  # it has come
     assert inbound.notices == {1: b"one"}
     return inbound
 
@@ -155,42 +155,42 @@ def noted(deadline_ns: int) -> Inbound:
 def test_a_notice_stands_for_its_copy_once_that_cannot_be_asked_for_in_time() -> None:
     inbound = noted(ms(10))
     hopeless = NOW + ms(10) - FAST + 1
-    inbound.gaps[0].ask_at = NOW + ms(50)
+    inbound.gaps[0].nack_at = NOW + ms(50)
     assert inbound.next_due(FAST) == hopeless
-    assert inbound.conclude(Instant(hopeless - 1), FAST) == ([], [])
-    assert inbound.conclude(Instant(hopeless), FAST) == ([Range(1, 1)], [b"one"])
+    assert inbound.substitute_notices(Instant(hopeless - 1), FAST) == ([], [])
+    assert inbound.substitute_notices(Instant(hopeless), FAST) == ([Range(1, 1)], [b"one"])
     assert [(gap.first, gap.last) for gap in inbound.gaps] == [(0, 0), (2, 2)]
-    assert inbound.was_given_up(1)
+    assert inbound.was_declared_lost(1)
     assert not inbound.notices
 
 
 def test_no_notice_stands_for_a_copy_that_may_merely_be_overtaken() -> None:
     inbound = noted(FAST // 2)  # too late to ask from the beginning
-    assert inbound.conclude(Instant(NOW + ASK_GRACE_NS - 1), FAST) == ([], [])
-    assert inbound.conclude(Instant(NOW + ASK_GRACE_NS), FAST)[1] == [b"one"]
+    assert inbound.substitute_notices(Instant(NOW + REORDER_WINDOW_NS - 1), FAST) == ([], [])
+    assert inbound.substitute_notices(Instant(NOW + REORDER_WINDOW_NS), FAST)[1] == [b"one"]
     inbound = noted(FAST // 2)
     inbound.reordered_at = NOW
-    assert inbound.conclude(Instant(NOW + ms(9)), FAST) == ([], [])
+    assert inbound.substitute_notices(Instant(NOW + ms(9)), FAST) == ([], [])
 
 
 def test_no_notice_stands_for_a_copy_whose_answer_may_be_under_way() -> None:
     inbound = noted(ms(10))
     asked = Instant(NOW + ms(9))
     assert inbound.missing(asked, RTT, FAST)[1] == 3
-    assert inbound.conclude(Instant(asked + RTT), FAST) == ([], [])
-    assert inbound.conclude(Instant(asked + RTT + ASK_GRACE_NS), FAST)[1] == [b"one"]
+    assert inbound.substitute_notices(Instant(asked + RTT), FAST) == ([], [])
+    assert inbound.substitute_notices(Instant(asked + RTT + REORDER_WINDOW_NS), FAST)[1] == [b"one"]
 
 
 def test_a_notice_is_forgotten_with_its_gap_and_they_are_bounded() -> None:
     inbound = noted(ms(10))
     received(inbound, 1, 1)
-    assert inbound.conclude(Instant(NOW + ms(10)), FAST) == ([], [])
+    assert inbound.substitute_notices(Instant(NOW + ms(10)), FAST) == ([], [])
     assert not inbound.notices
     received(inbound, 2 * NOTICES_MAX, 1)
-    inbound.note(4, [memoryview(b"")] * (NOTICES_MAX + 1))
+    inbound.add_notices(4, [memoryview(b"")] * (NOTICES_MAX + 1))
     assert len(inbound.notices) == NOTICES_MAX
     received(inbound, 4, NOTICES_MAX)
-    inbound.note(4 + NOTICES_MAX, [memoryview(b"new")])
+    inbound.add_notices(4 + NOTICES_MAX, [memoryview(b"new")])
     assert inbound.notices == {4 + NOTICES_MAX: b"new"}
 
 
@@ -199,12 +199,12 @@ def test_a_notice_that_would_cut_a_gap_too_often_is_dropped() -> None:
     inbound = Inbound()
     received(inbound, JUMP_MAX, 1, NOW + ms(10))
     number = 1
-    while not inbound.splits_too_often(number, 1):
+    while not inbound.exceeds_gap_limit(number, 1):
         received(inbound, number, 1)
         number += 2
     inbound.reordered_at = None
-    inbound.note(number, [memoryview(b"")])
-    assert inbound.conclude(Instant(NOW + ms(10)), FAST) == ([], [])
+    inbound.add_notices(number, [memoryview(b"")])
+    assert inbound.substitute_notices(Instant(NOW + ms(10)), FAST) == ([], [])
     assert not inbound.notices
 
 
@@ -221,11 +221,11 @@ def test_gaps_are_not_cut_into_more_than_are_remembered() -> None:
     inbound = Inbound()
     received(inbound, JUMP_MAX, 1)
     number = 1
-    while not inbound.splits_too_often(number, 1):
+    while not inbound.exceeds_gap_limit(number, 1):
         received(inbound, number, 1)
         number += 2
     assert len(inbound.gaps) == GAPS_MAX
-    assert not inbound.splits_too_often(number - 1, 1)  # the edge of a gap cuts nothing
+    assert not inbound.exceeds_gap_limit(number - 1, 1)  # the edge of a gap cuts nothing
     assert inbound.gone([Range(number, number), Range(number - 1, number - 1)]) == [
         Range(number - 1, number - 1)
     ]

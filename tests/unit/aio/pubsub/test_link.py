@@ -42,7 +42,7 @@ def check(sender: End, receiver: End, sent: list[bytes]) -> None:
     assert set(got) | receiver.lost_numbers == set(range(len(sent)))
     assert set(got).isdisjoint(receiver.lost_numbers)
     out = sender.lane.outbound
-    assert not out.flight
+    assert not out.sent_packets
     assert not out.queue
     assert out.flight_cost == sender.link.flight_cost == 0
     assert receiver.lane.counters.lost == len(receiver.lost_numbers)
@@ -330,11 +330,11 @@ def test_a_peer_that_answers_nothing_is_silent_only_when_asked_often_enough() ->
     network.now += 20 * SILENCE_NS  # as if stopped: nobody was asked meanwhile
     sender.send(b"1")
     sender.link.on_timer(Instant(network.now))
-    assert not sender.link.is_silent(Instant(network.now))
+    assert not sender.link.is_unresponsive(Instant(network.now))
     network.run(network.now + SILENCE_NS - ms(1_500))
-    assert not sender.link.is_silent(Instant(network.now))
+    assert not sender.link.is_unresponsive(Instant(network.now))
     network.run(network.now + ms(4_000))
-    assert sender.link.is_silent(Instant(network.now))
+    assert sender.link.is_unresponsive(Instant(network.now))
 
 
 @pytest.mark.parametrize("lifetime_ms", [20, 500])
@@ -423,5 +423,5 @@ def test_garbage_behind_a_good_head_does_no_harm(data: bytes, kind: Kind) -> Non
     receiver.receive(head + data)
     receiver.receive(data)
     network.run(network.now + ms(200))
-    receiver.link.greet(1)
+    receiver.link.set_peer_session(1)
     assert len(receiver.lane.inbound.gaps) <= 1

@@ -131,7 +131,7 @@ def test_what_is_dropped_before_it_was_sent_is_told_for_sure_at_once() -> None:
         sender.send(b"%02d" % index + bytes(1 << 20))
     assert out.queue_bytes > WAITING_BYTES_MAX
     dropped = out.drop_oldest(WAITING_BYTES_MAX)
-    sender.link.dropped(sender.lane, dropped)
+    sender.link.send_drop_notices(sender.lane, dropped)
     network.run(start + DELAY)
     assert 0 < len(dropped) < 20
     first = dropped[0].first
@@ -184,7 +184,7 @@ def test_every_copy_comes_once_or_is_lost_and_notices_are_of_lost_ones(
     assert set(got).isdisjoint(receiver.lost_numbers)
     assert set(noticed) <= receiver.lost_numbers
     assert not receiver.lane.inbound.gaps
-    assert not sender.lane.outbound.flight
+    assert not sender.lane.outbound.sent_packets
 
 
 def total(counters: list[Counters], name: str) -> int:

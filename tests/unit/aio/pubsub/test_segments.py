@@ -66,7 +66,7 @@ def test_only_lost_segments_are_sent_again(lost):
     network.run(network.now + ms(100))
     assert receiver.got == [PDU]
     assert indices(network) == [*range(15), *sorted(lost)]
-    assert (sender.link.flight_cost, sender.lane.outbound.flight_bytes) == (0, 0)
+    assert (sender.link.flight_cost, sender.lane.outbound.bytes_in_flight) == (0, 0)
     assert receiver.lane.inbound.assembly_bytes == 0
 
 
