@@ -28,8 +28,8 @@ from orderwire import (
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net.impairment import Impairment
 from orderwire.cli.audit import command
-from orderwire.cli.demo.chat_log import read_chat
-from orderwire.cli.demo.settings import CHAT_TOPIC
+from orderwire.demo.chat_log import read_chat
+from orderwire.demo.settings import CHAT_TOPIC
 from orderwire.persistence.records import HEADER, Cause, RecordHeader, decode_header, encode_header
 from orderwire.pipeline.audit.logs import audit_log
 from orderwire.pipeline.source.client import ReadLimits

@@ -1,24 +1,19 @@
 """`orderwire bootstrap`: the server that gives a domain's participants their ids."""
 
 import asyncio
-import time
 from pathlib import Path
-from typing import Any
 
 import click
 
-from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
+from orderwire.aio.discovery.bootstrap_service import BootstrapService
 from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.monitoring.families import Family, Source, counter, gauge
-from orderwire.aio.net.addresses import looked_up, split_address
-from orderwire.cli.bootstrap_leases import KeptServer, leases_path, read_leases
-from orderwire.cli.bootstrap_state import Keeper, must_recover, runtime_path
+from orderwire.aio.monitoring.families import Source
+from orderwire.aio.net.addresses import looked_up
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
-from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import ID_SPACE_MAX, BootstrapSettings
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.open_files import raise_limit
@@ -124,63 +119,26 @@ def command(
             named=any_host,
         )
         raise_limit()  # of descriptors: two per tunnel
-        path = state_path or runtime_path(domain, transport.address)
-        lasting = state_path is not None or split_address(listen)[1] != 0
-        kept = Keeper(path, lasting=lasting)
-        recovering = must_recover(
-            kept.before, address=transport.address, listen=listen, first=first
-        )
-        leases = None
-        if recovering and kept.before is not None:
-            leases = read_leases(leases_path(path), kept.before.epoch)
-            recovering = leases is None or any(each >= id_space for each in leases)
-        epoch, nanoseconds = divmod(time.time_ns(), NS_PER_S)
-        if kept.before is not None and kept.before.epoch >= epoch:
-            epoch = kept.before.epoch + 1
-        kept.begin(epoch)
         settings = BootstrapSettings(id_space=id_space, lease_ns=round(lease_s * NS_PER_S))
-        server = BootstrapServer(
-            settings, monotonic_now(), epoch=epoch, counter=nanoseconds, recovering=recovering
+        service = BootstrapService(
+            transport, settings, domain=domain, listen=listen, state_path=state_path, first=first
         )
-        saving = KeptServer(server, leases_path(path)) if lasting else None
-        if leases and not recovering:
-            server.restore(leases, monotonic_now())
-        if saving is not None:
-            saving.save(monotonic_now())
-        if recovering:
-            why = "no state file" if kept.before is None else "restarting after a previous server"
-            progress(f"{why} ({path}): recovering leases for {lease_s:g} s before issuing ids")
-        host: DiscoveryHost[Any, Any] = DiscoveryHost(saving or server, transport, lambda _: None)
-
-        hub = transport.hub
-
-        def metrics() -> list[Family]:
-            refused = host.malformed.total() + transport.refusals.total()
-            return [
-                gauge("bootstrap_ids", "Ids held by participants.", len(server.holders())),
-                gauge("bootstrap_ids_max", "Size of the id space.", id_space),
-                counter("bootstrap_requests", "Requests for an id.", server.requests),
-                counter("bootstrap_renewals", "Lease renewals.", server.renewals),
-                counter("bootstrap_refused", "Invalid messages and connections.", refused),
-                gauge("bootstrap_tunnels", "Open tunnels between members.", len(hub.tunnels)),
-                counter("bootstrap_tunnelled_bytes", "Bytes through them.", hub.tunnelled_bytes),
-            ]
-
-        def unready() -> list[str]:
-            return ["recovering leases"] if server.is_recovering(monotonic_now()) else []
-
-        http = monitor(Source(metrics, unready), stop)
+        server, host, state = service.server, service.host, service.state
+        if service.recovering:
+            why = "no state file" if state.before is None else "restarting after a previous server"
+            hint = "; for a new domain, --first skips this" * (state.before is None)
+            progress(
+                f"{why} ({state.path}): recovering leases for {lease_s:g} s before issuing ids"
+                + hint
+            )
+        http = monitor(Source(service.metrics, service.unready), stop)
         if as_json:
-            told = {"listen": host.address, "domain": domain, "epoch": epoch}
-            emit_json(told | {"recovering": recovering} | http)
+            started = {"listen": host.address, "domain": domain, "epoch": service.epoch}
+            emit_json(started | {"recovering": service.recovering} | http)
         else:
             emit(f"listening on {host.address}")
         await stop.wait()
-        await host.close()
-        held = bool(server.holders()) or server.is_recovering(monotonic_now())
-        if saving is not None:
-            saving.save(monotonic_now(), final=True)
-        kept.end(server.epoch, held=held)  # It may have been shown incarnations of a later epoch.
+        await service.close()
         if as_json:
             emit_json(
                 {

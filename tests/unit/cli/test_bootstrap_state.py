@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.cli.bootstrap_leases import read_leases
-from orderwire.cli.bootstrap_state import Keeper, State, must_recover, runtime_path
+from orderwire.aio.discovery.bootstrap_leases import read_leases
+from orderwire.aio.discovery.bootstrap_state import Keeper, State, must_recover, runtime_path
 from orderwire.kernel import LocalProtocolError
 
 HELD, FREE = State(7, held=True), State(7, held=False)

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from orderwire.cli.demo.conversation import Conversation
-from orderwire.cli.demo.script import write_script
+from orderwire.demo.conversation import Conversation
+from orderwire.demo.script import write_script
 from orderwire.kernel import Instant
 
 TEXT = b"".join(b"line %d\n" % k for k in range(120))

@@ -6,14 +6,14 @@ import msgspec
 import pytest
 from report_tables import tables_of
 
-from orderwire.cli.demo.floor import (
+from orderwire.demo.floor import (
     FoundFloor,
     FoundTrader,
     floor_holds,
     floor_sections,
     floor_told,
 )
-from orderwire.cli.demo.settings import INSTRUMENTS, Update
+from orderwire.demo.settings import INSTRUMENTS, Update
 from orderwire.kernel import ms
 from orderwire.report.html import write_report
 from orderwire.verify.batch.audit import audit

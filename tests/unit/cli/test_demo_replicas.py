@@ -8,7 +8,7 @@ import pytest
 from broker_harness.replication_histories import broken, history
 from report_tables import assert_replicas_as_told, tables_of
 
-from orderwire.cli.demo.replicas import (
+from orderwire.demo.replicas import (
     FoundReplicas,
     found_partitions,
     replica_sections,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.cli.demo.script import (
+from orderwire.demo.script import (
     UTTERANCE_BYTES_MAX,
     UTTERANCES_MAX,
     ScriptError,

@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from orderwire.cli.demo import display
-from orderwire.cli.demo.children import Child, ChildError
 from orderwire.cli.demo.command import _create_folder, command
-from orderwire.cli.demo.environment import child_environment
+from orderwire.demo.children import Child, ChildError
+from orderwire.demo.environment import child_environment
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def python(script: str) -> str:
 
 def test_participants_import_no_analysis_library() -> None:
     loaded = python(
-        "import sys; from orderwire.cli.demo import guest, member, trader; print(*sys.modules)"
+        "import sys; from orderwire.demo import guest, member, trader; print(*sys.modules)"
     )
     assert not {"pyspark", "pandas", "matplotlib", "deltalake", "scipy"} & set(loaded.split())
 

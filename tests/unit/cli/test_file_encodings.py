@@ -4,11 +4,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from orderwire.cli.demo.script import ScriptError, read_text
 from orderwire.cli.main import main
 from orderwire.cli.options.broker_security import SecurityOptions
 from orderwire.cli.options.client_config import read_properties
 from orderwire.cli.options.zookeeper import ZookeeperOptions
+from orderwire.demo.script import ScriptError, read_text
 from orderwire.kernel import LocalProtocolError
 from orderwire.participant.recording import Recording, RecordingError
 

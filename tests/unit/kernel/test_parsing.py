@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from orderwire.aio.discovery.bootstrap_state import State
 from orderwire.aio.discovery.frames import _MAGIC, Hello
 from orderwire.broker.log.memory import MemoryStorage
 from orderwire.broker.log.sealed import seal, unseal
@@ -16,7 +17,6 @@ from orderwire.broker.metadata.producer_ids import _FILE as _IDS
 from orderwire.broker.metadata.producer_ids import ProducerIds, StateDamaged
 from orderwire.broker.metadata.topics import _FILE as _TOPICS
 from orderwire.broker.metadata.topics import TopicsDamaged, TopicSettings, TopicStore
-from orderwire.cli.bootstrap_state import State
 from orderwire.discovery import map_codec, messages
 from orderwire.discovery.map_codec import decode_delta, decode_map, decode_participant, lookup
 from orderwire.discovery.messages import MapRecord

@@ -1,8 +1,4 @@
-"""`orderwire demo`: an audited conference over real sockets, end to end.
-
-The command starts a broker, the members and a Spark analyst, each a process of its own, leads them
-through the conference and prints what the audit found.
-"""
+"""`orderwire demo`: its options, progress display and printed result."""
 
 from orderwire.cli.demo.command import command
 

@@ -1,6 +1,6 @@
 """`orderwire demo`: options, output folder and the printed result.
 
-Every demo process imports this module through its package, so heavy imports stay in functions.
+Heavy imports stay in functions, so that progress is displayed while they load.
 """
 
 import asyncio
@@ -12,15 +12,15 @@ from typing import Any
 
 import click
 
-from orderwire.cli.demo.children import ChildError
-from orderwire.cli.demo.environment import child_environment
-from orderwire.cli.demo.script import MEMBER_NAMES, ScriptError, read_text
-from orderwire.cli.demo.settings import (
+from orderwire.cli.output import EXIT_FAILED, emit, emit_json, plain_console, progress
+from orderwire.demo.children import ChildError
+from orderwire.demo.environment import child_environment
+from orderwire.demo.script import MEMBER_NAMES, ScriptError, read_text
+from orderwire.demo.settings import (
     ANALYSIS_SECONDS_MAX,
     KAFKA_SECONDS_MAX,
     SPARK_START_SECONDS_MAX,
 )
-from orderwire.cli.output import EXIT_FAILED, emit, emit_json, plain_console, progress
 from orderwire.kernel import OrderwireError
 
 __all__ = [
@@ -98,7 +98,7 @@ def command(
     display.step(f"preparing {folder}")
     try:
         with display, child_environment():
-            from orderwire.cli.demo.run import Demo
+            from orderwire.demo.run import Demo
 
             found = asyncio.run(Demo(run, folder, text, members, seed, display).run())
     except (asyncio.CancelledError, KeyboardInterrupt):

@@ -7,14 +7,14 @@ from collections import Counter
 import click
 import msgspec
 
-from orderwire.cli.doctor.certificates import check_certificates
-from orderwire.cli.doctor.findings import Finding
-from orderwire.cli.doctor.installation import check_installation
-from orderwire.cli.doctor.network import check_network, check_ports
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, escape_controls
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
+from orderwire.doctor.certificates import check_certificates
+from orderwire.doctor.findings import Finding
+from orderwire.doctor.installation import check_installation
+from orderwire.doctor.network import check_network, check_ports
 
 _UNUSED = (
     *("order_name", "lifetime_ms", "domain", "group", "relay"),

@@ -6,15 +6,21 @@ import errno
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, cast
 
 from msgspec.structs import replace
 
 from orderwire.aio.discovery.local import local_deployment
 from orderwire.aio.net.addresses import join_address, looked_up, split_address
-from orderwire.aio.net.deployment import ADDRESS_VARIABLE, address_from_environment, resolve
-from orderwire.cli.doctor.findings import Finding
-from orderwire.cli.options.joining import DEFAULT_DOMAIN, Joining
-from orderwire.cli.options.protection import credentials
+from orderwire.aio.net.deployment import (
+    ADDRESS_VARIABLE,
+    DEFAULT_DOMAIN,
+    address_from_environment,
+    resolve,
+)
+from orderwire.aio.net.tls import Credentials
+from orderwire.doctor.findings import Finding
+from orderwire.doctor.target import Target
 from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId
 from orderwire.kernel.extras import release
 from orderwire.participant import Participant
@@ -117,7 +123,7 @@ async def _deployment(address: str, add: Add, timeout_s: float) -> bool:
 
 
 async def check_network(
-    joining: Joining, add: Add, *, join: bool, usable: bool, timeout_s: float
+    joining: Target, add: Add, *, join: bool, usable: bool, timeout_s: float
 ) -> None:
     """Contact what the options name. `usable` is false if the certificates have a problem."""
     for broker in filter(None, (joining.brokers or "").split(",")):
@@ -125,7 +131,7 @@ async def check_network(
     servers = joining.address, joining.bootstrap, joining.seeds, joining.zookeeper
     if not (any(servers) or joining.mdns or joining.members):
         try:
-            joining = replace(joining, address=address_from_environment())
+            joining = replace(cast(Any, joining), address=address_from_environment())
         except LocalProtocolError as error:
             remedy = f"Set {ADDRESS_VARIABLE} as `orderwire up` prints it, or unset it"
             add(Finding("discovery", "problem", str(error), remedy))
@@ -153,11 +159,16 @@ async def check_network(
         await _domain(joining, add, timeout_s)
 
 
-async def _domain(joining: Joining, add: Add, timeout_s: float) -> None:
-    secured = credentials(joining.tls_cert, joining.tls_key, joining.tls_ca)
+def _credentials(joining: Target) -> Credentials | None:
+    cert, key, ca = joining.tls_cert, joining.tls_key, joining.tls_ca
+    return Credentials.load(cert=cert, key=key, ca=ca) if cert and key and ca else None
+
+
+async def _domain(joining: Target, add: Add, timeout_s: float) -> None:
+    secured = _credentials(joining)
     name = joining.me or (secured.identity.qualify("doctor") if secured else "doctor")
     async with contextlib.AsyncExitStack() as stack:
-        participant = replace(joining, me=name).participant()
+        participant: Participant = replace(cast(Any, joining), me=name).participant()
         if participant._discovery is not None:
             participant._discovery = replace(participant._discovery, join_s=timeout_s)
         try:
@@ -244,8 +255,8 @@ async def _path(participant: Participant, at: ProcessId, peer: Member, timeout_s
     return Finding("udp", "ok", f"TCP, and UDP packets of {mtu} bytes, reach {where}")
 
 
-async def _reports(joining: Joining, members: list[Member], add: Add) -> None:
-    secured = credentials(joining.tls_cert, joining.tls_key, joining.tls_ca)
+async def _reports(joining: Target, members: list[Member], add: Add) -> None:
+    secured = _credentials(joining)
     source = Participants(DomainSettings(domain=DEFAULT_DOMAIN, credentials=secured), {})
     tables = (await source.describe(members)).tables
     for finding in (*_versions(tables["participants"]), *_mismatches(tables)):

@@ -15,8 +15,8 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.clients import Moved, Sent
 from orderwire.chaos.history import Life, Sample, histories
-from orderwire.cli.demo.children import ChildError
-from orderwire.cli.demo.replicas import FoundReplicas, Places, found_partitions
+from orderwire.demo.children import ChildError
+from orderwire.demo.replicas import FoundReplicas, Places, found_partitions
 from orderwire.kernel import OrderwireError
 from orderwire.verify.replicated.history import write_history
 

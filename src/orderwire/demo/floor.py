@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from orderwire.cli.demo.audits import audit_told, checks_table
-from orderwire.cli.demo.children import Child
-from orderwire.cli.demo.settings import (
+from orderwire.demo.audits import audit_told, checks_table
+from orderwire.demo.children import Child
+from orderwire.demo.settings import (
     BOOK,
     INSTRUMENTS,
     RELAY_SESSION_MS,
@@ -100,7 +100,7 @@ async def trade(
             trace=str(trace),
             zookeeper=zookeeper,
         )
-        trader = await Child.start(name, "orderwire.cli.demo.trader", settings, logs)
+        trader = await Child.start(name, "orderwire.demo.trader", settings, logs)
         started.append(trader)
         traders.append(trader)
     await _all(traders, "ready", READY_SECONDS_MAX)

@@ -15,15 +15,15 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.cli.demo.chat_log import Contents, chat_summary
-from orderwire.cli.demo.chat_order import chat_order
-from orderwire.cli.demo.children import Leader
-from orderwire.cli.demo.findings import Findings, Told, count_file, order_violations, summary
-from orderwire.cli.demo.floor import floor_told
-from orderwire.cli.demo.page import write_page
-from orderwire.cli.demo.replicas import replicas_told
-from orderwire.cli.demo.script import read_text
-from orderwire.cli.demo.settings import (
+from orderwire.demo.chat_log import Contents, chat_summary
+from orderwire.demo.chat_order import chat_order
+from orderwire.demo.children import Leader
+from orderwire.demo.findings import Findings, Told, count_file, order_violations, summary
+from orderwire.demo.floor import floor_told
+from orderwire.demo.page import write_page
+from orderwire.demo.replicas import replicas_told
+from orderwire.demo.script import read_text
+from orderwire.demo.settings import (
     BOOK,
     CHAT_TOPIC,
     CONTROL,

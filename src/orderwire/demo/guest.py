@@ -6,8 +6,8 @@ from functools import partial
 
 import msgspec
 
-from orderwire.cli.demo.children import Leader
-from orderwire.cli.demo.settings import (
+from orderwire.demo.children import Leader
+from orderwire.demo.settings import (
     CONTROL,
     DOMAIN,
     LIFETIME_MS,

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
@@ -16,14 +16,13 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 
 from orderwire.aio.child_process import reap_async, spawn_async
 from orderwire.chaos.clients import NOT_TOLD, Sent
-from orderwire.cli.demo.brokers import REPLICAS, Brokers
-from orderwire.cli.demo.chat_log import read_chat
-from orderwire.cli.demo.children import Child, ChildError
-from orderwire.cli.demo.conference import READY_SECONDS_MAX, Conference
-from orderwire.cli.demo.display import Display
-from orderwire.cli.demo.floor import trade
-from orderwire.cli.demo.script import MEMBER_NAMES, utterances_of
-from orderwire.cli.demo.settings import (
+from orderwire.demo.brokers import REPLICAS, Brokers
+from orderwire.demo.chat_log import read_chat
+from orderwire.demo.children import Child, ChildError
+from orderwire.demo.conference import READY_SECONDS_MAX, Conference
+from orderwire.demo.floor import trade
+from orderwire.demo.script import MEMBER_NAMES, utterances_of
+from orderwire.demo.settings import (
     ANALYSIS_SECONDS_MAX,
     CHAT_TOPIC,
     CONTROL,
@@ -40,14 +39,26 @@ from orderwire.persistence.names import ALIASES_TOPIC
 
 _FIRST_RESULT_MESSAGES = 1_000
 """Chat messages sent before the first comparison of the two groups is printed."""
-_SHARED_MODULES = "orderwire.cli.broker, orderwire.cli.demo.member, orderwire.trace.publish"
+_SHARED_MODULES = "orderwire.cli.broker, orderwire.demo.member, orderwire.trace.publish"
+
+
+class Progress(Protocol):
+    """Where the demo reports what it is doing. `detail` holds the current step's counters."""
+
+    detail: str
+
+    def step(self, text: str) -> None:
+        """Begin a step."""
+
+    def line(self, text: str) -> None:
+        """Report an intermediate result."""
 
 
 class Demo:
     """One run of the demo, which writes only below `folder`."""
 
     def __init__(
-        self, run: str, folder: Path, text: bytes, members: int, seed: int, display: Display
+        self, run: str, folder: Path, text: bytes, members: int, seed: int, display: Progress
     ) -> None:
         self._run = run
         self._folder = folder
@@ -186,7 +197,7 @@ class Demo:
             folder=str(self._folder),
             text_path=str(self._text_path),
         )
-        analyst = await Child.start("analyst", "orderwire.cli.demo.analyst", settings, self._logs)
+        analyst = await Child.start("analyst", "orderwire.demo.analyst", settings, self._logs)
         self._children.append(analyst)
         return analyst
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from orderwire.cli.demo.script import Room
+from orderwire.demo.script import Room
 from orderwire.kernel import Instant
 
 Turn = tuple[int, int]

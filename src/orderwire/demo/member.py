@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 from confluent_kafka import Producer
 
-from orderwire.cli.demo.children import Leader
-from orderwire.cli.demo.conversation import Conversation, Turn
-from orderwire.cli.demo.script import Room, listeners, read_text, write_script
-from orderwire.cli.demo.settings import (
+from orderwire.demo.children import Leader
+from orderwire.demo.conversation import Conversation, Turn
+from orderwire.demo.script import Room, listeners, read_text, write_script
+from orderwire.demo.settings import (
     CHAT_TOPIC,
     CONTROL,
     DELIVERY_TOPIC,
@@ -26,7 +26,7 @@ from orderwire.cli.demo.settings import (
     MemberSettings,
     trace_of,
 )
-from orderwire.cli.demo.sightings import VIEW
+from orderwire.demo.sightings import VIEW
 from orderwire.kernel import Instant, ProcessId, ms
 from orderwire.participant import (
     DeltaCausal,

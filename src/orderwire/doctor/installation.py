@@ -8,7 +8,7 @@ from importlib import metadata
 from importlib.util import find_spec
 
 from orderwire._compiled import VARIABLE, why_interpreted
-from orderwire.cli.doctor.findings import Finding
+from orderwire.doctor.findings import Finding
 from orderwire.kernel.extras import EXTRAS, installed, release
 from orderwire.kernel.java import JavaMissingError, find_java
 

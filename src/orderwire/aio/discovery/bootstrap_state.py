@@ -1,4 +1,4 @@
-"""What a bootstrap server keeps between its lives, and what a new one makes of it.
+"""A bootstrap server's state file, from which its successor learns whether ids may be in use.
 
 Decision 0023.
 """
@@ -18,16 +18,16 @@ from orderwire.kernel import LocalProtocolError, parsed
 from orderwire.kernel.files import write_atomically
 
 _READABLE_CHARACTERS = 60
-"""Of a domain's name in a file's name; the digest behind it is of all of it."""
+"""Characters of a domain's name that a file name shows; the digest covers the whole name."""
 
 
 class State(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What must survive a restart."""
 
     epoch: int
-    """Of the last start: the next one's is larger. [FDP/1 R1]"""
+    """The previous server's epoch; the next one must be larger. [FDP/1 R1]"""
     held: bool = True
-    """Whether ids may be held: false only after an end at which none was."""
+    """Whether ids may be held: false only after a clean shutdown without leases."""
 
     @classmethod
     def read(cls, path: Path) -> "State | None":
@@ -47,8 +47,8 @@ class State(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def runtime_path(domain: str, address: str) -> Path:
     """Return where a server of this domain and address keeps its state if no file is named.
 
-    In `$XDG_RUNTIME_DIR`, or in a folder of ours among the temporary files.  Raises
-    LocalProtocolError when that is another's, OSError.
+    It is in `$XDG_RUNTIME_DIR`, or in a private temporary folder. Raises OSError, and
+    LocalProtocolError if another user owns that folder.
     """
     base = os.environ.get("XDG_RUNTIME_DIR")
     if base:
@@ -69,7 +69,7 @@ def runtime_path(domain: str, address: str) -> Path:
 def must_recover(before: State | None, *, address: str, listen: str, first: bool) -> bool:
     """Whether ids may be held that this server does not know of.
 
-    `address` is the server's, `listen` what it was told: with port 0 nobody can have known it.
+    `address` is the bound address and `listen` the requested one. Port 0 has no earlier clients.
     """
     if split_address(listen)[1] == 0:
         return False
@@ -82,17 +82,17 @@ class Keeper:
     """One server's state file."""
 
     def __init__(self, path: Path, *, lasting: bool) -> None:
-        """`lasting`: somebody may start a server at this address again."""
+        """`lasting`: a later server may use this file."""
         self.path = path
         self._lasting = lasting
         self.before = State.read(path)
 
     def begin(self, epoch: int) -> None:
-        """Note that a server runs.  Raises OSError."""
+        """Record that a server is running. Raises OSError."""
         State(epoch).save(self.path)
 
     def end(self, epoch: int, *, held: bool) -> None:
-        """Note that it has ended well.  Raises OSError."""
+        """Record a clean shutdown. Raises OSError."""
         if held or self._lasting:
             State(epoch, held).save(self.path)
         else:

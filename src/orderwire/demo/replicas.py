@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from orderwire.cli.demo.audits import audit_told, checks_table
+from orderwire.demo.audits import audit_told, checks_table
 from orderwire.report.html import Section, Table
 from orderwire.verify.replicated.audit import HistoryReport
 from orderwire.verify.verdict import Verdict

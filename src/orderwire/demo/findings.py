@@ -5,11 +5,11 @@ from typing import Any
 
 import msgspec
 
-from orderwire.cli.demo.chat_log import ChatLog, chat_failures
-from orderwire.cli.demo.chat_order import ChatOrder
-from orderwire.cli.demo.floor import FoundFloor, floor_holds
-from orderwire.cli.demo.replicas import FoundReplicas, replicas_hold
-from orderwire.cli.demo.settings import CONTROL, DISCOVERY, ORDERED
+from orderwire.demo.chat_log import ChatLog, chat_failures
+from orderwire.demo.chat_order import ChatOrder
+from orderwire.demo.floor import FoundFloor, floor_holds
+from orderwire.demo.replicas import FoundReplicas, replicas_hold
+from orderwire.demo.settings import CONTROL, DISCOVERY, ORDERED
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.excerpts import DelayBucket
 from orderwire.pipeline.metrics_model import RunMetrics

@@ -5,13 +5,13 @@ from typing import Any
 
 import numpy as np
 
-from orderwire.cli.demo.audits import checks_table
-from orderwire.cli.demo.chat_log import chat_failures
-from orderwire.cli.demo.chat_order import order_section
-from orderwire.cli.demo.findings import Findings, control_bytes, summary
-from orderwire.cli.demo.floor import floor_holds, floor_sections
-from orderwire.cli.demo.replicas import replica_sections, replicas_hold
-from orderwire.cli.demo.settings import CONTROL, DISCOVERY, LIFETIME_MS, ORDERED, AnalystSettings
+from orderwire.demo.audits import checks_table
+from orderwire.demo.chat_log import chat_failures
+from orderwire.demo.chat_order import order_section
+from orderwire.demo.findings import Findings, control_bytes, summary
+from orderwire.demo.floor import floor_holds, floor_sections
+from orderwire.demo.replicas import replica_sections, replicas_hold
+from orderwire.demo.settings import CONTROL, DISCOVERY, LIFETIME_MS, ORDERED, AnalystSettings
 from orderwire.kernel import NS_PER_S
 from orderwire.report.discovery_cost import pairs_figure, traffic_figure
 from orderwire.report.discovery_figure import discovery_figure

@@ -11,9 +11,9 @@ from zlib import crc32
 
 import msgspec
 
-from orderwire.cli.demo.children import ChildError
-from orderwire.cli.demo.member import turn_of
-from orderwire.cli.demo.settings import CHAT_TOPIC, LIFETIME_MS, ORDERED
+from orderwire.demo.children import ChildError
+from orderwire.demo.member import turn_of
+from orderwire.demo.settings import CHAT_TOPIC, LIFETIME_MS, ORDERED
 from orderwire.participant import DeltaCausal, Participant, Sample
 from orderwire.pipeline.source.client import ReadLimits
 from orderwire.pipeline.source.kafka_client import KafkaClient

@@ -11,9 +11,9 @@ import msgspec
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.impairment import Impairment
-from orderwire.cli.demo.children import Child
-from orderwire.cli.demo.script import MEMBER_NAMES
-from orderwire.cli.demo.settings import (
+from orderwire.demo.children import Child
+from orderwire.demo.script import MEMBER_NAMES
+from orderwire.demo.settings import (
     DOMAIN,
     GUEST,
     LIFETIME_MS,
@@ -21,7 +21,7 @@ from orderwire.cli.demo.settings import (
     MemberSettings,
     settle_s,
 )
-from orderwire.cli.demo.sightings import VIEW, Found, Sightings
+from orderwire.demo.sightings import VIEW, Found, Sightings
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import BootstrapSettings
 
@@ -85,7 +85,7 @@ class Conference:
                 text_path=None if text_path is None else str(text_path.resolve()),
                 impairment=msgspec.structs.replace(impairment, seed=impairment.seed + me),
             )
-            child = await Child.start(name, "orderwire.cli.demo.member", settings, folder)
+            child = await Child.start(name, "orderwire.demo.member", settings, folder)
             started.append(child)
             members.append(child)
 
@@ -100,7 +100,7 @@ class Conference:
                 brokers=brokers,
                 impairment=msgspec.structs.replace(impairment, seed=impairment.seed + count),
             )
-            guest = await Child.start(GUEST, "orderwire.cli.demo.guest", visit, folder)
+            guest = await Child.start(GUEST, "orderwire.demo.guest", visit, folder)
             started.append(guest)
             return guest
 

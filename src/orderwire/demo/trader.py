@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from orderwire.cli.demo.children import Leader
-from orderwire.cli.demo.settings import (
+from orderwire.demo.children import Leader
+from orderwire.demo.settings import (
     BOOK,
     BOOK_INTERVAL_MS,
     BOOK_UPDATES,

@@ -1,0 +1,1 @@
+"""The checks of `orderwire doctor`: installation, certificates and network."""

@@ -1,0 +1,27 @@
+"""What the checks need to know about the participant that the user wants to run."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from orderwire.participant import Participant
+
+
+@dataclass(frozen=True)  # makes the attributes read-only for the type checker
+class Target(Protocol):
+    """The connection options of `orderwire sub`, in a `msgspec.Struct` that checks may copy."""
+
+    me: str
+    members: tuple[str, ...]
+    address: str | None
+    bootstrap: str | None
+    seeds: tuple[str, ...]
+    zookeeper: str | None
+    mdns: bool
+    brokers: str | None
+    tls_cert: Path | None
+    tls_key: Path | None
+    tls_ca: Path | None
+
+    def participant(self) -> Participant:
+        """Return a participant with these options, not yet open."""
