@@ -35,6 +35,7 @@ nav:
       - guides/durability.md
       - guides/python.md
       - guides/schemas.md
+      - guides/shell.md
       - guides/mcap.md
       - guides/performance.md
       - guides/discovery.md
