@@ -677,7 +677,8 @@ class Discovering:
         """Keep why, and say it when joining takes long for that."""
         before = self._refused
         self._refused = (
-            "the bootstrap server restarted and is rebuilding its member list"
+            "the bootstrap server is checking which ids are in use "
+            "(--first skips this for a new domain)"
             if refused.recovering
             else f"the domain is full: all {refused.limit} ids are in use"
         )
