@@ -14,6 +14,7 @@ from orderwire.discovery.messages import Ask, Detail, Details
 from orderwire.discovery.summaries import Summary, Wanted, decode_summary, pack_hashes
 from orderwire.discovery.timers import Timers
 from orderwire.kernel import Instant, probe
+from orderwire.kernel.backoff import Backoff
 
 BACKOFF_MAX = 8
 """Cap on the exponential backoff of ASK retries, as a multiple of `ask_ns`."""
@@ -47,7 +48,7 @@ class Source:
         self.wanted = Wanted()
         self.asked: tuple[int, Wanted] | None = None
         """Number and content of the request in flight. Only its response is accepted."""
-        self.attempts = 0
+        self.backoff = Backoff(1, BACKOFF_MAX)
 
     @property
     def satisfied(self) -> bool:
@@ -102,7 +103,7 @@ class Asking:
             return None
         source.held = Held(message.ver, source.asked[1], message.entries, now)
         source.asked = None
-        source.attempts = 0
+        source.backoff.reset()
         if message.ver >= source.summary.ver:
             self._timers.cancel(source.id)
         else:  # The response is already outdated: wait for the timer before retrying.
@@ -117,8 +118,7 @@ class Asking:
         if self._timers.is_set(source.id):
             return []
         self._number += 1
-        pause = self._ask_ns * min(1 << source.attempts, BACKOFF_MAX)
-        source.attempts = min(source.attempts + 1, BACKOFF_MAX)
+        pause = self._ask_ns * int(source.backoff.next())
         source.asked = self._number, source.wanted
         self._timers.set(source.id, Instant(now + pause))
         hashes = pack_hashes(source.wanted.hashes)

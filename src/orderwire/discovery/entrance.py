@@ -30,6 +30,7 @@ from orderwire.discovery.messages import (
 from orderwire.discovery.roster import Roster
 from orderwire.discovery.settings import ID_SPACE_MAX, LISTED_BYTES_MAX, DiscoverySettings
 from orderwire.kernel import NS_PER_MS, Indicate, Instant, RemoteProtocolError, probe
+from orderwire.kernel.backoff import Backoff
 
 REQUEST_BACKOFF_MAX = 8
 """Cap on the exponential backoff of id requests, as a multiple of `request_ns`."""
@@ -150,6 +151,7 @@ class ServerEntrance:
         self._lost_inc = 0
         self._asking = False
         self._asks = 0
+        self._backoff = Backoff(1, REQUEST_BACKOFF_MAX)
         self._held: tuple[int, int] | None = None
         """The leased (id, incarnation); None while a request is outstanding and after release."""
         self._due: Instant | None = None
@@ -160,12 +162,12 @@ class ServerEntrance:
         self._asking = True
         self._lost_inc = lost_inc
         self._asks = 0
+        self._backoff.reset()
         return self._request(now)
 
     def _request(self, now: Instant) -> Said:
-        factor = min(1 << self._asks, REQUEST_BACKOFF_MAX)
         self._asks = min(self._asks + 1, REQUEST_BACKOFF_MAX)
-        self._due = Instant(now + factor * self._settings.request_ns)
+        self._due = Instant(now + int(self._backoff.next()) * self._settings.request_ns)
         request = RequestId(self._guid, self._address, self._lost_inc, self._wish)
         return [Post(self._server, request)]
 

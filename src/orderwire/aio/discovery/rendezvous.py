@@ -23,6 +23,7 @@ from orderwire.aio.discovery.stream import DiscoveryStream
 from orderwire.aio.net.addresses import split_address
 from orderwire.discovery.effects import Address
 from orderwire.kernel import RemoteProtocolError, parsed
+from orderwire.kernel.backoff import Backoff
 
 VERSION = 1
 TICKET_BYTES = 16
@@ -206,16 +207,18 @@ class Rendezvous:
                     await accept(await self._enter(ticket))
 
     async def _run(self) -> None:
-        pause_s = _PAUSE_MIN_S
+        backoff = Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S)
         while True:
             try:
-                attached = await self._attach()
-                pause_s = _PAUSE_MIN_S if attached else min(2 * pause_s, _PAUSE_REFUSED_S)
+                if await self._attach():
+                    backoff.reset()
+                else:
+                    backoff.increase(_PAUSE_REFUSED_S)
             except OSError:  # a direct connection fails likewise, and reports it
                 self._any_source = not self._any_source
-                pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+                backoff.increase()
             self._have_tried()
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(backoff.delay)
 
     def _have_tried(self) -> None:
         if not self.tried.done():

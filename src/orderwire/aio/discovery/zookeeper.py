@@ -37,6 +37,7 @@ from orderwire.discovery.effects import Address
 from orderwire.discovery.messages import Contact
 from orderwire.discovery.settings import ID_SPACE_MAX, MEMBERS_MAX
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError, parsed
+from orderwire.kernel.backoff import Backoff
 
 _LOG = logging.getLogger(__name__)
 
@@ -144,9 +145,10 @@ class ZookeeperBootstrap:
     # -- the work ---------------------------------------------------------------------------
 
     async def _work(self) -> None:
-        failures = 0
+        times = self._times
+        backoff = Backoff(min(times.retry_min_ns, times.retry_max_ns), times.retry_max_ns)
         while True:
-            pause_ns = self._refresh_ns()
+            pause_ns: float = self._refresh_ns()
             try:
                 self._changed.clear()
                 await self._step()
@@ -154,15 +156,15 @@ class ZookeeperBootstrap:
                     _LOG.info(
                         "reconnected to ZooKeeper at %s for %s", self.client.ensemble, self._domain
                     )
-                failures, self.trouble = 0, None
+                backoff.reset()
+                self.trouble = None
             except (ZookeeperUnavailable, ZookeeperRefused, NoZnode, _Unusable) as error:
                 if isinstance(error, NoZnode):
                     self._known = None
                 if self.trouble is None:
                     _LOG.warning("domain %s continues without ZooKeeper: %s", self._domain, error)
                 self.trouble = str(error)
-                pause_ns = min(self._times.retry_min_ns << failures, self._times.retry_max_ns)
-                failures = min(failures + 1, 16)
+                pause_ns = backoff.next()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_ns / NS_PER_S):
                     await self._changed.wait()
