@@ -115,7 +115,7 @@ async def test_a_revoked_member_is_cut_off_until_it_is_renewed(ca, caplog, revok
         await until(lambda: "is not trusted (certificate revoked)" in caplog.text)
         assert f"the certificate of {revoked!r} is revoked in" in caplog.text
         assert other.connected == ()
-        assert other._endpoint.connections.keyring.sessions == {}
+        assert other._endpoint.connections.keys.keyring.sessions == {}
         assert certs(ca, revoked, "--renew").exit_code == 0
         await until(lambda: other.connected and eve.connected)
         await exchange(eve, other, Topic("later", order=Fifo()))
@@ -140,7 +140,7 @@ async def test_datagram_keys_do_not_outlive_their_connection(ca, monkeypatch):
     monkeypatch.setattr("orderwire.aio.pubsub.connections.KEYS_LINGER_S", 0.05)
     async with pair(member(ca, "ana"), member(ca, "ben")) as (ana, ben):
         await ana._endpoint.connections.close()  # it could still send datagrams
-        await until(lambda: not ben._endpoint.connections.keyring.sessions)
+        await until(lambda: not ben._endpoint.connections.keys.keyring.sessions)
 
 
 @pytest.mark.parametrize("revoked", ["client", "server"])

@@ -213,7 +213,7 @@ def test_a_forged_datagram_does_not_redirect_a_member_s_traffic(join):
         ana, ben = join(one, "ana", members=members), join(two, "ben", members=members)
         exchange([ana, ben], [Fifo()])
         endpoint = ben._inner._endpoint
-        token = ana._inner._endpoint.connections.tokens[ben.id]
+        token = ana._inner._endpoint.connections.handshakes.tokens[ben.id]
         for host, presented in ((third, token), (one, bytes(16))):
             before = endpoint.unknown
             with host.entered(), socket.socket(type=socket.SOCK_DGRAM) as udp:

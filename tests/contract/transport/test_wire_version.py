@@ -52,10 +52,10 @@ async def test_a_later_release_works_with_this_one(later, monkeypatch):
     members, topic = free_members("ana", "ben"), Topic("t", Fifo())
     async with Participant("ana", members=members) as ana:
         if later == "ana":
-            ana._endpoint.connections.offer = LATER
+            ana._endpoint.connections.handshakes.offer = LATER
         async with Participant("ben", members=members) as ben:
             if later == "ben":
-                ben._endpoint.connections.offer = LATER
+                ben._endpoint.connections.handshakes.offer = LATER
                 ben._endpoint.connections.cut(ana.id)
             reader, writer = ben.reader(topic), ana.writer(topic)
             await writer.wait_matched()
@@ -63,7 +63,9 @@ async def test_a_later_release_works_with_this_one(later, monkeypatch):
             assert (await reader.read()).data == b"understood"
             features = LATER.features & LOCAL_LINK if is_available() else 0
             for one, other in ((ana, ben), (ben, ana)):
-                assert one._endpoint.connections.agreements == {other.id: (WIRE_VERSION, features)}
+                assert one._endpoint.connections.handshakes.agreements == {
+                    other.id: (WIRE_VERSION, features)
+                }
 
 
 def test_members_use_the_newest_version_and_the_features_that_both_have():

@@ -7,7 +7,6 @@ import secrets
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from orderwire.aio.net.addresses import is_assigned, is_loopback, join_address
 from orderwire.aio.net.datagram import Address
@@ -15,12 +14,11 @@ from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub import version
 from orderwire.aio.pubsub.dialling import Dialler
-from orderwire.aio.pubsub.stream import NO_TOKEN, TOKEN_BYTES, FrameKind, Hello, Stream
+from orderwire.aio.pubsub.handshake import Handshakes
+from orderwire.aio.pubsub.stream import FrameKind, Hello, Stream
+from orderwire.aio.security.peer_keys import PeerKeys
 from orderwire.aio.security.tls_layer import HandshakeError, Refusals, TlsLayer, printable
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
-
-if TYPE_CHECKING:
-    from orderwire.aio.security.keyring import Keyring
 
 _LOG = logging.getLogger(__name__)
 
@@ -83,20 +81,12 @@ class Connections:
         self.screen: Callable[[Stream, int, memoryview], bool] | None = None
         """Sees the first frame of each stream, and returns whether it has dealt with it."""
         self.name_of: Callable[[ProcessId], str] = str
-        self.incompatible: dict[ProcessId, str] = {}
-        """The members that use another wire version, each with an explanation."""
-        self.offer = version.Offer()
-        self.agreements: dict[ProcessId, version.Agreement] = {}
-        """The result of the last handshake with each member."""
         self.credentials: Credentials | None = None
-        self.keyring: Keyring | None = None
-        """Set together with `credentials`."""
+        self.keys = PeerKeys()
         self.identities: dict[ProcessId, Identity] = {}
         """From the certificate that last authenticated under each id."""
         self.refusals = Refusals()
         self._me = me
-        self._session = session
-        self._own_host = local_host
         self._lost_host = ""
         """The address that this host lost last."""
         self.locate: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
@@ -108,7 +98,6 @@ class Connections:
         """The two sides of pairing for a local link. The lower id invites."""
         self.silence_s = silence_s
         """How long the kernel of a member's host may not answer."""
-        self._known = known
         self._is_superseded = is_over
         self._on_handshake = welcome
         self._on_stream_ended = parted
@@ -121,20 +110,13 @@ class Connections:
         self._queued_control: dict[ProcessId, deque[bytes]] = {}
         self.dialler = Dialler(me, local_host, self._addresses, self._is_wanted, self.protocol)
         self._connected_at: dict[ProcessId, float] = {}
-        self._tickets: dict[ProcessId, bytes] = {}
-        self._issued: dict[ProcessId, bytes] = {}
-        self.tokens: dict[ProcessId, bytes] = {}
-        """The `Hello.token` that each member has sent."""
+        self.handshakes = Handshakes(
+            me, session, self._addresses, known, lambda peer: self.name_of(peer)
+        )
+        self.incompatible = self.handshakes.incompatible
         self._address_timer: asyncio.TimerHandle | None = None
-        self._places: dict[ProcessId, Address] = {}
-        """The address of each member's datagrams, by which the keyring knows it."""
-        self._keyed: dict[Address, ProcessId] = {}
-        """The owner of each address's keys. A restarted member may have a new id."""
-        self._lingering: dict[ProcessId, asyncio.TimerHandle] = {}
-        """Keys expire without a stream, because only a stream checks the member's certificate."""
-        self._moved: set[ProcessId] = set()
         self._unreachable: set[ProcessId] = set()
-        """These two hold the members that were logged since they last connected."""
+        """Members whose outage was logged, until they connect again."""
         self._closing = False
 
     def add(self, peer: ProcessId, address: Address, ticket: bytes | None = None) -> None:
@@ -143,41 +125,28 @@ class Connections:
         A member that presents the same `ticket` may connect from any address.
         """
         self._addresses[peer] = address
-        self._issued[peer] = secrets.token_bytes(TOKEN_BYTES)
-        if ticket is not None:
-            self._tickets[peer] = ticket
+        self.handshakes.add(peer, ticket)
         self._connect(peer)
 
     def _connect(self, peer: ProcessId) -> None:
         if self._is_wanted(peer):
-            self.dialler.start(peer, reverses=peer in self._tickets or bool(self._lost_host))
+            self.dialler.start(
+                peer, reverses=peer in self.handshakes.tickets or bool(self._lost_host)
+            )
 
     def _is_wanted(self, peer: ProcessId) -> bool:
         return peer in self._addresses and peer not in self._streams and not self._closing
 
     def remove(self, peer: ProcessId) -> None:
         """Have nothing to do with this member until it is added again."""
-        self._discard_keys(peer)
+        self.keys.remove(peer)
         self.dialler.stop(peer)
         del self._addresses[peer]
-        for each in (
-            self._queued_control,
-            self.incompatible,
-            self._tickets,
-            self.tokens,
-            self._places,
-        ):
-            each.pop(peer, None)
+        self._queued_control.pop(peer, None)
+        self.handshakes.remove(peer)
         stream = self._streams.get(peer)
         if stream is not None:
             stream.close()
-
-    def place(self, peer: ProcessId, address: Address) -> None:
-        """Note the address of a member's datagrams; its keys follow it."""
-        old, self._places[peer] = self._places.get(peer), address
-        if self.keyring is not None and old is not None and self._keyed.get(old) == peer:
-            self._keyed[address] = self._keyed.pop(old)
-            self.keyring.move(old, address)
 
     def is_from(self, peer: ProcessId, token: bytes, host: str) -> bool:
         """Whether a datagram has a member's token and comes from the host of its stream."""
@@ -186,21 +155,13 @@ class Connections:
             stream is not None
             and not stream.tunnelled
             and stream.host == host
-            and secrets.compare_digest(token, self._issued[peer])
+            and secrets.compare_digest(token, self.handshakes.issued[peer])
         )
 
     def failures(self) -> list[str]:
         """Describe up to three members whose address does not accept connections."""
         failures = list(self.dialler.failures.items())[:3]
         return [f"cannot connect to member {self.name_of(peer)} at {why}" for peer, why in failures]
-
-    def _discard_keys(self, peer: ProcessId) -> None:
-        if (timer := self._lingering.pop(peer, None)) is not None:
-            timer.cancel()
-        address = self._places.get(peer)
-        if self.keyring is not None and address is not None and self._keyed.get(address) == peer:
-            del self._keyed[address]
-            self.keyring.detach(address)
 
     def is_connected(self, peer: ProcessId) -> bool:
         """Whether the stream to this member stands."""
@@ -296,7 +257,7 @@ class Connections:
         if self._probes_legacy(stream.dialled):
             stream.send(FrameKind.HELLO, version.legacy_hello(self._me))
         else:
-            self._say_hello(stream, stream.dialled)
+            self.handshakes.send_hello(stream, stream.dialled)
 
     def _probes_legacy(self, peer: ProcessId) -> bool:
         """Whether this attempt tests if a member that keeps closing runs release 0.1.0."""
@@ -304,33 +265,6 @@ class Connections:
             return False
         attempt = self.dialler.refused.get(peer, 0) + 1
         return attempt % _LEGACY_PROBE_EVERY == 0 and peer not in self.incompatible
-
-    def _negotiate(self, stream: Stream, content: memoryview) -> tuple[Hello, version.Agreement]:
-        """Parse a hello. Without a common wire version, refuse it and make both sides log that."""
-        other = version.other_version(content)
-        if other is None:
-            hello = Hello.decode(content)
-            agreement = self.offer.agree(hello.offer)
-            if agreement is not None:
-                return hello, agreement
-            other = hello.source, hello.offer.oldest
-        peer, theirs = ProcessId(other[0]), other[1]
-        known, address = self._addresses.get(peer), stream.address
-        if known and address and known[0] == address[0] and peer not in self.incompatible:
-            self.incompatible[peer] = version.refusal(self.name_of(peer), theirs)
-            _LOG.error("%s", self.incompatible[peer])
-            if theirs == version.LEGACY_VERSION:
-                if stream.dialled is None:
-                    stream.send(FrameKind.HELLO, version.legacy_hello(self._me))
-                stream.send(FrameKind.CONTROL, version.LEGACY_REFUSAL)
-            elif stream.dialled is None:
-                self._say_hello(stream, peer)
-        raise RemoteProtocolError(f"handshake of wire version {theirs}")
-
-    def _say_hello(self, stream: Stream, to: ProcessId) -> None:
-        tokens = self._issued[to], self.tokens.get(to, NO_TOKEN), self._tickets.get(to, NO_TOKEN)
-        hello = Hello(self._me, self._session, self._known(to), self.offer, *tokens)
-        stream.send(FrameKind.HELLO, hello.encode())
 
     def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
         """Take a frame; the first must be a member's hello."""
@@ -348,15 +282,16 @@ class Connections:
                     )
         elif kind == FrameKind.DATA:
             self._on_data(peer, content)
-        elif kind == FrameKind.KEY and self.keyring is not None:
-            address = self._places.get(peer)
-            if address is not None and self._keyed.get(address) == peer:
-                self.keyring.add_key(self.keyring.sessions[address], content)
-        elif kind == FrameKind.LOCAL and self.agreements[peer].features & version.LOCAL_LINK:
+        elif kind == FrameKind.KEY and self.keys.keyring is not None:
+            self.keys.add_key(peer, content)
+        elif kind == FrameKind.LOCAL and self._may_pair(peer):
             if self._streams.get(peer) is stream and stream.open:
                 self.on_invited(peer, content)
         else:
             raise RemoteProtocolError(f"unexpected frame of kind {kind} after the handshake")
+
+    def _may_pair(self, peer: ProcessId) -> bool:
+        return bool(self.handshakes.agreements[peer].features & version.LOCAL_LINK)
 
     def _on_first_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
         if self.screen is not None and self.screen(stream, kind, content):
@@ -371,7 +306,7 @@ class Connections:
             raise HandshakeError(f"it refused this participant: {printable(content)}")
         if kind != FrameKind.HELLO:
             raise RemoteProtocolError(f"first frame is of kind {kind}, expected HELLO")
-        hello, agreement = self._negotiate(stream, content)
+        hello, agreement = self.handshakes.negotiate(stream, content)
         peer = ProcessId(hello.source)
         self._admit(stream, peer, hello)
         identity = stream.identity
@@ -379,31 +314,25 @@ class Connections:
         stream.peer = peer
         if stream.dialled is None:
             # Only now: who hears our hello may rely on being known.
-            self._say_hello(stream, peer)
+            self.handshakes.send_hello(stream, peer)
         old = self._streams.pop(peer, None)
         if old is not None:
             old.abort()
             self._notify_disconnected(peer)
         self._streams[peer] = stream
-        self.agreements[peer] = agreement
-        self._moved.discard(peer)
+        self.handshakes.complete(peer, hello, agreement)
         self._unreachable.discard(peer)
         self.dialler.stop(peer)
-        self.incompatible.pop(peer, None)
-        self.tokens[peer] = hello.token
         self._connected_at[peer] = self._loop.time()
         if self._address_timer is None and not is_loopback(stream.local_host):
             self._address_timer = self._loop.call_later(ADDRESS_CHECK_S, self._check_addresses)
         self.locate(peer, stream)
-        if self.keyring is not None:
+        if self.keys.keyring is not None:
             assert identity is not None
             self.identities[peer] = identity
-            if (timer := self._lingering.pop(peer, None)) is not None:
-                timer.cancel()
-            self._keyed[self._places[peer]] = peer
-            self.keyring.connect(self._places[peer], identity, partial(stream.send, FrameKind.KEY))
+            self.keys.connect(peer, identity, partial(stream.send, FrameKind.KEY))
         self._on_handshake(peer, hello)
-        if agreement.features & version.LOCAL_LINK and self._me < peer:
+        if self._may_pair(peer) and self._me < peer:
             self.invite(peer, stream)
         for data in self._queued_control.pop(peer, ()):
             stream.send(FrameKind.CONTROL, data)
@@ -412,24 +341,12 @@ class Connections:
 
     def _admit(self, stream: Stream, peer: ProcessId, hello: Hello) -> None:
         """Raise RemoteProtocolError unless this handshake may become the member's stream."""
-        known, ticket = self._addresses.get(peer), self._tickets.get(peer, NO_TOKEN)
-        if NO_TOKEN in (ticket, hello.ticket):
-            vouched = peer in self._issued and hello.returned == self._issued[peer]
-        elif not (vouched := hello.ticket == ticket):
-            known = None  # the same id in another domain, or in another incarnation
-        if known is None or stream.dialled not in (None, peer):
+        try:
+            self.handshakes.verify(stream, peer, hello)
+        except RemoteProtocolError:
             self.unknown += 1
-            raise RemoteProtocolError(f"handshake of process {peer}: no such member")
+            raise
         name, identity = self.name_of(peer), stream.identity
-        if not vouched and (stream.tunnelled or stream.host != known[0]):
-            self.unknown += 1
-            why = f"connects from {stream.host}, which is not its address in the member list"
-            if peer not in self._moved:
-                self._moved.add(peer)
-                _LOG.warning("refusing member %s, which %s (%s)", name, why, known[0])
-            advice = "correct the list, or use discovery, which works through NAT"
-            stream.send(FrameKind.REFUSED, f"it {why}; {advice}".encode())
-            raise RemoteProtocolError(f"process {peer} {why}")
         if identity is not None and not identity.allows_name(name):
             why = f"its certificate is for {identity.name!r}"
             stream.send(FrameKind.REFUSED, f"its id is that of {name!r}, but {why}".encode())
@@ -479,10 +396,9 @@ class Connections:
         if self._streams.get(peer) is stream:
             del self._streams[peer]
             if isinstance(error, HandshakeError):
-                self._discard_keys(peer)
-            elif self.keyring is not None and not self._closing:
-                timer = self._loop.call_later(KEYS_LINGER_S, self._discard_keys, peer)
-                self._lingering[peer] = timer
+                self.keys.discard(peer)
+            elif not self._closing:
+                self.keys.discard_later(peer, KEYS_LINGER_S)
             if not self._closing:
                 if isinstance(error, OSError) and error.errno in _UNREACHABLE:
                     self.report_unreachable(peer)
@@ -495,9 +411,7 @@ class Connections:
         peer = stream.dialled
         if peer is None:
             self.refusals.add(f"a peer at {stream.host}", str(error))
-        elif self.dialler.refused.get(
-            peer
-        ):  # the first failure may be a member that is shutting down
+        elif self.dialler.refused.get(peer):  # the first failure may be a member shutting down
             self.refusals.add(f"member {self.name_of(peer)}", str(error))
 
     def _notify_disconnected(self, peer: ProcessId) -> None:

@@ -208,7 +208,7 @@ class Endpoint:
         keyring = Keyring(
             credentials.identity, self._received, self._end_batch, self.rejected, group
         )
-        self.connections.credentials, self.connections.keyring = credentials, keyring
+        self.connections.credentials, self.connections.keys.keyring = credentials, keyring
         self.overhead_bytes = keyring.overhead_bytes
         keyring.on_plaintext = self._take_plaintext
         for udp in (self._udp, self._group):
@@ -274,7 +274,7 @@ class Endpoint:
         if old is not None:
             del self._by_address[old]
         self._addresses[peer], self._by_address[address] = address, link
-        self.connections.place(peer, address)
+        self.connections.keys.move(peer, address)
         if peer in self._paths:
             self._paths[peer].moved(has_udp=address[1] != 0)
 
@@ -297,7 +297,9 @@ class Endpoint:
 
     def _send_keepalive(self, peer: ProcessId) -> None:
         if peer in self._dialled and self.is_connected(peer) and self._addresses[peer][1]:
-            keepalive = _KEEPALIVE.pack(_KEEPALIVE_MAGIC, self.me, self.connections.tokens[peer])
+            keepalive = _KEEPALIVE.pack(
+                _KEEPALIVE_MAGIC, self.me, self.connections.handshakes.tokens[peer]
+            )
             self._udp.send_unprotected([keepalive], self._addresses[peer])
 
     def _on_keepalive_timer(self) -> None:

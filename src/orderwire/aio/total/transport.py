@@ -99,7 +99,7 @@ class RelayEndpoint(Endpoint):
         return now < self._lossy_until
 
     def _take_plaintext(self, data: memoryview, address: Address, arrived: Instant) -> bool:
-        if data[: len(MAGIC)] != MAGIC or self.connections.keyring is None:
+        if data[: len(MAGIC)] != MAGIC or self.connections.keys.keyring is None:
             return super()._take_plaintext(data, address, arrived)
         self.on_bare(data, address)
         return True

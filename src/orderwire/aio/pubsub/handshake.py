@@ -1,0 +1,102 @@
+"""The HELLO exchange: version negotiation, and proof that a connection is a given member's."""
+
+import logging
+import secrets
+from collections.abc import Callable, Mapping
+
+from orderwire.aio.net.datagram import Address
+from orderwire.aio.pubsub import version
+from orderwire.aio.pubsub.stream import NO_TOKEN, TOKEN_BYTES, FrameKind, Hello, Stream
+from orderwire.kernel import ProcessId, RemoteProtocolError
+
+_LOG = logging.getLogger("orderwire.aio.pubsub.connections")
+
+
+class Handshakes:
+    """One endpoint's handshake state. `known(peer)` returns the value of `Hello.known`."""
+
+    def __init__(
+        self,
+        me: ProcessId,
+        session: int,
+        addresses: Mapping[ProcessId, Address],
+        known: Callable[[ProcessId], int],
+        name_of: Callable[[ProcessId], str],
+    ) -> None:
+        self.offer = version.Offer()
+        self.agreements: dict[ProcessId, version.Agreement] = {}
+        """The result of the last handshake with each member."""
+        self.incompatible: dict[ProcessId, str] = {}
+        """The members that use another wire version, each with an explanation."""
+        self.tickets: dict[ProcessId, bytes] = {}
+        self.issued: dict[ProcessId, bytes] = {}
+        self.tokens: dict[ProcessId, bytes] = {}
+        """The `Hello.token` sent to each member, and the one received from it."""
+        self._me, self._session, self._addresses = me, session, addresses
+        self._known, self._name_of = known, name_of
+        self._warned: set[ProcessId] = set()
+        """Members logged as connecting from a wrong address since their last handshake."""
+
+    def add(self, peer: ProcessId, ticket: bytes | None) -> None:
+        """Issue a new token for a member."""
+        self.issued[peer] = secrets.token_bytes(TOKEN_BYTES)
+        if ticket is not None:
+            self.tickets[peer] = ticket
+
+    def remove(self, peer: ProcessId) -> None:
+        """Forget what a member has presented, because its id may be reused."""
+        for each in (self.incompatible, self.tickets, self.tokens):
+            each.pop(peer, None)
+
+    def send_hello(self, stream: Stream, to: ProcessId) -> None:
+        """Send this member's HELLO."""
+        tokens = self.issued[to], self.tokens.get(to, NO_TOKEN), self.tickets.get(to, NO_TOKEN)
+        hello = Hello(self._me, self._session, self._known(to), self.offer, *tokens)
+        stream.send(FrameKind.HELLO, hello.encode())
+
+    def negotiate(self, stream: Stream, content: memoryview) -> tuple[Hello, version.Agreement]:
+        """Parse a HELLO. Without a common wire version, refuse it and make both sides log that."""
+        other = version.other_version(content)
+        if other is None:
+            hello = Hello.decode(content)
+            agreement = self.offer.agree(hello.offer)
+            if agreement is not None:
+                return hello, agreement
+            other = hello.source, hello.offer.oldest
+        peer, theirs = ProcessId(other[0]), other[1]
+        known, address = self._addresses.get(peer), stream.address
+        if known and address and known[0] == address[0] and peer not in self.incompatible:
+            self.incompatible[peer] = version.refusal(self._name_of(peer), theirs)
+            _LOG.error("%s", self.incompatible[peer])
+            if theirs == version.LEGACY_VERSION:
+                if stream.dialled is None:
+                    stream.send(FrameKind.HELLO, version.legacy_hello(self._me))
+                stream.send(FrameKind.CONTROL, version.LEGACY_REFUSAL)
+            elif stream.dialled is None:
+                self.send_hello(stream, peer)
+        raise RemoteProtocolError(f"handshake of wire version {theirs}")
+
+    def verify(self, stream: Stream, peer: ProcessId, hello: Hello) -> None:
+        """Raise RemoteProtocolError unless a ticket, a token or its address identifies `peer`."""
+        known, ticket = self._addresses.get(peer), self.tickets.get(peer, NO_TOKEN)
+        if NO_TOKEN in (ticket, hello.ticket):
+            proven = peer in self.issued and hello.returned == self.issued[peer]
+        elif not (proven := hello.ticket == ticket):
+            known = None  # the same id in another discovery domain, or in another incarnation
+        if known is None or stream.dialled not in (None, peer):
+            raise RemoteProtocolError(f"handshake of process {peer}: no such member")
+        if not proven and (stream.tunnelled or stream.host != known[0]):
+            why = f"connects from {stream.host}, which is not its address in the member list"
+            if peer not in self._warned:
+                self._warned.add(peer)
+                name = self._name_of(peer)
+                _LOG.warning("refusing member %s, which %s (%s)", name, why, known[0])
+            advice = "correct the list, or use discovery, which works through NAT"
+            stream.send(FrameKind.REFUSED, f"it {why}; {advice}".encode())
+            raise RemoteProtocolError(f"process {peer} {why}")
+
+    def complete(self, peer: ProcessId, hello: Hello, agreement: version.Agreement) -> None:
+        """Record a successful handshake."""
+        self.agreements[peer], self.tokens[peer] = agreement, hello.token
+        self._warned.discard(peer)
+        self.incompatible.pop(peer, None)
