@@ -14,6 +14,7 @@ from functools import partial
 from orderwire.aio.net.addresses import is_loopback, join_address, source_for
 from orderwire.aio.net.datagram import Address
 from orderwire.kernel import ProcessId
+from orderwire.kernel.backoff import Backoff
 
 REVERSE_S = 0.25
 """How long the higher id waits before it dials."""
@@ -127,10 +128,9 @@ class Dialler:
     async def _tunnel(
         self, peer: ProcessId, open_tunnel: Callable[[ProcessId], Awaitable[socket.socket]]
     ) -> None:
-        pause_s = TUNNEL_S if self._me < peer else REVERSE_TUNNEL_S
+        backoff = Backoff(TUNNEL_S if self._me < peer else REVERSE_TUNNEL_S, TUNNEL_PAUSE_MAX_S)
         while True:
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, TUNNEL_PAUSE_MAX_S)
+            await asyncio.sleep(backoff.next())
             elsewhere = self.refused.get(peer, 0) >= REFUSALS_BEFORE_TUNNEL
             if elsewhere or peer in self._dialling or peer in self.failures:
                 with contextlib.suppress(OSError):
