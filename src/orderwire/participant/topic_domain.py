@@ -14,6 +14,7 @@ from orderwire.participant.flow.flushing import Losses, report_losses
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import DeltaCausal, Order, Published
 from orderwire.participant.reader import Reader
+from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Counters, Written
 from orderwire.participant.transient.history import History
@@ -93,7 +94,7 @@ class TopicDomain(ABC):
     @property
     def hint(self) -> str:
         """Why a topic may have no readers."""
-        return f"check that the readers request the same order, {self.key}"
+        return f"check that the readers request the same order, {order_name(self.key)}"
 
     def write(self, outlet: Outlet, data: bytes, lifetime_ns: int | None = None) -> Written | None:
         """`write_envelopes` for one plain payload."""

@@ -2,18 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-import msgspec
-
-from orderwire.kernel import LocalProtocolError
 from orderwire.participant.control import DURABILITIES
-from orderwire.participant.discovery.adoption import order_from_key
 from orderwire.participant.discovery.peers import means
 from orderwire.participant.permissions import allows
 from orderwire.participant.reporting import EndpointReport
+from orderwire.participant.routing.order_keys import order_name, order_settings, setting_text
 from orderwire.participant.subscriptions import ANY_DOMAIN
 from orderwire.web.polling import Row
 
@@ -28,38 +24,16 @@ class Placed(NamedTuple):
     rate: float | None
 
 
-@lru_cache(1_024)
-def _settings(key: str) -> tuple[str, dict[str, object]]:
-    """Return the class of an order and its settings, or just a key that is unknown here."""
-    with suppress(LocalProtocolError):
-        order = order_from_key(key)
-        fields = msgspec.to_builtins(msgspec.structs.asdict(order))
-        return type(order).__name__, fields
-    return "any order" if key == ANY_DOMAIN else key, {}
-
-
-def _shown(value: object) -> str:
-    return f"{value:g}" if isinstance(value, float) else repr(value)
-
-
-@lru_cache(1_024)
-def order_name(key: str) -> str:
-    """Return an order's class with the settings that identify it."""
-    kind, fields = _settings(key)
-    names = ("algorithm", "lifetime_ms", "domain", "group")
-    given = [f"{name}={_shown(fields[name])}" for name in names if fields.get(name)]
-    return f"{kind}({', '.join(given)})" if given else kind
-
-
 @lru_cache(4_096)
 def _order_mismatch(offered: str, requested: str) -> str:
-    (kind, ours), (other_kind, theirs) = _settings(offered), _settings(requested)
+    (kind, ours), (other_kind, theirs) = order_settings(offered), order_settings(requested)
     if kind != other_kind:
         return (
             f"The writer offers {order_name(offered)}; the reader requests {order_name(requested)}."
         )
     differences = [
-        f"{name} is {_shown(value)} at the writer and {_shown(theirs[name])} at the reader"
+        f"{name} is {setting_text(value)} at the writer and "
+        f"{setting_text(theirs[name])} at the reader"
         for name, value in ours.items()
         if value != theirs[name]
     ]

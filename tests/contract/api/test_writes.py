@@ -18,6 +18,8 @@ from orderwire import (
     Topic,
     TransientLocal,
 )
+from orderwire.participant import qos
+from orderwire.participant.routing.order_keys import order_name
 
 pytestmark = pytest.mark.network
 
@@ -143,6 +145,23 @@ async def test_both_sides_log_each_mismatch_once(caplog: pytest.LogCaptureFixtur
             ana.writer(Topic("v", order))
     logged = [each for each in caplog.messages if each.startswith("no match")]
     assert sorted(each.split()[-1] for each in logged) == ["durability"] * 2 + ["order"] * 2
+    assert (
+        "no match: ana writes 't' as DeltaCausal(lifetime_ms=100), but the reader of 't' at ben "
+        "requests DeltaCausal(lifetime_ms=500); give both the same order"
+    ) in logged
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "Fifo(lifetime_ms=3600000.001, domain='a')",
+        "DeltaCausal(lifetime_ms=2000, clock_error_ms=0, tag_bytes_max=64)",
+        "Published(algorithm='kshemkalyani-singhal')",
+        "SelectiveTotal(group='book')",
+    ],
+)
+def test_messages_name_an_order_with_every_setting_that_must_match(name: str) -> None:
+    assert order_name(eval(name, vars(qos)).key) == name
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from orderwire.kernel import ProcessId
 from orderwire.participant.control import DURABILITIES, Declare, Subscribe
+from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.subscriptions import ANY_DOMAIN, Subscriptions
 
 _LOG = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ class Mismatches:
             return
         self._logged.add(key)
         if reader.domain not in (topic.domain, ANY_DOMAIN):
-            what, written, read = "order", topic.domain, reader.domain
+            what, written, read = "order", order_name(topic.domain), order_name(reader.domain)
         else:
             what = "durability"
             written, read = DURABILITIES[topic.durability], DURABILITIES[reader.durability]

@@ -43,6 +43,7 @@ from orderwire.participant.persistent.agreed import HANDOVER_TOPIC, AgreedOrder
 from orderwire.participant.persistent.meta import decode_meta
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.reader import TURN_S, Reader
+from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Counters, MemberChange, Sample, Written, add_rejected
 from orderwire.participant.topic_domain import TopicDomain
@@ -368,8 +369,8 @@ class TotalDomain(TopicDomain):
         if self._group is None:
             return f"this participant is not in group {self.order.group!r} yet"
         return (
-            f"check that the readers request the same order, {self.key}; group members: "
-            f"{', '.join(self._seats.names) or 'none'}"
+            f"check that the readers request the same order, {order_name(self.key)}; "
+            f"group members: {', '.join(self._seats.names) or 'none'}"
         )
 
     def write_envelopes(
