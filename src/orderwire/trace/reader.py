@@ -22,6 +22,7 @@ from orderwire.trace.schema import (
 from orderwire.trace.sinks import IPC_COMPRESSION, open_sink
 
 _IPC_MAGIC = b"ARROW1\0\0"
+_STREAM_MAGIC = b"\xff\xff\xff\xff"
 _PARQUET_MAGIC = b"PAR1"
 TRACE_SUFFIXES = (".arrow", ".parquet")
 
@@ -111,8 +112,13 @@ def read_record(value: bytes | memoryview, origin: str = "this record") -> pa.Ta
         with pa.ipc.open_stream(pa.py_buffer(value)) as reader:
             check_schema(reader.schema, origin)
             return up_to_date(reader.read_all(), origin)
-    except pa.ArrowInvalid as error:
-        raise TraceError(f"{origin} is not an Arrow IPC stream: {error}") from None
+    except (pa.ArrowInvalid, OSError) as error:
+        if bytes(memoryview(value)[:4]) == _STREAM_MAGIC:
+            raise TraceError(f"{origin} is corrupt: {error}") from None
+        raise TraceError(
+            f"{origin} is not an Arrow IPC stream, so it holds no trace. To record one, create "
+            "participants with trace=Trace(run=…, brokers=…), and use the topic orderwire.trace"
+        ) from None
 
 
 def open_processes(table: pa.Table) -> list[tuple[str, int]]:

@@ -116,7 +116,7 @@ class HistoryAudit:
 def _event_counts(source: Named) -> Iterator[int]:
     """Yield the size of each batch without keeping it. The audit reports what is unreadable."""
     if isinstance(source, NamedTopic):
-        with closing(KafkaClient(source.client)) as client, suppress(pa.ArrowInvalid):
+        with closing(KafkaClient(source.client)) as client, suppress(pa.ArrowInvalid, OSError):
             for place, marks in client.bounds(client.partitions([source.topic])).items():
                 wanted = OffsetRange(place.topic, place.partition, marks.low, marks.high)
                 for messages in client.read(wanted, ReadLimits()):

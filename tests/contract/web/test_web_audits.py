@@ -72,6 +72,20 @@ def test_a_source_beyond_the_limit_is_refused(tmp_path, monkeypatch):
                 run_audit(source)
 
 
+@pytest.mark.network
+def test_an_ordinary_topic_is_reported_as_holding_no_trace(tmp_path):
+    values = [b'{"alarm": 1}', b"", b"\x00\x00\x00\x80", b"\x04\x00\x00\x00data", bytes(9)]
+    with BrokerProcess.start(tmp_path) as broker:
+        producer = Producer({"bootstrap.servers": broker.address})
+        for number, value in enumerate(values):
+            producer.produce(f"t{number}", value)
+        assert producer.flush(60) == 0
+        del producer
+        for number in range(len(values)):
+            with pytest.raises(TraceError, match=rf"t{number}/.*holds no trace.*Trace\(run="):
+                run_audit(NamedTopic(f"t{number}", broker.address))
+
+
 def test_a_corrupt_file_is_reported(tmp_path):
     (path := tmp_path / "trace.arrow").write_bytes(b"ARROW1\0\0not a stream")
     with pytest.raises(TraceError, match="corrupt"):

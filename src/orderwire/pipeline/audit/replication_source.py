@@ -49,7 +49,7 @@ def _is_record(value: bytes | None) -> bool:
     try:
         with pa.ipc.open_stream(pa.py_buffer(value or b"")) as reader:
             return is_history(reader.schema)
-    except pa.ArrowInvalid:
+    except (pa.ArrowInvalid, OSError):
         return False
 
 
