@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib.util
+import re
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -141,6 +142,16 @@ def _plotly() -> Path:
     return Path(spec.origin).with_name("package_data") / "plotly.min.js"
 
 
+def _without_map_styles(plotly: Path) -> bytes:
+    """Read plotly.js, and disable the inline style sheet that it adds for maps.
+
+    The console draws no maps, and its Content Security Policy forbids inline styles.
+    """
+    return re.sub(
+        rb'if\(!document\.getElementById\("[0-9a-f]{64}"\)\)', b"if(0)", plotly.read_bytes()
+    )
+
+
 class Console:
     """The ASGI application `app`, and the connections behind it."""
 
@@ -157,7 +168,10 @@ class Console:
         self.app = Starlette(
             routes=[
                 Route("/", lambda _: FileResponse(STATIC / "index.html")),
-                Route("/plotly.js", lambda _: FileResponse(plotly, headers=cached)),
+                Route(
+                    "/plotly.js",
+                    lambda _: Response(_without_map_styles(plotly), 200, cached, "text/javascript"),
+                ),
                 Mount("/static", StaticFiles(directory=STATIC)),
                 Route("/api/messages", self._messages),
                 Route("/api/messages/value", self._value),

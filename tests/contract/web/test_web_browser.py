@@ -62,8 +62,7 @@ def page(browser):
     problems = []
 
     def logged(message):
-        # Plotly loads a style sheet and, in version 6, an image for maps, which are not used.
-        for_maps = "plotly.js" in message.location["url"] or "data:image/webp" in message.text
+        for_maps = "data:image/webp" in message.text  # Plotly 6 probes for WebP support
         if "Content Security Policy" in message.text and not for_maps:
             problems.append(message.text)
 
@@ -146,6 +145,17 @@ def test_a_volatile_topic_is_followed_from_the_topology(page, system):
     writer.close()
 
 
+def test_a_followed_pattern_names_the_persistent_topics_that_it_omits(page, system):
+    with (
+        Participant("monitor", brokers=system.broker, restarted=False) as monitor,
+        console(f"--brokers={system.broker}") as api,
+    ):
+        monitor.writer(Topic("plant/alarms", Fifo(), durability=Persistent()))
+        page.goto(api.url + "#messages?topic=plant/**")
+        note = page.locator(".note", has=page.get_by_role("link", name="plant/alarms"))
+        expect(note).to_contain_text("Persistent topics are not shown or counted here")
+
+
 def test_a_followed_persistent_message_leads_to_its_causes_and_effects(page, system):
     order = DeltaCausal(lifetime_ms=60_000)
     asked, answered = (Topic(f"{MARKUP}/{end}", order, durability=Persistent()) for end in "qa")
@@ -167,6 +177,7 @@ def test_a_followed_persistent_message_leads_to_its_causes_and_effects(page, sys
     page.set_viewport_size({"width": 390, "height": 800})
     page.get_by_role("link", name="Show causes and effects").click()
     expect(page.locator(".event samp")).to_have_text(["earlier", MARKUP, "because"])
+    expect(card(page, "Causes and effects")).to_contain_text("Only persistent topics are shown")
     expect(page.locator(".spacetime .lane")).to_have_count(2)
     expect(page.locator(".spacetime .arrow")).to_have_count(2)
     assert page.evaluate("document.documentElement.scrollWidth") == 390

@@ -66,6 +66,7 @@ export function causality({ topic, partition, at, isolation }) {
     try {
       const found = await get("messages/causality", { topic, partition, at, isolation, seconds });
       const notes = [
+        "Only persistent topics are shown. A message on a Volatile or TransientLocal topic is left out even if it is a direct cause or effect; make its topic Persistent to see it here.",
         found.more_causes > 0 && `${count(found.more_causes)} earlier causes are not shown.`,
         found.more_effects > 0 && `${count(found.more_effects)} later effects are not shown.`,
         found.denied.length > 0 && `You may not read ${list(found.denied)}.`,

@@ -91,7 +91,7 @@ function followWriters({ topic, key, q }, reason) {
     return [
       found.rows,
       note(`Following the writers, newest first: ${count(shown)} shown of ${count(Math.max(shown, found.written))} written.`),
-      logs.length > 0 && note("Persistent topics are followed in the log:", logs),
+      logs.length > 0 && note("Persistent topics are not shown or counted here. Follow each one separately:", logs),
       found.failures.length > 0 && note(`No samples from ${list(found.failures)}`),
     ];
   }));
