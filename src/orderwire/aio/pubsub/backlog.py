@@ -9,7 +9,7 @@ from orderwire.aio.pubsub.frames import DATA, HEAD
 from orderwire.kernel import NS_PER_MS
 
 BYTES_MAX = 16 << 20
-"""Twice the senders' windows. Input to a larger backlog is dropped and comes again."""
+"""Twice a sender's windows. Input beyond it is dropped, and retransmitted later."""
 EXCESS_BYTES_MAX = 32 << 20
 """What a paused channel still delivers from the backlogs of peers that have disconnected."""
 DELAY_NS = 5 * NS_PER_MS

@@ -1,4 +1,4 @@
-"""How an endpoint uses the network, and the two sockets it binds: one port on TCP and on UDP."""
+"""An endpoint's settings, and the binding of one port for both TCP and UDP."""
 
 import asyncio
 import socket
@@ -65,9 +65,10 @@ def listen_on(address: Address) -> socket.socket:
 async def bind(
     address: Address, *, offload: bool, stream: Callable[[], asyncio.BaseProtocol]
 ) -> tuple[asyncio.Server, socket.socket, bool]:
-    """Return a listener and a UDP socket at the same port, and whether the kernel segments.
+    """Return a listener and a UDP socket at the same port, and whether UDP offload is on.
 
-    `stream` makes the protocol of an accepted connection: none is accepted before the loop turns.
+    `stream` makes the protocol of an accepted connection. It is not called before the caller
+    yields.
     """
     loop = asyncio.get_running_loop()
     _, address = await looked_up(join_address(*address))
@@ -77,7 +78,7 @@ async def bind(
             udp, offloads = open_socket(server.sockets[0].getsockname()[:2], offload=offload)
         except OSError:
             server.close()
-            # A free TCP port may be taken on UDP: then any other will do.
+            # A free TCP port may be in use for UDP. If any port will do, try another.
             if address[1] != 0 or left == 0:
                 raise
             continue

@@ -1,4 +1,4 @@
-"""A numbered lane between all members: numbers, packs and sends PDUs; hands over what comes."""
+"""A channel packs PDUs into its lanes, applies backpressure, and passes input to one receiver."""
 
 import asyncio
 from collections.abc import Callable
@@ -28,13 +28,13 @@ from orderwire.kernel import (
 __all__ = ["PDU_BYTES_MAX", "Channel"]
 
 FULL_BYTES = WAITING_BYTES_MAX // 2
-"""A channel with more waiting for one peer is full, until less than a quarter of it waits."""
+"""A peer's backlog above this makes the channel full, until it falls to a quarter of this."""
 
 BURST_BYTES = 64 << 10
-"""Packed datagrams are sent before the loop turns once there are so many bytes."""
+"""A queue of this size is sent immediately, instead of in the next event-loop iteration."""
 
 REPAIRS_MIN = 2
-"""A lost segment loses its whole PDU, so bursts exceed a datagram only with time for these."""
+"""A lost segment loses its PDU, so a burst exceeds a datagram only with time for these repairs."""
 
 NEAR_BURST_MS = 16
 """On a near path without loss, a backlog travels in bursts of this duration,
@@ -78,21 +78,21 @@ class ChannelOwner(Protocol):
 
 
 class Channel:
-    """One channel of an endpoint.  Make one with `Endpoint.channel`.
+    """One lane to each peer. Create it with `Endpoint.channel`.
 
-    With a lifetime, a copy is repaired while it can be in time and then given up; without one it is
-    kept until the peer has it or is gone.  Copies are numbered per peer from 0, in the order of
-    `send`, and from 0 again when the peer is a new incarnation: what was meant for the one before
-    is not for it.
+    With a lifetime, a PDU is retransmitted while it can arrive in time. Without one, it is kept
+    until the peer acknowledges it or fails. PDUs are numbered per peer from 0, in the order of
+    `send`. Numbering restarts with the peer, which gets nothing written for its previous
+    incarnation.
     """
 
     def __init__(self, endpoint: ChannelOwner, number: int, lifetime_ns: int | None) -> None:
         self.number = number
         self.lifetime_ns = lifetime_ns
         self.full = False
-        """Whether so much waits for some peer that no more should be sent: await `drain()`."""
+        """Whether `slow` is not empty. Writers should then await `drain()`."""
         self.before_pack: Callable[[], None] | None = None
-        """Sends what the user of the channel holds back, before a peer ends or restarts."""
+        """Flushes the user's own buffers into the channel, before a peer leaves or restarts."""
         self.slow = 0
         """Bit mask of the peers that make the channel full."""
         self.enforces_limit = True
@@ -134,26 +134,27 @@ class Channel:
         on_settled: Callable[[], None],
         on_restarted: RestartedCallback | None = None,
     ) -> None:
-        """Set the receiver.  Until then what comes is left unanswered and comes again.
+        """Set the receiver. Until then, input is not acknowledged, so the sender retransmits it.
 
-        `on_pdu(source, data, arrived)` gets every copy once (`data` is valid until it returns),
-        `on_lost(source, first, last)` what the link gave up on, `on_settled()` follows each batch.
-        `on_restarted(peer)` says that copies to and from this peer count from 0 again.
+        `on_pdu(source, data, arrived)` gets each PDU once; `data` is valid until it returns.
+        `on_lost(source, first, last)` gets each lost range, and `on_settled()` ends each batch.
+        `on_restarted(peer)` reports that both directions are numbered from 0 again.
         """
         self._on_pdu, self._on_lost, self._on_settled = on_pdu, on_lost, on_settled
         self._on_restarted = on_restarted
 
     def notice_with(self, header_only: Callable[[memoryview], bytes]) -> None:
-        """Let peers learn of copies that will not come in time from what this makes of a PDU.
+        """Enable loss notices, which `header_only` makes from a PDU. Decision 0013.
 
-        It comes to `on_pdu` in place of the copy, which counts as lost.  Decision 0013.
+        The peer's `on_pdu` gets the notice in place of a PDU that cannot arrive in time. The PDU
+        counts as lost.
         """
         self._header_only = header_only
         for lane in self._lanes.values():
             lane.header_only = header_only
 
     def limit_lead(self, pdus: int) -> None:
-        """Send at most this many copies beyond a missing one: receivers must hold them all."""
+        """Send at most this many PDUs beyond an unacknowledged one: receivers must hold them."""
         self._lead_max = pdus
         for lane in self._lanes.values():
             lane.lead_max = pdus
@@ -195,7 +196,7 @@ class Channel:
         self.set_stalled(0)
 
     def is_lossless(self, peer: ProcessId) -> bool:
-        """Whether a peer has advertised that."""
+        """Whether a peer has advertised a reader for which writers should wait."""
         return bool(self._lanes[peer].peer_flags & frames.LOSSLESS)
 
     def set_stalled(self, peers: int) -> int:
@@ -241,7 +242,7 @@ class Channel:
         return (out.backlog if size > LARGE_BYTES else out.queue_bytes) > WAITING_BYTES_MAX
 
     def detach(self) -> None:
-        """Receive nothing any more."""
+        """Remove the receiver."""
         self._on_pdu = self._on_lost = self._on_settled = self._on_restarted = None
 
     @property
@@ -294,7 +295,7 @@ class Channel:
 
     @property
     def peers(self) -> list[ProcessId]:
-        """All members that were ever there, ascending."""
+        """All members that have ever joined, ascending."""
         return sorted(self._lanes)
 
     @property
@@ -311,7 +312,7 @@ class Channel:
         ]
 
     def counters(self, peer: ProcessId) -> Counters:
-        """Return what was counted about this peer."""
+        """Return the up-to-date counters of a peer's lane."""
         lane = self._lane(peer)
         out = lane.outbound
         lane.counters.sent = lane.sent_before + out.next_number + len(out.open) + len(self._group)
@@ -327,13 +328,11 @@ class Channel:
         samples: int = 1,
         at_once: bool = False,
     ) -> None:
-        """Send one PDU of `samples` samples, `at_once` or packed with others when the loop turns.
+        """Send one PDU of `samples` samples, `at_once` or packed in the next event-loop iteration.
 
-        Its deadline is the channel's lifetime from now, or the given one if that is earlier; then
-        it is packed with others that have one of their own.
-        Raises LocalProtocolError for an unknown peer, a PDU above PDU_BYTES_MAX, when the channel
-        has no lifetime and WAITING_BYTES_MAX bytes wait for this peer, or has none and a deadline
-        is given.
+        It expires after the channel's lifetime, or at `deadline` if that is earlier. Raises
+        LocalProtocolError for an unknown peer or a PDU above PDU_BYTES_MAX. A channel without a
+        lifetime also raises for a `deadline`, and for a backlog above WAITING_BYTES_MAX.
         """
         lane = self._lanes.get(to) or self._lane(to)
         if self._group:
@@ -413,15 +412,14 @@ class Channel:
     async def drain(
         self, *, empty: bool = False, waits: Callable[[], bool] | None = None, held: int = 0
     ) -> None:
-        """Wait until the channel is not full; with `empty` until the fate of every copy is known.
+        """Wait until the channel is not full, or with `empty` until every PDU is settled.
 
-        It is known when the peer has it, or knows that it is lost.  A peer that does not answer is
-        waited for until the copies' lifetime is over and HEARTBEATS_AWAITED heartbeats later;
-        without a lifetime until it has been silent for too long. Either wait ends GONE_AFTER_S
-        after the peer closed its stream.
-        `waits` replaces either test. The caller is about to send `held` bytes.
+        With a lifetime, the wait for an unresponsive peer ends HEARTBEATS_AWAITED heartbeats after
+        the PDUs expire. Without one, it ends at the failure-detection timeout. Either wait ends
+        GONE_AFTER_S after the peer closed its stream. `waits` replaces the condition, and `held` is
+        the bytes that the caller is about to send.
         """
-        for peer, lane in self._lanes.items():  # what is not packed yet may fill the lane up
+        for peer, lane in self._lanes.items():  # unpacked PDUs count against the limit too
             out = lane.outbound
             if out.queue_bytes + out.open_bytes + self._group_bytes + held > FULL_BYTES:
                 self.full = True
@@ -442,7 +440,7 @@ class Channel:
         await waiter
 
     def close(self) -> None:
-        """Detach and end all waiting."""
+        """Detach, and wake all calls of `drain`."""
         self.detach()
         for _, waiter in self._waiters:
             if not waiter.done():
@@ -452,7 +450,7 @@ class Channel:
     # For the endpoint and its links.
 
     def join(self, link: Link, fit: int) -> None:
-        """Add a peer; `fit` bytes of PDUs and lengths go into a datagram to it."""
+        """Add a peer's lane. `fit` is its `Outbound.payload_bytes_max`."""
         lane = link.lane(self.number, self.lifetime_ns, self)
         lane.lead_max = self._lead_max
         lane.paused, lane.flags = bool(self.paused >> link.peer & 1), self._flags
@@ -469,7 +467,7 @@ class Channel:
             self._group_fit -= frames.multicast_entry_bytes(len(self._lanes))
 
     def seal(self, lane: Lane) -> None:
-        """Pack the open PDUs into a datagram that waits for its turn."""
+        """Pack the open PDUs into a datagram and queue it."""
         out = lane.outbound
         if out.open:
             now = self._now()
@@ -490,7 +488,7 @@ class Channel:
         first = out.next_number
         expires = self._deadline(now)
         deadline = expires if out.deadline is None else min(expires, out.deadline)
-        # What is told bounds the copies before these as well, which may live longer.
+        # The header has `expires`, because a gap inherits it and earlier PDUs may live longer.
         way, body, samples = lane.way, b"", len(pdus) + out.open_extra_samples
         if len(pdus) == 1:
             body = pdus[0]
@@ -517,19 +515,19 @@ class Channel:
             self._seal_group()
 
     def pack(self, lane: Lane) -> None:
-        """Let everything that was written to this peer so far be in the lane's queue."""
+        """Move everything written for this peer into the lane's queue."""
         if self.before_pack is not None:
             self.before_pack()
         self.flush_group()
         self.seal(lane)
 
     def restarted(self, source: ProcessId) -> None:
-        """Tell the receiver that this peer is a new incarnation."""
+        """Notify the receiver that a peer has restarted."""
         if self._on_restarted is not None:
             self._on_restarted(source)
 
     def take(self, source: ProcessId, pdus: list[memoryview], arrived: Instant) -> None:
-        """Hand over PDUs."""
+        """Pass PDUs to the receiver. An exception from one does not lose the others."""
         on_pdu = self._on_pdu
         if on_pdu is None:
             return
@@ -540,18 +538,18 @@ class Channel:
                 self._endpoint.callback_failed(error)
 
     def lose(self, source: ProcessId, lost: list[Range]) -> None:
-        """Tell the receiver what will never come."""
+        """Report lost ranges to the receiver."""
         if self._on_lost is not None:
             for first, last, _ in lost:
                 self._on_lost(source, first, last)
 
     def settle(self) -> None:
-        """Tell the receiver that a batch has ended."""
+        """Notify the receiver that a batch has ended."""
         if self._on_settled is not None:
             self._on_settled()
 
     def has_room(self) -> None:
-        """Look whether somebody waits no longer."""
+        """Update `slow` and `full`, and wake the calls of `drain` whose condition is met."""
         if self.full:
             for peer in members_of(self.slow):
                 if self._lanes[peer].outbound.backlog <= FULL_BYTES // 4:
@@ -566,7 +564,7 @@ class Channel:
                     waiter.set_result(None)
             self._waiters = still
 
-    # Inside.
+    # Internals.
 
     def _lane(self, peer: ProcessId) -> Lane:
         lane = self._lanes.get(peer)
@@ -589,7 +587,7 @@ class Channel:
         return deadline
 
     def _open_until(self, lane: Lane, deadline: Instant | None) -> None:
-        """Let the open datagram be one for PDUs with, or without, a deadline of their own."""
+        """Keep PDUs with and without an explicit deadline in separate datagrams."""
         out = lane.outbound
         if deadline is None or out.deadline is None:
             self.seal(lane)

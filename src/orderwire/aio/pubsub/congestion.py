@@ -76,6 +76,7 @@ class Flow:
 
     def __init__(self, lifetime_ns: int | None) -> None:
         self.window = WINDOW_START_BYTES
+        """The congestion window."""
         self.rtt_ns = 0
         """The latest measurement, which includes queueing."""
         self.base_ns = 0
@@ -94,6 +95,7 @@ class Flow:
         self._limited = False
         self._limited_until = 0
         self._polls: deque[tuple[int, int, int]] = deque(maxlen=POLLS_MAX)
+        """Sends that requested a report, each as (position, time, bytes in flight)."""
         self._pace_ns = 0
         """The time over which a window is spread; 0 if only the acknowledgements pace the flow."""
         self._unpolled = 0
@@ -114,7 +116,9 @@ class Flow:
         """Bytes acknowledged per nanosecond, each over at least a round trip."""
         self._in_flight = self._outstanding = self._delivery_began = 0
         self._backlog = 0
+        """The estimate of this flow's bytes in the bottleneck's queue."""
         self._rates: deque[float] = deque(maxlen=RATE_SAMPLES)
+        """Bytes in flight per nanosecond of RTT, at each acknowledgement."""
         self._round_began = 0
         self._round_target = 0
         self._round_rtt_ns = NEVER

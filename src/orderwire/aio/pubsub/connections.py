@@ -1,4 +1,4 @@
-"""The streams between one member and the others: who is who, dialling, control messages."""
+"""One TCP stream per peer: admission, reconnection and control messages."""
 
 import asyncio
 import errno
@@ -26,19 +26,19 @@ CONTROL_BYTES_MAX = 1 << 20
 """Largest control message."""
 
 CONTROL_WAITING_MAX = 65_536
-"""Control messages that may wait for a member that is not connected yet."""
+"""Control messages that may be queued for a member without a stream."""
 
 ANONYMOUS_MAX = 64
-"""Connections that have not said who they are."""
+"""Connections that may be in their handshake at once."""
 
 HELLO_WAIT_S = 5.0
-"""How long a connection may take to say who it is."""
+"""The handshake timeout."""
 
 KEYS_LINGER_S = 5.0
 """How long datagrams in flight stay readable after their sender's stream has ended."""
 
 CROSSING_S = 2.0
-"""A connection from the higher id within this time of a handshake has only crossed it."""
+"""Within this time of a handshake, a connection from the higher id is a simultaneous open."""
 
 ADDRESS_CHECK_S = 0.5
 """How often a member checks that its host still has the addresses that its streams use."""
@@ -48,12 +48,11 @@ _LEGACY_PROBE_EVERY = 4
 
 
 class Connections:
-    """One stream to each other member.
+    """The streams of one endpoint.
 
-    `known(peer)` is the first incarnation of a member that was met, which hellos tell it;
-    `is_over(peer, session)` says of one that a later one has taken its place.
-    `welcome(peer, hello)` follows each hello, `parted(peer)` the end of each stream that had one,
-    `data(peer, content)` gets the datagrams that came over a stream, `settled()` follows each read.
+    `known(peer)` returns `Hello.known`, and `is_over(peer, session)` whether an incarnation has
+    been replaced. `welcome(peer, hello)` follows each handshake, and `parted(peer)` the end of that
+    stream. `data(peer, content)` gets streamed datagrams, and `settled()` follows each read.
     """
 
     def __init__(
@@ -71,15 +70,15 @@ class Connections:
         settled: Callable[[], None],
     ) -> None:
         self.unknown = 0
-        """Connections of strangers, closed."""
+        """Connections closed because of an unknown peer, a wrong address or too many handshakes."""
         self.malformed: dict[ProcessId, int] = {}
-        """Streams closed as a peer's fault."""
+        """Streams closed because of a protocol error, by member."""
         self.on_control: Callable[[ProcessId, memoryview], None] | None = None
         self.on_connected: Callable[[ProcessId], None] | None = None
         self.on_disconnected: Callable[[ProcessId], None] | None = None
         self.on_statistics: Callable[[Identity | None, bytes], bytes] | None = None
         self.screen: Callable[[Stream, int, memoryview], bool] | None = None
-        """Sees the first frame of each stream, and returns whether it has dealt with it."""
+        """Gets the first frame of each stream, and returns whether it has handled it."""
         self.name_of: Callable[[ProcessId], str] = str
         self.credentials: Credentials | None = None
         self.keys = PeerKeys()
@@ -90,14 +89,14 @@ class Connections:
         self._lost_host = ""
         """The address that this host lost last."""
         self.locate: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
-        """Called in each handshake to `place` the member."""
+        """Called in each handshake, to choose the address for the member's datagrams."""
         self.on_read: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
         """Called after each read from a member's stream."""
         self.invite: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
         self.on_invited: Callable[[ProcessId, memoryview], None] = lambda peer, invitation: None
         """The two sides of pairing for a local link. The lower id invites."""
         self.silence_s = silence_s
-        """How long the kernel of a member's host may not answer."""
+        """The timeout of TCP's own failure detection."""
         self._is_superseded = is_over
         self._on_handshake = welcome
         self._on_stream_ended = parted
@@ -120,10 +119,7 @@ class Connections:
         self._closing = False
 
     def add(self, peer: ProcessId, address: Address, ticket: bytes | None = None) -> None:
-        """Learn where this member listens, and connect.
-
-        A member that presents the same `ticket` may connect from any address.
-        """
+        """Add a member and connect. With the same `ticket`, it may connect from any address."""
         self._addresses[peer] = address
         self.handshakes.add(peer, ticket)
         self._connect(peer)
@@ -138,7 +134,7 @@ class Connections:
         return peer in self._addresses and peer not in self._streams and not self._closing
 
     def remove(self, peer: ProcessId) -> None:
-        """Have nothing to do with this member until it is added again."""
+        """Close a member's stream, and refuse it until it is added again."""
         self.keys.remove(peer)
         self.dialler.stop(peer)
         del self._addresses[peer]
@@ -164,7 +160,7 @@ class Connections:
         return [f"cannot connect to member {self.name_of(peer)} at {why}" for peer, why in failures]
 
     def is_connected(self, peer: ProcessId) -> bool:
-        """Whether the stream to this member stands."""
+        """Whether this member has a stream that has completed its handshake."""
         return peer in self._streams
 
     def is_tunnelled(self, peer: ProcessId) -> bool:
@@ -176,7 +172,7 @@ class Connections:
         return peer in self._unreachable
 
     def send_data(self, to: ProcessId, data: bytes, body: bytes | memoryview = b"") -> bool:
-        """Send a datagram's content; False when no stream stands."""
+        """Send a datagram over the stream; return False if there is none."""
         stream = self._streams.get(to)
         return stream is not None and stream.send(FrameKind.DATA, data, body)
 
@@ -187,7 +183,7 @@ class Connections:
             stream.controller.compete(competes)
 
     def send_control(self, to: ProcessId, data: bytes) -> None:
-        """Send a control message, or let it wait for the first connection."""
+        """Send a control message, or queue it until the member connects."""
         if to not in self._addresses:
             raise LocalProtocolError(
                 f"process {to} is not a peer, expected one of {sorted(self._addresses)}"
@@ -209,7 +205,7 @@ class Connections:
         waiting.append(data)
 
     async def close(self) -> None:
-        """Stop dialling and close all streams, after what was written has gone out."""
+        """Stop dialling, and close each stream once its output is flushed."""
         self._closing = True
         if self._address_timer is not None:
             self._address_timer.cancel()
@@ -230,16 +226,16 @@ class Connections:
         return TlsLayer(stream, self.credentials, server=dialled is None)
 
     def dial_now(self, peer: ProcessId) -> None:
-        """End the pause before the next attempt, because this member runs and knows us."""
+        """Skip the reconnection delay: a ping has shown that the member runs and knows this one."""
         if peer not in self.incompatible:
             self.dialler.hurry(peer)
 
     def _is_in_handshake(self, peer: ProcessId) -> bool:
-        """Whether a connection that we dialled to this member is in its handshake."""
+        """Whether an outgoing connection to this member is in its handshake."""
         return any(stream.dialled == peer for stream in self._handshaking)
 
     def stream_opened(self, stream: Stream) -> None:
-        """Wait to hear who they are; who dials speaks first."""
+        """Start the handshake timeout. The side that dialled sends its HELLO first."""
         peer = stream.dialled
         superfluous = peer is not None and (
             not self._is_wanted(peer) or self._is_in_handshake(peer)
@@ -267,7 +263,7 @@ class Connections:
         return attempt % _LEGACY_PROBE_EVERY == 0 and peer not in self.incompatible
 
     def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
-        """Take a frame; the first must be a member's hello."""
+        """Dispatch a frame. The first must be a HELLO or a one-off request."""
         if stream.peer is None:
             self._on_first_frame(stream, kind, content)
             return
@@ -313,7 +309,7 @@ class Connections:
         self._handshaking.pop(stream).cancel()
         stream.peer = peer
         if stream.dialled is None:
-            # Only now: who hears our hello may rely on being known.
+            # Respond only after admission, so that the peer may take a HELLO as acceptance.
             self.handshakes.send_hello(stream, peer)
         old = self._streams.pop(peer, None)
         if old is not None:
@@ -353,7 +349,7 @@ class Connections:
             raise HandshakeError(f"the peer claims to be {name!r}, but {why}")
         if self._is_superseded(peer, hello.session):
             raise RemoteProtocolError(f"handshake from a stale incarnation of process {peer}")
-        if stream.dialled is None and self._me < peer:  # the lower id decides between two
+        if stream.dialled is None and self._me < peer:  # the lower id resolves a simultaneous open
             recent = self._loop.time() - CROSSING_S
             crossed = peer in self._streams and self._connected_at[peer] > recent
             if crossed or self._is_in_handshake(peer):
@@ -372,18 +368,18 @@ class Connections:
                         stream.abort()
 
     def stream_batch(self, stream: Stream) -> None:
-        """Settle what the frames of this read brought."""
+        """End the batch of frames from one read."""
         if stream.peer is not None:
             self.on_read(ProcessId(stream.peer), stream)
         self._end_batch()
 
     def stream_closed(self, stream: Stream, error: Exception | None) -> None:
-        """Connect again unless we are closing or the stream was replaced."""
+        """Reconnect, unless the endpoint is closing or the stream was replaced."""
         timer = self._handshaking.pop(stream, None)
         if timer is not None:
             timer.cancel()
         if stream.peer is None:
-            if timer is not None:  # else we have closed it ourselves
+            if timer is not None:  # otherwise `stream_opened` has refused it
                 self._report_handshake(stream, error)
             if stream.dialled is not None:
                 dialled = stream.dialled
@@ -432,7 +428,7 @@ class Connections:
         )
 
     def cut(self, peer: ProcessId) -> None:
-        """End the stream to a member that does not answer; it is dialled again as always."""
+        """Abort a member's stream. It reconnects as after any other failure."""
         stream = self._streams.get(peer)
         if stream is not None:
             stream.abort()

@@ -1,7 +1,7 @@
-"""Who connects to whom, and by which path.
+"""Connection attempts: their direction, retries and fallback to a tunnel.
 
-The lower id of a pair dials. If that takes long, the higher one dials too, which suffices when
-one of the two can reach the other. Failing that, they request a tunnel, the lower id first.
+The lower id of a pair dials. If that takes long, the higher id dials too, so it suffices that
+either can reach the other. Failing that, they request a tunnel, the lower id first.
 """
 
 import asyncio
@@ -49,7 +49,8 @@ class Dialler:
         self.failures: dict[ProcessId, str] = {}
         """Why the last attempt did not reach a member's address."""
         self.refused: dict[ProcessId, int] = {}
-        """How often in a row a member has closed before its hello: it may not know us yet."""
+        """Consecutive connections that ended in the handshake. The member may not know this one
+        yet."""
         self._me, self._own_host, self._addresses = me, own_host, addresses
         self._wanted, self._protocol = wanted, protocol
         self._loop = asyncio.get_running_loop()
@@ -78,7 +79,7 @@ class Dialler:
                 each.cancel()
 
     def hurry(self, peer: ProcessId) -> None:
-        """End the pause before the next attempt."""
+        """Skip the delay before the next attempt."""
         if self._me < peer and peer in self._redials and peer not in self._dialling:
             self._dial(peer)
 
@@ -141,5 +142,5 @@ class Dialler:
 
 
 def _pause_s(attempts: int) -> float:
-    """How long to wait after so many attempts in a row that came to nothing."""
+    """Return the delay after this many consecutive failures."""
     return _CONNECT_PAUSES_S[min(attempts, len(_CONNECT_PAUSES_S) - 1)]

@@ -1,4 +1,4 @@
-"""One member's sockets: a UDP socket and a TCP listener at the same port, and its channels."""
+"""One member's UDP socket and TCP listener, and the dispatch of their input to links."""
 
 import asyncio
 import contextlib
@@ -50,12 +50,12 @@ KEEPALIVE_S = 15.0
 """Interval of the datagrams that keep a NAT's mapping or a firewall's state alive."""
 _FIRST_SIGNAL = int(Kind.PROBE)
 _KEEPALIVE = struct.Struct(f"<4sH{TOKEN_BYTES}s")
-"""A member's id and `Hello.token`: its datagrams come from this port. Shorter than any header."""
+"""Member id and `Hello.token`, which identify the sending port. Shorter than any other header."""
 _KEEPALIVE_MAGIC = b"\xffOWH"
 
 
 class Endpoint:
-    """A member's place on the network.  Make one with `await Endpoint.open(…)`."""
+    """One member's transport. Create it with `await Endpoint.open(...)`."""
 
     def __init__(
         self,
@@ -70,14 +70,15 @@ class Endpoint:
         self.me = me
         self.clock = clock
         self.session = time.time_ns()
-        """This incarnation: larger than that of any earlier one."""
+        """This incarnation's id. It exceeds those of earlier ones, unless the clock was set back.
+        """
         self.started: Instant = clock.now()
         """When this incarnation began."""
         self.settings = settings
         self.address: Address = udp.getsockname()[:2]
         self._udp_host = self.address[0]
         self.unknown = 0
-        """Datagrams of strangers, dropped."""
+        """Datagrams dropped for an unknown source address."""
         self.rejected: Counter[str] = Counter()
         """With credentials: datagrams dropped as "altered", "replayed" or "foreign"."""
         self.overhead_bytes = 0
@@ -123,7 +124,8 @@ class Endpoint:
         """Where each member's datagrams come from and go to. Port 0 if that is unknown."""
         self._listed: dict[ProcessId, Address] = {}
         self._dialled: set[ProcessId] = set()
-        """Members on other hosts that we dialled, so that a NAT may lie between."""
+        """Members on other hosts that this one dialled. A NAT may lie between, so they get
+        keepalives."""
         self._keepalive: asyncio.TimerHandle | None = None
         self.connections.locate = self._choose_address
         self._paths: dict[ProcessId, Path] = {}
@@ -229,17 +231,16 @@ class Endpoint:
         )
 
     async def add_peer(self, peer: ProcessId, address: Address) -> None:
-        """Learn where this member is; the lower id of a pair connects to the higher.
+        """Add a static member by host name and connect to it.
 
-        One that was removed may come back, elsewhere too: what is remembered of its earlier life
-        tells the two apart.  Raises LocalProtocolError for a member that is known already, OSError
-        for a host that is not.
+        A removed member may be added again, at any address; its link survives, to recognise a
+        restart. Raises LocalProtocolError for a known member, and OSError for an unknown host.
         """
         self.add_peer_at(peer, (await looked_up(join_address(*address)))[1])
         self._static.add(peer)
 
     def add_peer_at(self, peer: ProcessId, resolved: Address, ticket: bytes | None = None) -> None:
-        """Learn a member's numeric address; see `Connections.add`. Raises LocalProtocolError."""
+        """Add a member by numeric address; see `Connections.add`. Raises LocalProtocolError."""
         if peer in self._addresses or peer == self.me:
             raise LocalProtocolError(f"process {peer} is already known")
         link = self._links.get(peer) or self._new_link(peer)
@@ -264,7 +265,7 @@ class Endpoint:
         self.connections.add(peer, resolved, ticket)
 
     def _set_address(self, peer: ProcessId, address: Address | None) -> None:
-        """Exchange datagrams with a member at this address, or with None only use its stream."""
+        """Set a member's UDP address, taking it from any other. None leaves only the stream."""
         address = address or (f"0.0.{peer >> 8}.{peer & 0xFF}", 0)
         link, old = self._links[peer], self._addresses.get(peer)
         if address == old:
@@ -308,7 +309,7 @@ class Endpoint:
             self._send_keepalive(peer)
 
     def _take_plaintext(self, data: memoryview, address: Address, _: Instant) -> bool:
-        """Learn the port that a NAT has given to a member; return whether this names it."""
+        """Learn a member's port behind a NAT from a keepalive; return whether this was one."""
         if len(data) != _KEEPALIVE.size:
             return False
         magic, peer, token = _KEEPALIVE.unpack(data)
@@ -320,10 +321,7 @@ class Endpoint:
         return True
 
     def remove_peer(self, peer: ProcessId) -> None:
-        """Have nothing more to do with this member: it has left, or its place is another's.
-
-        Raises LocalProtocolError for one that is not known.
-        """
+        """Disconnect a departed or replaced member. Raises LocalProtocolError if it is unknown."""
         if peer not in self._addresses:
             raise LocalProtocolError(f"process {peer} is not a peer")
         link = self._links[peer]
@@ -352,29 +350,29 @@ class Endpoint:
 
     @property
     def sends(self) -> int:
-        """Calls that sent datagrams so far."""
+        """The number of system calls that have sent datagrams."""
         return self._udp.calls
 
     @property
     def peers(self) -> list[ProcessId]:
-        """All other members that are there, ascending."""
+        """The current peers, connected or not, ascending."""
         return sorted(self._addresses)
 
     @property
     def restarted(self) -> bool:
-        """Whether some member has said that it knew an earlier incarnation of this one."""
+        """Whether a peer's handshake has named an earlier incarnation of this member."""
         return self._presence.restarted
 
     @property
     def has_met_all(self) -> bool:
-        """Whether every other member has said which incarnation it is."""
+        """Whether every peer has completed a handshake."""
         return all(self._links[peer].peer_session for peer in self._addresses)
 
     def _is_superseded(self, peer: ProcessId, session: int) -> bool:
-        """Whether a later incarnation has taken the place of this one.
+        """Whether a handshake comes from an incarnation that a later one has replaced.
 
-        That may have ended before we heard of it: its late hello is older than the stream that
-        stands.  Without such a stream an older one is believed: its clock may have been set back.
+        An unseen, lower session is refused only while the later incarnation is connected.
+        Otherwise the peer may have restarted after its clock was set back.
         """
         link = self._links[peer]
         return session in link.former or (
@@ -386,14 +384,14 @@ class Endpoint:
         return self.connections.name_of(peer)
 
     def link(self, peer: ProcessId) -> Link:
-        """Return what is known about the way to this member."""
+        """Return the link to a member."""
         return self._links[peer]
 
     def channel(self, number: int, lifetime_ns: int | None = None) -> Channel:
-        """Open a channel; every member that uses it opens it under the same number.
+        """Open a channel. All members that use it must give the same number.
 
-        With a lifetime (ns) copies are repaired while they can be in time; without one until they
-        have come.  Raises LocalProtocolError when the number is taken.
+        See `Channel` for the lifetime. Raises LocalProtocolError if the number is invalid or in
+        use.
         """
         if not 0 <= number <= CHANNELS_MAX:
             raise LocalProtocolError(f"channel {number}, expected 0 to {CHANNELS_MAX}")
@@ -458,23 +456,23 @@ class Endpoint:
     # Callbacks.
 
     def on_control(self, callback: Callable[[ProcessId, memoryview], None]) -> None:
-        """Set who gets control messages: `callback(source, data)`, data valid until it returns."""
+        """Set the receiver of control messages. Their data is valid until it returns."""
         self.connections.on_control = callback
 
     def on_connected(self, callback: Callable[[ProcessId], None]) -> None:
-        """Set who learns that a stream to a member stands: after each (re)connection."""
+        """Set the callback for each completed handshake, including reconnections."""
         self.connections.on_connected = callback
 
     def on_disconnected(self, callback: Callable[[ProcessId], None]) -> None:
-        """Set who learns that the stream to a member broke; it is tried again by itself."""
+        """Set the callback for a stream that has ended. Reconnection is automatic."""
         self.connections.on_disconnected = callback
 
     def on_restarted(self, callback: Callable[[ProcessId], None]) -> None:
-        """Set who learns that a member came back as a new incarnation: its copies count from 0."""
+        """Set the callback for a member that has connected as a new incarnation."""
         self._presence.on_restarted = callback
 
     def callback_failed(self, error: Exception) -> None:
-        """Report what a callback raised, without giving up the batch it was called in."""
+        """Report a callback's exception to the event loop, so that its batch can continue."""
         self._loop.call_exception_handler(
             {"message": "a receiver's callback failed", "exception": error}
         )
@@ -482,14 +480,14 @@ class Endpoint:
     # Control messages.
 
     def is_connected(self, peer: ProcessId) -> bool:
-        """Whether the stream to this member stands."""
+        """Whether this member has a stream that has completed its handshake."""
         return self.connections.is_connected(peer)
 
     def send_control(self, to: ProcessId, data: bytes) -> None:
-        """Send a small message over the stream: reliable and in order while the stream stands.
+        """Send a small message over the stream, reliably and in order while that is connected.
 
-        Before the first connection messages wait.  What was under way when a stream broke is gone:
-        send the state again when `on_connected` tells of the next one.
+        Messages are queued while there is no stream. Those in flight when it breaks are lost, so
+        send the state again from `on_connected`.
         """
         self.connections.send_control(to, data)
 
@@ -499,9 +497,9 @@ class Endpoint:
             link.acknowledge_over_stream()
 
     async def close(self) -> None:
-        """Send what is packed and close in reverse order of opening.
+        """Send what the windows allow, discard the rest, and close the sockets.
 
-        To be sure that all has arrived, `await channel.drain(empty=True)` first.
+        To wait for acknowledgements, `await channel.drain(empty=True)` first.
         """
         if self._closing:
             return
@@ -527,21 +525,20 @@ class Endpoint:
         if self._group is not None:
             self._group.close()
         self._udp.close()
-        # And let the transports tell that they are closed, or their sockets are left to the
-        # collector.
+        # Let the transports finish closing, or their sockets are left to the garbage collector.
         await (turns() if self._server is None else accept_no_more(self._server))
 
-    # Sending: what channels and links call.
+    # Sending, for channels and links.
 
     def schedule(self, lane: Lane) -> None:
-        """Pack and send this lane's PDUs when the loop turns."""
+        """Pack and send this lane's PDUs in the next event-loop iteration."""
         self._dirty[lane] = None
         if not self._flushing:
             self._flushing = True
             self._loop.call_soon(self._flush)
 
     def schedule_group(self, channel: Channel) -> None:
-        """Pack and send this channel's multicast when the loop turns."""
+        """Pack and send this channel's multicast in the next event-loop iteration."""
         self._dirty_groups[channel] = None
         if not self._flushing:
             self._flushing = True
@@ -562,7 +559,7 @@ class Endpoint:
             self.watch(lane.link, now)
 
     def watch(self, link: Link, now: Instant) -> None:
-        """Make sure that this link's timer runs: something was sent."""
+        """Arm the link's timer after a send, unless it fires early enough already."""
         armed = self._timers.get(link.peer)
         if armed is None or link.wake_at < armed[0]:
             self._arm(link, now)
@@ -582,7 +579,7 @@ class Endpoint:
                 link.probe_tails()
 
     def datagrams(self, to: ProcessId, data: list[bytes]) -> None:
-        """Send these datagrams to a peer; to one that was removed nothing is sent."""
+        """Send datagrams by the peer's local link, UDP or stream. A removed peer gets none."""
         path = self._paths.get(to)
         if path is None:
             return
@@ -612,7 +609,7 @@ class Endpoint:
         if self._impairer is None:
             self._udp.send([data], group)
             return
-        for peer in self.peers:  # each copy has its own fate
+        for peer in self.peers:  # simulate independent loss per destination
             self._impairer.datagrams(peer, [data])
 
     def over_stream(self, to: ProcessId, data: bytes, body: bytes | memoryview = b"") -> bool:
@@ -624,7 +621,7 @@ class Endpoint:
     def _received(self, data: memoryview, address: Address, arrived: Instant) -> None:
         link = self._by_address.get(address)
         if link is None:
-            # Our own multicasts come back.
+            # This member's own multicasts are looped back.
             if address != self.address and not self._take_plaintext(data, address, arrived):
                 self.unknown += 1
             return
@@ -653,7 +650,7 @@ class Endpoint:
     def _segments(
         self, link: Link, buffer: bytes | bytearray, at: int, end: int, stride: int, now: Instant
     ) -> int:
-        """Take the consecutive segments of one PDU, and return their number."""
+        """Process the consecutive segments of one PDU, and return their number."""
         run = Run(buffer, at, end, stride)
         _, flags, source, number, _, session, target, first, last = HEAD.unpack_from(buffer, at)
         if source != link.peer:
@@ -740,7 +737,7 @@ class Endpoint:
         data: memoryview,
         now: Instant,
     ) -> None:
-        """Take a datagram that concerns the path, the stream's window or skipped samples."""
+        """Process a datagram that concerns the path, the stream or skipped samples."""
         peer, lane = link.peer, link.lanes.get(number)
         streamed = kind == Kind.FRAGMENT or (kind == Kind.MARK and first)
         if streamed and lane is not None and lane.paused and self._pausing.defer(lane, data, now):
@@ -754,7 +751,7 @@ class Endpoint:
         elif kind > Kind.SKIPPED:
             raise RemoteProtocolError(f"unknown datagram kind {kind:#x}")
         elif kind == Kind.ECHO and not first:
-            pass  # the response to a liveness probe, which says nothing about datagrams
+            pass  # it answers a liveness probe, and does not show that datagrams arrive
         elif lane is None:
             link.unclaimed += 1
         elif kind == Kind.ECHO:

@@ -1,37 +1,37 @@
-"""The link's own datagrams.
+"""The wire format of the transport's datagrams.
 
-Every datagram begins with one head of 40 bytes (little endian):
+Every datagram begins with a header of 40 bytes (little endian):
 
     kind u8 · flags u8 · source u16 · channel u16 · count u16 · session u64 · target u64 ·
     first u64 · last u64
 
-`session` is the incarnation of the sender, `target` the one of the receiver that it is meant for.
-Another incarnation of either drops it: copies are numbered from 0 between each two of them.
+`session` is the incarnation of the sender, `target` that of the receiver. A mismatch in either
+drops the datagram, because each pair of incarnations numbers its PDUs from 0.
 
-    DATA       count PDUs, copies first … first+count-1; `last` is their deadline (0: none).  Behind
-               the head: count lengths (u16), then the PDUs.  Without PDUs it is a heartbeat:
-               `first` is the number of the next copy.  With the flag NOTICE the PDUs are notices
-               of these copies: what is left of them for who waits for them.
+    DATA       `count` PDUs, numbered from `first`; `last` is their deadline (0: none). After
+               the header: `count` lengths (u16), then the PDUs.  Without PDUs it is a heartbeat:
+               `first` is the number of the next PDU. With the flag NOTICE, each PDU is replaced by
+               its loss notice: the ordering metadata without the payload.
     SEGMENT    a part of a PDU that exceeds a datagram; see `segments`.
-    MULTICAST  as DATA, for several members: behind the head n times (member u16, target u64,
-               first u64); in the head `first` is n and `target` 0.
-    REPORT     what the reporter knows of the other's copies: all below `first` are settled; of
-               those below `last` only the ranges are missing.  Behind the head: window u64,
+    MULTICAST  as DATA, for several members: after the header, n times (member u16, target u64,
+               first u64); in the header, `first` is n and `target` 0.
+    REPORT     an ACK with NACK ranges: all numbers below `first` are settled, and of those
+               below `last` only the ranges are missing. After the header: window u64,
                samples received u64, count times (first u64, last u64, n u8, `Range.asked` in n
                bytes). Its flags are optional hints, which release 0.3.0 ignores.
-    GONE       count ranges (first u64, last u64, 0 u8) that will never come (again).
-    PING, PONG `first` is the pinger's monotonic clock.  Any incarnation answers.
+    GONE       count ranges (first u64, last u64, 0 u8) that the sender cannot retransmit.
+    PING, PONG `first` is the monotonic clock of the PING's sender. Any incarnation responds.
     PROBE      tests the path with a datagram of `last` bytes; PROBED returns `first` and `last`.
     FRAGMENT   the bytes from offset `first` of a DATA datagram of `last` bytes; stream only.
     MARK       the lane has streamed `first` bytes; ECHO returns the number. A MARK of 0
                bytes is a liveness probe.
     SKIPPED    `last` samples of topic `first` have not been addressed to the receiver so far;
-               behind the head: the earliest timestamp of the sample after them (u64).
+               after the header: the earliest timestamp of the sample after them (u64).
 
 A PDU too long for a u16 length travels alone: count 1 and the flag LONG, no length at all.
 
-A PDU may hold several samples. With the flag COUNTED, the head of a DATA datagram is followed by
-the extra_samples of samples over PDUs: in all earlier datagrams (u64), and in this one (u32).
+A PDU may hold several samples. With the flag COUNTED, a DATA header is followed by the number of
+extra samples (samples minus PDUs): in all earlier datagrams (u64), and in this one (u32).
 """
 
 import struct
@@ -45,12 +45,12 @@ HEAD = struct.Struct("<BBHHHQQQQ")
 HEAD_BYTES = HEAD.size
 LENGTH_BYTES = 2
 LONG = 1
-"""Flag: one PDU, as long as what is left."""
+"""Flag: the rest of the datagram is a single PDU."""
 
 NOTICE = 2
-"""Flag: not the copies, but what stands in their place if they do not come."""
+"""Flag: the datagram carries loss notices in place of its PDUs."""
 SURE = 4
-"""Flag: they will not come."""
+"""Flag of a notice: the PDUs were dropped. Without it, they were sent and may still arrive."""
 
 COUNTED = 8
 POLL = 16
@@ -87,7 +87,7 @@ _LENGTHS: dict[int, struct.Struct] = {}
 
 
 class Kind(IntEnum):
-    """What a datagram is; the values are unlikely first bytes of anything else."""
+    """A datagram's first byte. The values are unlikely to begin another protocol's datagram."""
 
     SEGMENT = 0xD0
     DATA = 0xD1
@@ -105,27 +105,27 @@ class Kind(IntEnum):
 
 
 DATA, SEGMENT = Kind.DATA.value, Kind.SEGMENT.value
-"""For the path of every message: reading an enum member is slow."""
+"""Plain integers for the hot path, where reading an enum member is slow."""
 
 
 class Way(NamedTuple):
-    """Who sends to whom, on which channel: what the heads of a lane's datagrams share."""
+    """The header fields that all datagrams of a lane share, like a QUIC connection id."""
 
     source: int
     session: int
     """Incarnation of the source."""
     target: int
-    """Incarnation of the receiver; 0: not known."""
+    """Incarnation of the receiver; 0 before the handshake."""
     channel: int
 
 
 class Range(NamedTuple):
-    """Copies first … last."""
+    """The PDU numbers `first` to `last`, inclusive."""
 
     first: int
     last: int
     asked: int = 0
-    """What the reporter wants again now: 1 for all, or a set of one copy's segments times two."""
+    """The NACK: 0 for none, 1 for the whole range, or one PDU's segment mask shifted left by 1."""
 
 
 def _lengths(count: int) -> struct.Struct:
@@ -165,7 +165,7 @@ def data_head(
     before: int = 0,
     extra_samples: int = 0,
 ) -> bytes:
-    """Return the head of a DATA datagram."""
+    """Return the header of a DATA datagram. `before` is the extra samples of earlier ones."""
     source, session, target, channel = way
     if before or extra_samples:
         flags |= COUNTED
@@ -174,7 +174,7 @@ def data_head(
 
 
 def signal(kind: Kind, way: Way, first: int, last: int = 0) -> bytes:
-    """Return a head that carries two numbers."""
+    """Return a bare header that carries two numbers."""
     source, session, target, channel = way
     return HEAD.pack(kind, 0, source, channel, 0, session, target, first, last)
 
@@ -199,7 +199,7 @@ def pdus_of(data: bytes) -> list[bytes]:
 def notice_datagram(
     data: bytes, header_only: Callable[[memoryview], bytes], *, sure: bool
 ) -> bytes | None:
-    """Return the notice of a DATA datagram's copies; None of a heartbeat or a MULTICAST."""
+    """Return the loss notice for a DATA datagram; None for a heartbeat or a MULTICAST."""
     return next(notice_datagrams([(data, b"")], header_only, 0, sure=sure), None)
 
 
@@ -245,7 +245,7 @@ def ping_datagram(kind: Kind, source: int, session: int, first: int) -> bytes:
 
 
 def data_body(pdus: list[bytes], head: bytes = b"") -> bytes:
-    """Return what follows the head: the same for all peers that get the same PDUs."""
+    """Return `head`, the lengths and the PDUs. Without `head`, peers can share the result."""
     return b"".join((head, _lengths(len(pdus)).pack(*map(len, pdus)), *pdus))
 
 
@@ -268,7 +268,7 @@ def multicast_entry_bytes(members: int) -> int:
 def multicast_first(
     data: memoryview, entries: int, me: int, session: int
 ) -> tuple[int | None, int]:
-    """Return the number of my first copy (None: not for me) and the offset behind the table."""
+    """Return this member's first PDU number (None if not addressed) and the table's end offset."""
     end = HEAD_BYTES + entries * _ENTRY.size
     if end > len(data):
         raise RemoteProtocolError(f"table of {entries} members in {len(data)} bytes")
@@ -301,17 +301,17 @@ def split(data: memoryview, at: int, count: int, flags: int) -> list[memoryview]
 
 
 class Report(NamedTuple):
-    """What the reporter knows of the copies sent to it."""
+    """An acknowledgement of one lane, like a QUIC ACK frame that lists gaps instead of ranges."""
 
     settled: int
-    """All copies below are received or given up."""
+    """All lower numbers were received or declared lost."""
     seen: int
-    """Of the copies below, only `missing` has not come."""
+    """Of the lower numbers, only those in `missing` are outstanding."""
     window: int
-    """Bytes the reporter can buffer from this sender."""
+    """The receive window: bytes that the receiver can buffer from this sender."""
     missing: list[Range]
     received: int = 0
-    """Samples that have come in time, in all copies so far."""
+    """The total of samples that have arrived by their deadline."""
     flags: int = 0
 
 
@@ -338,7 +338,7 @@ def _pack_range(each: Range) -> bytes:
 
 
 def parse_report(data: memoryview, count: int, settled: int, seen: int) -> Report:
-    """Parse what follows the head of a REPORT.  Raises RemoteProtocolError."""
+    """Parse the body of a REPORT. Raises RemoteProtocolError."""
     at = HEAD_BYTES + _REPORT.size
     ranges = _parse_ranges(data, at, count)
     window, received = _REPORT.unpack_from(data, HEAD_BYTES)
@@ -359,7 +359,7 @@ def gone_datagram(way: Way, ranges: list[Range]) -> bytes:
 
 
 def parse_gone(data: memoryview, count: int) -> list[Range]:
-    """Parse what follows the head of a GONE.  Raises RemoteProtocolError."""
+    """Parse the body of a GONE. Raises RemoteProtocolError."""
     ranges = _parse_ranges(data, HEAD_BYTES, count)
     for each in ranges:
         if each.first > each.last:

@@ -1,4 +1,4 @@
-"""The host of one core: feeds it, applies its effects in order, re-arms one timer."""
+"""Drives a sans-I/O ordering core: passes it input, applies its effects and arms its timer."""
 
 import asyncio
 from collections import deque
@@ -50,13 +50,13 @@ def _with_payload(pdu: Any, shared: bytes | memoryview) -> Any:
 class Host(Generic[CommandT, PduT, IndicationT]):
     """Runs one core on one channel.
 
-    Calls of `submit` from inside `tell` are allowed: their effects follow those being applied.
-    `lost` makes the core's command for copies that the link gave up, `restarted` the one for a peer
-    that is a new incarnation, where a core cares.  `record` gets every input just before the core
-    does.  `before_input` may submit what the owner holds back, ahead of a PDU, timer or loss.
+    `tell` gets the core's indications. It may call `submit`, whose effects then follow those being
+    applied. `lost` makes the core's command for a lost range, and `restarted` the one for a peer's
+    restart. `record` gets every input just before the core does. `before_input` lets the owner
+    submit buffered writes ahead of a PDU, timer or loss.
 
-    `clock` may be adjusted relative to the link's.  `catch_up(time)` advances it past the timestamp
-    (in microseconds) of a PDU that would otherwise arrive before it was sent.
+    `clock` may be adjusted relative to the link's. `catch_up(time)` advances it past the timestamp
+    of a PDU that would otherwise arrive before it was sent.
     """
 
     def __init__(
@@ -91,13 +91,10 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         self._timer = DeadlineTimer(core.next_deadline, clock.now, self._wake)
         self._closed = False
         self.now = clock.now()
-        """The instant of the input whose effects are being applied, or were last; never goes back.
-
-        What was received together may come behind a later reading of the clock, as when a loss is
-        told in between.  Cores take the latest, too.
-        """
+        """The latest instant of any input. Like a core's time it never decreases, although a PDU's
+        arrival may predate a loss that was reported earlier in its batch."""
         self.malformed: dict[ProcessId, int] = {}
-        """PDUs dropped as a peer's fault, by source."""
+        """PDUs dropped as invalid, by source."""
         if isinstance(core, Noticing):
             channel.notice_with(lambda data: codec.encode(core.loss_notice(codec.decode(data))))
         channel.on_paused_for = self._paused_for
@@ -118,9 +115,9 @@ class Host(Generic[CommandT, PduT, IndicationT]):
 
         `at_once`: its PDUs are sent during the call, and no loop callback is scheduled for them.
         `copies`: by destination, the payload and sample count that replace the command's.
-        `lifetime_ns`: for so long what it sends is worth repairing, if less than the channel's.
-        Raises LocalProtocolError, also when the channel keeps messages until they have come and is
-        full: await `channel.drain()` before the next one.  What was `begun` goes on all the same.
+        `lifetime_ns`: limits the retransmission of its PDUs, if it is less than the channel's.
+        Raises ClosedError, or BufferFullError if a channel without a lifetime is full. `begun`
+        skips the second check, for a write that has already been accepted.
         """
         channel = self._channel
         if self._closed:
@@ -175,7 +172,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
             self._wake_if_due()
 
     def close(self) -> None:
-        """Stop the timer and feed the core no more."""
+        """Stop the timer and detach from the channel."""
         self._closed = True
         self._timer.close()
         self._channel.detach()
@@ -219,7 +216,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
             self._submit_event(self._restarted(peer))
 
     def _submit_event(self, command: CommandT) -> None:
-        """Give the core a command that is the link's."""
+        """Give the core a command that reports a transport or clock event."""
         now = self._clock.now()
         if now > self.now:
             self.now = now
@@ -234,11 +231,9 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         samples: int = 1,
         at_once: bool = False,
     ) -> None:
-        """Carry out effects, in order; those of a call from inside `tell` come after them.
+        """Apply effects in order, with `until` as the PDUs' deadline. Nested calls are queued.
 
-        What is sent has this deadline, or the channel's.
-
-        A chain of isinstance, not a match: every message passes here.
+        Every message passes here, and `isinstance` is faster than `match`.
         """
         pending = self._pending
         if self._applying:
@@ -259,7 +254,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
                         try:
                             self._on_indication(effect.indication)
                         except Exception as error:
-                            self._failed(error)  # the effects behind it must not be lost for it
+                            self._failed(error)  # the remaining effects must still be applied
                     elif isinstance(effect, Broadcast):
                         channel.broadcast(
                             self._codec.encode(effect.pdu), until, effect.via, samples
@@ -288,7 +283,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
             return
         now = self._clock.now()
         if deadline <= now + _EARLY_NS:
-            # Loops fire a hair early: the core's time must reach its own deadline.
+            # Timers may fire slightly early, but the core must see its deadline reached.
             self._wake_at(Instant(max(deadline, now)))
         self._timer.rearm()
 

@@ -1,8 +1,7 @@
-"""The receiving half of one channel of one link: which copies came, which are missing.
+"""The receiving half of a transport lane: gap detection, NACK timers and loss declaration.
 
-Copies are numbered from 0.  A gap is asked for again, with growing pauses, while the copy can still
-arrive before its deadline, and given up at the deadline or when the sender says it is gone.
-No I/O and no clock: the link passes the time.
+A gap is NACKed while a retransmission could arrive in time. It is declared lost at its deadline, or
+when the sender reports it GONE. The caller passes the time; `fastest_ns` is the minimum RTT.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,26 +14,25 @@ from orderwire.aio.pubsub.segments import Assembly, Run
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 GAPS_MAX = 1_024
-"""Gaps remembered; a datagram that would open another is dropped and comes again."""
+"""Open gaps per lane. A datagram that would open another is dropped, and retransmitted later."""
 
 GIVEN_UP_MAX = 64
-"""Ranges remembered after they were given up."""
+"""The length of `Inbound.declared_lost`."""
 
 JUMP_MAX = 1 << 32
-"""Copies that one datagram may skip; more is a broken peer."""
+"""The most numbers that one datagram may skip. More indicates a faulty peer."""
 
 REORDER_WINDOW_NS = 1 * NS_PER_MS
-"""How long a gap may be mere reordering, on a way that has been seen to reorder."""
+"""The least delay of a first NACK on a path that reorders, like RACK's window (RFC 8985)."""
 
 REORDER_MEMORY_NS = 10 * NS_PER_S
-"""A way that has not reordered for so long does not: its gaps are asked for at once."""
+"""After this long without reordering, gaps are NACKed immediately."""
 
 NOTICES_MAX = 256
-"""Notices remembered, of copies that are missing."""
 
 ASSEMBLIES_MAX = 1_024
 ASSEMBLY_BYTES_MAX = 8 << 20
-"""Incomplete PDUs that are kept, and their sizes together: twice the largest window."""
+"""Limits on a lane's incomplete PDUs. The bytes are twice the largest window."""
 ASSEMBLY_NS_MIN = 200 * NS_PER_MS
 """Time for the segments of a late PDU to arrive. The core must see it to notice a clock error."""
 
@@ -48,7 +46,7 @@ ASK_PAUSE_MIN_NS, ASK_PAUSE_MAX_NS = NACK_INTERVAL_MIN_NS, NACK_INTERVAL_MAX_NS
 
 
 class _Remainder:
-    """What is still missing of a gap, shared by the parts into which it splits."""
+    """Shared by the parts of a gap: its extra samples are known only as a sum, and counted last."""
 
     __slots__ = ("extra_samples", "pdus")
 
@@ -58,7 +56,7 @@ class _Remainder:
 
 
 class Gap:
-    """Copies first … last have not come."""
+    """The missing PDUs `first` to `last`, inclusive."""
 
     __slots__ = (
         "deadline",
@@ -76,18 +74,17 @@ class Gap:
         self.first = first
         self.last = last
         self.deadline = deadline
-        """No copy of the gap can be in time after this instant; 0: never given up."""
+        """That of the datagram that revealed the gap, which bounds all its PDUs; 0 if none."""
         self.opened_at = opened_at
         self.remainder = _Remainder(last - first + 1)
         self.nack_at = ask_at
         self.nacks = 0
         self.first_nack_at = 0
-        """When it was asked for first."""
         self.repair_due_at = 0
-        """When the answer to the last nack has come, unless it is lost."""
+        """When the retransmission for the latest NACK should have arrived."""
 
     def part(self, first: int, last: int) -> "Gap":
-        """Return what is left of it between these numbers."""
+        """Return a subrange with the same timers."""
         rest = Gap(first, last, self.deadline, self.opened_at, self.nack_at)
         rest.nacks, rest.first_nack_at, rest.repair_due_at = (
             self.nacks,
@@ -126,13 +123,13 @@ class Inbound:
 
     @property
     def settled(self) -> int:
-        """All copies below have come or are given up."""
+        """The cumulative acknowledgement: all lower numbers were received or declared lost."""
         return self.gaps[0].first if self.gaps else self.expected
 
     def skip_to(
         self, first: int, deadline: int, now: Instant, grace_ns: int, extra_samples: int = 0
     ) -> bool:
-        """Open a gap up to `first`; False when that is more than we keep track of."""
+        """Open a gap from `expected` to `first - 1`; return False if that exceeds a limit."""
         if first - self.expected > JUMP_MAX or len(self.gaps) >= GAPS_MAX:
             return False
         self.gaps.append(Gap(self.expected, first - 1, deadline, now, now + grace_ns))
@@ -141,15 +138,15 @@ class Inbound:
         return True
 
     def is_missing(self, number: int) -> bool:
-        """Whether this copy has neither come nor been given up."""
+        """Whether this PDU has been neither received nor declared lost."""
         return number >= self.expected or self._gap_of(number) is not None
 
     def assemble(
         self, number: int, run: Run, deadline: int, now: Instant, fastest_ns: int
     ) -> bytes | None:
-        """Take segments of a missing copy, and return its PDU once that is complete.
+        """Add segments of a missing PDU, and return the PDU once it is complete.
 
-        Segments beyond the limits are dropped and come again. Raises RemoteProtocolError.
+        Segments beyond the limits are dropped, and retransmitted later. Raises RemoteProtocolError.
         """
         assembly = self.assemblies.get(number)
         if assembly is None:
@@ -169,31 +166,31 @@ class Inbound:
         return assembly.add(run)
 
     def discard(self, number: int) -> None:
-        """Forget the segments of this copy, if there are any."""
+        """Free the segments of this PDU, if there are any."""
         assembly = self.assemblies.pop(number, None)
         if assembly is not None:
             self.assembly_bytes -= assembly.size
 
     def release(self, now: int = 0) -> None:
-        """Discard the segments of copies that were given up or are past their deadline."""
+        """Free the segments of PDUs that were declared lost or have expired."""
         for number, assembly in list(self.assemblies.items()):
             if 0 < assembly.deadline < now or not self.is_missing(number):
                 self.discard(number)
 
     def _detect_reordering(self, gap: Gap, now: Instant, fastest_ns: int) -> None:
-        """What comes sooner than an answer can, or was not asked for, was merely overtaken."""
+        """A PDU that arrives before a NACK could have brought it was reordered, not lost."""
         if not gap.nacks or now - gap.first_nack_at < fastest_ns * 3 // 4:
             self.reordered_at = now
 
     def grace_ns(self, now: Instant, rtt_ns: int) -> int:
-        """How long a gap that opens now may be mere reordering."""
+        """Return the reordering window: how long a new gap waits for its first NACK."""
         return max(REORDER_WINDOW_NS, rtt_ns // 4) if self._reorders(now) else 0
 
     def _reorders(self, now: int) -> bool:
         return self.reordered_at is not None and now - self.reordered_at <= REORDER_MEMORY_NS
 
     def exceeds_gap_limit(self, first: int, count: int) -> bool:
-        """Whether these copies would cut a gap in two when as many are remembered as may be."""
+        """Whether these PDUs would split a gap while GAPS_MAX gaps are open."""
         if len(self.gaps) < GAPS_MAX:
             return False
         gap = self.gaps[bisect_right(self.gaps, first, key=_first_of) - 1]
@@ -202,7 +199,7 @@ class Inbound:
     def fill(
         self, first: int, count: int, now: Instant, fastest_ns: int, extra_samples: int = 0
     ) -> list[int]:
-        """Take copies below `expected`; return the offsets of those that were missing."""
+        """Accept PDUs from `first < expected` on; return the offsets of the new ones."""
         last = first + count - 1
         at = bisect_right(self.gaps, first, key=_first_of) - 1
         if at >= 0 and first <= self.gaps[at].last:
@@ -225,7 +222,7 @@ class Inbound:
         return True
 
     def _cut(self, at: int, first: int, last: int) -> None:
-        """Remove first … last, which lie inside of gap `at`."""
+        """Remove `first` to `last` from gap `at`, which contains them."""
         gap = self.gaps[at]
         parts = []
         if gap.first < first:
@@ -241,7 +238,7 @@ class Inbound:
             self.lost_extra_samples += max(0, remainder.extra_samples)
 
     def gone(self, ranges: list[Range]) -> list[Range]:
-        """Give up what the sender no longer has; return what of it was missing."""
+        """Declare the missing parts of these ranges lost, and return those parts."""
         lost = []
         for first, last, _ in ranges:
             at = max(0, bisect_right(self.gaps, first, key=_first_of) - 1)
@@ -259,7 +256,7 @@ class Inbound:
         return lost
 
     def expire_gaps(self, now: Instant) -> list[Range]:
-        """Give up every gap whose deadline has passed; return them."""
+        """Declare all expired gaps lost, and return them."""
         expired = [gap for gap in self.gaps if gap.deadline and gap.deadline < now]
         if not expired:
             return []
@@ -271,7 +268,7 @@ class Inbound:
         return lost
 
     def add_notices(self, first: int, pdus: list[memoryview]) -> None:
-        """Keep notices of copies first …, those that are missing."""
+        """Keep the advance notices, numbered from `first`, whose PDUs are missing."""
         if len(self.notices) + len(pdus) > NOTICES_MAX:
             self.notices = {
                 number: pdu for number, pdu in self.notices.items() if self._gap_of(number)
@@ -281,7 +278,7 @@ class Inbound:
                 self.notices[number] = bytes(pdu)
 
     def substitute_notices(self, now: Instant, fastest_ns: int) -> tuple[list[Range], list[bytes]]:
-        """Give up the copies with a notice that cannot be asked for in time; return both."""
+        """Declare unrepairable PDUs lost if they have a notice; return ranges and notices."""
         ranges: list[Range] = []
         found: list[bytes] = []
         for number in sorted(self.notices):
@@ -293,15 +290,15 @@ class Inbound:
             if at is None or at > now:
                 continue
             notice = self.notices.pop(number)
-            if self.gone([Range(number, number)]):  # else its deadline must end it
+            if self.gone([Range(number, number)]):  # at the gap limit, it must expire instead
                 ranges.append(Range(number, number))
                 found.append(notice)
         return ranges, found
 
     def _unrepairable_at(self, gap: Gap, fastest_ns: int) -> int | None:
-        """When a copy is neither mere reordering nor asked for nor can be asked for in time.
+        """Return when no repair is pending or possible in time; None to wait for the deadline.
 
-        None: not before its deadline.  On a way that reorders it may still be under way.
+        On a path that reorders, the original may arrive until then.
         """
         if not gap.deadline or self._reorders(gap.opened_at):
             return None
@@ -314,17 +311,17 @@ class Inbound:
         return self.gaps[at] if at >= 0 and number <= self.gaps[at].last else None
 
     def was_declared_lost(self, number: int) -> bool:
-        """Whether this copy was given up not long ago."""
+        """Whether this PDU is in a range that was declared lost recently."""
         return any(each.first <= number <= each.last for each in self.declared_lost)
 
     def unrequested(self) -> list[Range]:
-        """Return all gaps, without requesting any."""
+        """Return all gaps, without NACKing any."""
         return [Range(gap.first, gap.last) for gap in self.gaps]
 
     def missing(self, now: Instant, rtt_ns: int, fastest_ns: int) -> tuple[list[Range], int]:
-        """Return all gaps, marked when they are asked for now, and how many copies are asked for.
+        """Return all gaps, with `Range.asked` set where a NACK is due, and the PDUs NACKed.
 
-        A copy is asked for only if the answer, one fast round trip later, can be in time.
+        This advances the NACK timers. A gap is not NACKed within a minimum RTT of its deadline.
         """
         ranges: list[Range] = []
         asked = 0
@@ -334,13 +331,13 @@ class Inbound:
             nack = gap.nack_at <= now
             if nack and gap.deadline and now + fastest_ns > gap.deadline:
                 nack = False
-                gap.nack_at = gap.deadline  # too late: only the giving up is left
+                gap.nack_at = gap.deadline  # a repair would be late, so wait for the expiry
             if nack:
                 if not gap.nacks:
                     gap.first_nack_at = now
                 gap.nacks += 1
                 gap.repair_due_at = now + rtt_ns + max(REORDER_WINDOW_NS, rtt_ns // 8)
-                # A lifetime's worth of quick tries, then pauses that double.
+                # Back off only after QUICK_NACKS, so that short lifetimes get every attempt.
                 gap.nack_at = now + min(
                     max(NACK_INTERVAL_MAX_NS, pause),
                     pause << min(max(0, gap.nacks - QUICK_NACKS), 16),
@@ -359,7 +356,7 @@ class Inbound:
         return ranges, asked
 
     def next_due(self, fastest_ns: int) -> int | None:
-        """When a gap is next to be asked for or given up."""
+        """Return when the next NACK, expiry or notice is due."""
         newest = self.assemblies.get(self.expected)
         due = newest.deadline + 1 if newest is not None and newest.deadline else None
         for gap in self.gaps:

@@ -1,7 +1,7 @@
-"""One peer: its lanes (a lane is one channel to one peer), window, one timer.
+"""The transport state for one peer: its lanes, their shared flow-control window and one timer.
 
-The link has no socket: it hands datagrams to a `Wire` and is handed what came.  The time is an
-argument.
+That window protects the peer's socket buffer; each lane's `Flow` protects the network. A link does
+no I/O: it sends through a `Wire`, and the caller passes input and the time.
 """
 
 from collections import deque
@@ -28,93 +28,89 @@ from orderwire.kernel import NS_PER_S, Instant, ProcessId
 WINDOW_BYTES_MIN = 128 << 10
 WINDOW_BYTES_START = 256 << 10
 WINDOW_BYTES_MAX = 4 << 20
-"""Bytes under way to one peer and not settled, at most."""
+"""Bounds of `Link.window`."""
 
 LANE_BYTES_MIN = 64 << 10
-"""Of them, what a channel may always have: one that its peer does not answer stops no other."""
+"""A lane may always have this much in flight, so that one stalled lane cannot block the others."""
 
 REPORT_BYTES = 512 << 10
 REPORT_DATAGRAMS = 16
-"""A report is due after so much was received without one."""
+"""A receiver reports unprompted after this many bytes or datagrams."""
 _SMALL_BYTES = LANE_BYTES_MIN // (2 * REPORT_DATAGRAMS)
 
 NOTICE_BYTES_MAX = 16 << 10
-"""Notices of dropped messages may take this much at once, and an eighth of a lane's traffic."""
+"""The token bucket for drop notices. It refills by an eighth of the bytes that the lane sends."""
 
 STREAM_RETRANSMIT_NS = 1 * NS_PER_S
-"""A message that is still missing this long after the stream delivered it is sent again."""
+"""A streamed packet that is still NACKed this long after delivery is retransmitted."""
 
 FORMER_MAX = 64
-"""Incarnations of a peer that are remembered after they ended."""
 
 SILENCE_NS = 10 * NS_PER_S
-"""Default: a peer that says nothing for so long, though it is asked, is given up."""
+"""The default failure-detection timeout."""
 
 
 class Counters(msgspec.Struct):
-    """What one lane counted.  In copies (PDUs to or from one peer), unless it says otherwise."""
+    """One lane's totals, in PDUs unless stated otherwise."""
 
     sent: int = 0
     received: int = 0
-    """Handed to the receiver, each once."""
+    """Passed to the receiver, without duplicates."""
     retransmitted: int = 0
-    """Sent again."""
     nacked: int = 0
-    """Asked for; a copy counts each time."""
+    """Counted once per NACK."""
     lost: int = 0
-    """Given up and told to the receiver."""
+    """Declared lost and reported to the receiver."""
     duplicate: int = 0
-    """Had come before; dropped."""
     late: int = 0
-    """Came after it was given up; dropped."""
+    """Arrived after being declared lost, and dropped."""
     refused: int = 0
-    """Dropped because too many gaps were open; comes again."""
+    """Dropped because too many gaps were open. They are retransmitted."""
     dropped: int = 0
-    """Not sent: expired, crowded out, or overtaken by the peer's end, while waiting for room."""
+    """Never sent, because of expiry, a full send buffer or the peer's failure."""
     unconfirmed: int = 0
-    """Sent to a peer that ended, fell silent or restarted: whether they came is not known."""
+    """In flight when the peer left, failed or restarted. It may or may not have them."""
     notices: int = 0
-    """Notices sent: of copies that will not come, or may not come in time."""
+    """Loss notices sent, including advance ones."""
     reports: int = 0
-    """Reports sent, in datagrams."""
     heartbeats: int = 0
-    """Heartbeats sent, in datagrams."""
+    """These two count the datagrams sent."""
     lost_samples: int = 0
-    """`lost` in samples, the unit of `retransmitted`, `send_drop_notices` and `unconfirmed` too."""
+    """`lost` in samples. `retransmitted`, `dropped` and `unconfirmed` are in samples too."""
     missed: int = 0
     """Samples that the peer did not receive in time, or never acknowledged, for any reason."""
 
 
 class Receiver(Protocol):
-    """Where a lane's copies go: a channel."""
+    """The part of a channel that its lanes call."""
 
     def take(self, source: ProcessId, pdus: list[memoryview], arrived: Instant) -> None:
-        """Take PDUs, each for the first time."""
+        """Accept new PDUs, in arrival order."""
 
     def lose(self, source: ProcessId, lost: list[Range]) -> None:
-        """Learn that these copies will never come."""
+        """Handle ranges that were declared lost."""
 
     def settle(self) -> None:
-        """A batch of calls of the others has ended."""
+        """Finish a batch of `take` and `lose` calls."""
 
     def has_room(self) -> None:
-        """Something that waited for a window was sent or settled."""
+        """Wake blocked writers: packets have been sent, settled or dropped."""
 
     def pack(self, lane: "Lane") -> None:
-        """Let everything that was written to this peer so far be in the lane's queue."""
+        """Move everything written for this peer into the lane's queue."""
 
     def restarted(self, source: ProcessId) -> None:
-        """The peer is a new incarnation: copies to it and from it count from 0."""
+        """Handle a peer's restart, after which both directions are numbered from 0."""
 
 
 class Wire(Protocol):
-    """What a link sends through."""
+    """The part of an endpoint that its links send through."""
 
     def datagrams(self, to: ProcessId, data: list[bytes]) -> None:
-        """Send these; any may be lost."""
+        """Send datagrams, unreliably."""
 
     def over_stream(self, to: ProcessId, data: bytes, body: bytes | memoryview = b"") -> bool:
-        """Send a datagram's content over the stream; False when there is none."""
+        """Send a datagram over the TCP stream; return False if there is none."""
 
 
 class Lane:
@@ -151,18 +147,20 @@ class Lane:
         self.counters = Counters()
         self.report_now = False
         self.header_only: Callable[[memoryview], bytes] | None = None
-        """Makes the notice of a copy; None: no receiver has any use for one."""
+        """Makes a PDU's loss notice; None if the ordering protocol does not use notices."""
         self.on_missed: Callable[[ProcessId, int], None] | None = None
         """Receives the number of lost samples, before their successors are delivered."""
         self.reassembly = Reassembly()
         self.notice_credit = NOTICE_BYTES_MAX
         self.repairing_until = 0
+        """Until then, after a retransmission, the lane probes for tail loss and keeps bursts short.
+        """
         self.lead_max = NEVER
-        """Copies by which the sender may run ahead of the oldest unacknowledged one."""
+        """How many PDUs the sender may run ahead of the oldest unacknowledged one."""
         self.sent_before = 0
-        """Copies that were meant for earlier incarnations of the peer."""
+        """PDUs that were numbered for earlier incarnations of the peer."""
         self.paused = False
-        """Whether input goes to `backlog`. Missing copies are not requested meanwhile."""
+        """Whether input goes to `backlog`. Gaps are not NACKed meanwhile."""
         self.backlog = Backlog()
         self.delayed = False
         """Whether the next report has the flag DELAYED."""
@@ -175,15 +173,12 @@ class Lane:
         return self.way.channel
 
     def readdress(self, session: int) -> None:
-        """The peer has said for the first time who it is: what waits is for it."""
+        """Address the lane and its queued packets to the peer's first known incarnation."""
         self.way = self.way._replace(target=session)
         self.outbound.readdress(session)
 
     def restart(self, session: int) -> list[Range]:
-        """The peer is a new incarnation.  Nothing that was meant for the one before is for it.
-
-        Returns the copies of the earlier one that were missing: nobody has them any more.
-        """
+        """Reset both directions for a new incarnation; return the old one's gaps, now lost."""
         missing = self.inbound.unrequested()
         self.inbound.gone(missing)
         before, self.inbound = self.inbound, Inbound()
@@ -195,7 +190,7 @@ class Lane:
         return missing
 
     def count(self) -> None:
-        """Bring the counters up to what the sending half has counted."""
+        """Copy the sending half's totals into `counters`."""
         self.outbound.count_missed()
         self.counters.missed = self.outbound.missed
         self.counters.dropped = self.outbound.dropped
@@ -205,7 +200,7 @@ class Lane:
 
 
 class Link:
-    """One peer.  Calls come with the present instant, which never decreases."""
+    """One peer. The `now` of successive calls never decreases."""
 
     def __init__(
         self,
@@ -222,16 +217,17 @@ class Link:
         self.peer = peer
         self.session = session
         self.peer_session = 0
-        """The peer's incarnation; 0: it has not said it yet."""
+        """The peer's incarnation; 0 until a handshake, and no data is sent meanwhile."""
         self.first_session = 0
-        """The first that we met."""
+        """The first incarnation that completed a handshake, for `Hello.known`."""
         self.former: deque[int] = deque(maxlen=FORMER_MAX)
-        """Earlier ones: what they say late is refused."""
+        """Its ended incarnations, whose late handshakes are refused."""
         self.lanes: dict[int, Lane] = {}
         self.trip = RoundTrip(silence_ns)
         self.last_received_at = 0
         """When a datagram or a part of the stream last arrived from the peer."""
         self.window = WINDOW_BYTES_START
+        """Limits `flight_cost`, the sum over all lanes. It grows and shrinks like TCP's `cwnd`."""
         self.has_udp = True
         """False while datagrams do not reach the peer and travel over the stream instead."""
         self.is_near = False
@@ -240,13 +236,12 @@ class Link:
         """Replaces datagrams and the stream for a peer on this host."""
         self.flight_cost = 0
         self.restarts = 0
-        """How often the peer came back as a new incarnation."""
         self.malformed = 0
-        """Datagrams dropped as the peer's fault."""
+        """Datagrams dropped as invalid."""
         self.unclaimed = 0
         """Datagrams of channels that are not open here."""
         self.stale = 0
-        """Datagrams of an earlier incarnation of the peer, or for one of ours."""
+        """Datagrams dropped for a wrong incarnation of either side."""
         self.clock_offset_ns = 0
         """The peer's clock minus the local one, to convert its deadlines."""
         self.wake_at = NEVER
@@ -276,7 +271,7 @@ class Link:
     # Sending.
 
     def pump(self, lane: Lane, now: Instant) -> None:
-        """Send what waits, as far as the window allows, once the peer has said who it is."""
+        """Send queued packets as far as the windows and pacing allow, and drop late ones."""
         out = lane.outbound
         if not self.peer_session:
             out.drop_expired(now)
@@ -302,7 +297,7 @@ class Link:
                 (out.sent_packets and packet.first - out.sent_packets[0].first > lane.lead_max)
                 or (out.stream.large and not packet.large)
             ):
-                break  # the receiver would have to hold it, and may run out of space or time
+                break  # it would wait in the receiver's hold-back queue, which is bounded
             if local is not None:
                 if blocked := not local.has_room(out):
                     if not out.heartbeats and out.needs_heartbeat:
@@ -378,7 +373,7 @@ class Link:
         )
 
     def _fills_window(self, size: int) -> bool:
-        """Whether datagrams of this size could fill the window before the peer reports unasked."""
+        """Whether datagrams of this size could fill the window before an unprompted report."""
         return size > _SMALL_BYTES and 2 * (self.flight_cost + size) > self._send_window()
 
     def _pump_stream(self, lane: Lane, now: Instant) -> None:
@@ -397,7 +392,7 @@ class Link:
             self.send_drop_notices(lane, late)
 
     def send_drop_notices(self, lane: Lane, packets: list[Packet]) -> None:
-        """Tell the peer which copies were dropped before they were sent."""
+        """Send loss notices for packets that were dropped before transmission."""
         batch = self._drop_notices(lane, packets)
         if batch:
             self._wire.datagrams(self.peer, batch)
@@ -432,7 +427,7 @@ class Link:
         return [notice]
 
     def on_multicast_sent(self, lane: Lane, packet: Packet, now: Instant) -> None:
-        """Note that this datagram goes out as a part of a multicast."""
+        """Record a packet that the channel has sent to all peers in one multicast."""
         out = lane.outbound
         out.next_to_send = packet.last + 1
         out.last_deadline = max(out.last_deadline, packet.deadline)
@@ -442,7 +437,7 @@ class Link:
             self._wire.datagrams(self.peer, [self._heartbeat_datagram(lane, 0)])
 
     def has_room(self) -> bool:
-        """Whether a datagram could be sent at once."""
+        """Whether the handshake is complete and the link's window is open."""
         return self.peer_session != 0 and self.flight_cost < self._send_window()
 
     def _send_window(self) -> int:
@@ -454,10 +449,10 @@ class Link:
         ping = frames.ping_datagram(Kind.PING, self.me, self.session, self._monotonic_ns())
         self._wire.datagrams(self.peer, [ping])
 
-    # Receiving.  `on_data` begins with the head, which the caller has parsed.
+    # Receiving. `data` begins with the header, which the caller has parsed.
 
     def set_peer_session(self, session: int) -> None:
-        """The peer has said which incarnation it is; another one than before is met afresh."""
+        """Set the peer's incarnation. A change abandons and resets every lane."""
         before = self.peer_session
         if session == before:
             return
@@ -488,7 +483,7 @@ class Link:
         at: int,
         arrived: Instant,
     ) -> None:
-        """Take a DATA datagram.  Raises RemoteProtocolError."""
+        """Process a DATA datagram: PDUs, notices or a heartbeat. Raises RemoteProtocolError."""
         inbound = lane.inbound
         if deadline and self.clock_offset_ns:
             deadline = max(1, deadline - self.clock_offset_ns)
@@ -515,7 +510,7 @@ class Link:
     def on_segments(
         self, lane: Lane, flags: int, number: int, deadline: int, run: Run, arrived: Instant
     ) -> None:
-        """Take SEGMENT datagrams of one copy.  Raises RemoteProtocolError."""
+        """Process consecutive SEGMENT datagrams of one PDU. Raises RemoteProtocolError."""
         inbound = lane.inbound
         if deadline and self.clock_offset_ns:
             deadline = max(1, deadline - self.clock_offset_ns)
@@ -561,7 +556,7 @@ class Link:
         size: int,
         arrived: Instant,
     ) -> None:
-        """Pass on those of the copies first … that are new."""
+        """Pass the new PDUs among these to the receiver, and count the others."""
         inbound, counters, count = lane.inbound, lane.counters, len(pdus)
         if inbound.assemblies:
             inbound.discard(first)
@@ -586,7 +581,9 @@ class Link:
                 )
                 counters.late += late
                 if late and arrived <= deadline:
-                    inbound.reordered_at = arrived  # it was under way after all
+                    inbound.reordered_at = (
+                        arrived  # it was only reordered, so the loss was spurious
+                    )
                 counters.duplicate += count - len(offsets) - late
                 pdus = [pdus[index] for index in offsets]
                 if not pdus:
@@ -608,7 +605,7 @@ class Link:
         arrived: Instant,
         extra_samples: int,
     ) -> None:
-        """Take notices of copies first …, which have been sent or dropped."""
+        """Process loss notices, which also show that their numbers have been used."""
         inbound = lane.inbound
         end = first + len(pdus)
         if end > inbound.expected:
@@ -625,7 +622,7 @@ class Link:
             self._substitute_notices(lane, arrived)
 
     def _substitute_notices(self, lane: Lane, now: Instant) -> None:
-        """Let notices stand for the copies that cannot come in time any more."""
+        """Deliver advance notices in place of the PDUs that can no longer arrive in time."""
         if lane.inbound.notices:
             lost, notices = lane.inbound.substitute_notices(now, self.trip.fastest_ns)
             self._deliver_notices(lane, lost, [memoryview(each) for each in notices], now)
@@ -638,7 +635,7 @@ class Link:
             lane.receiver.take(self.peer, notices, now)
 
     def on_report(self, lane: Lane, report: Report, now: Instant) -> None:
-        """Take a REPORT."""
+        """Process a REPORT: free the window, retransmit, answer with GONE and send more."""
         if report.missing:
             lane.outbound.lossy_until = now + LOSSY_NS
         lane.peer_flags = report.flags
@@ -702,7 +699,7 @@ class Link:
         return lost
 
     def _stream_lost(self, lane: Lane, packet: Packet, now: Instant) -> bool:
-        """Whether a missing message went over a stream that broke, or was not accepted."""
+        """Whether a NACKed packet went over a stream that broke, or the peer discarded it."""
         stream = lane.outbound.stream
         if not packet.position:
             return False
@@ -712,7 +709,7 @@ class Link:
             return False
         if packet.position <= stream.acknowledged_at_nack:
             return True
-        # This request may be older than the stream's acknowledgement, so wait for another.
+        # This NACK may predate the stream's acknowledgement, so wait for another.
         packet.sent_at, stream.acknowledged_at_nack = now, stream.acknowledged
         self._write(frames.signal(Kind.MARK, lane.way, stream.sent), b"")
         return False
@@ -725,7 +722,7 @@ class Link:
         self.window = min(self.window, WINDOW_BYTES_MAX)
 
     def abandon(self, lane: Lane) -> None:
-        """Give up what waits for this peer, which has been away for long, and what it owes us."""
+        """Discard a lane's packets for a failed peer, and declare its gaps lost."""
         self.flight_cost -= lane.outbound.abandon()
         lane.peer_flags &= frames.LOSSLESS
         self._report_lost(lane, lane.inbound.gone(lane.inbound.unrequested()))
@@ -742,7 +739,7 @@ class Link:
                 lane.receiver.has_room()
 
     def on_gone(self, lane: Lane, ranges: list[Range]) -> None:
-        """Take a GONE."""
+        """Process a GONE."""
         self._report_lost(lane, lane.inbound.gone(ranges))
 
     def _report_lost(self, lane: Lane, lost: list[Range]) -> None:
@@ -758,18 +755,18 @@ class Link:
             lane.receiver.lose(self.peer, lost)
 
     def on_ping(self, echoed: int) -> None:
-        """Take a PING."""
+        """Respond to a PING."""
         pong = frames.ping_datagram(Kind.PONG, self.me, self.session, echoed)
         self._wire.datagrams(self.peer, [pong])
 
     def on_pong(self, echoed: int) -> None:
-        """Take a PONG."""
+        """Take an RTT sample from a PONG."""
         self.trip.add_sample(self._monotonic_ns() - echoed)
 
-    # Time.
+    # Reports and timers.
 
     def after_batch(self, lane: Lane, now: Instant) -> None:
-        """Report when that is due.  The lane has been fed."""
+        """Send a report and a ping if they are due, after a batch of this lane's input."""
         inbound = lane.inbound
         if (
             lane.report_now
@@ -783,7 +780,7 @@ class Link:
         self._ping_when_due(now)
 
     def resumed(self, lane: Lane, now: Instant) -> None:
-        """Open the peer's window after a pause, and request what is missing."""
+        """Reopen the peer's window after a pause, and NACK what is missing."""
         gaps = lane.inbound.gaps
         # What was requested before may be waiting in the backlog.
         if gaps and not (lane.backlog.size and all(gap.nacks for gap in gaps)):
@@ -816,7 +813,7 @@ class Link:
                 self.after_batch(lane, now)
 
     def acknowledge_over_stream(self) -> None:
-        """Tell the peer what has come before leaving, so that it does not wait to hear that."""
+        """Report new input reliably, so that the peer need not wait for a member that leaves."""
         for lane in self.lanes.values():
             inbound = lane.inbound
             if inbound.unreported_datagrams:
@@ -832,7 +829,7 @@ class Link:
                 self._wire.over_stream(self.peer, self._heartbeat_datagram(lane, 0))
 
     def on_timer(self, now: Instant) -> None:
-        """Do all that is due."""
+        """Expire gaps and packets; send the NACKs, packets, heartbeats and ping that are due."""
         self._paced_at = 0
         for lane in list(self.lanes.values()):
             inbound, outbound = lane.inbound, lane.outbound
@@ -860,7 +857,7 @@ class Link:
             self._ping_when_due(now)
 
     def is_unresponsive(self, now: Instant) -> bool:
-        """Whether the peer has not said a word for so long that nobody should wait for it."""
+        """Whether output waits for a peer that has exceeded the failure-detection timeout."""
         return self.peer_session != 0 and self._waits_for_peer() and self.trip.is_unresponsive(now)
 
     def _ping_when_due(self, now: Instant) -> None:
@@ -868,14 +865,14 @@ class Link:
             self.ping(now)
 
     def probe_tails(self) -> None:
-        """Reveal a lost last datagram before the next one would. The peer responds only to that."""
+        """Send tail loss probes. The peer responds only if one reveals a gap."""
         while self.tails:
             lane = self.lanes[self.tails.pop()]
             if lane.outbound.sent_packets:
                 self._wire.datagrams(self.peer, [self._heartbeat_datagram(lane, frames.QUIET)])
 
     def heartbeat(self, lane: Lane, now: Instant) -> None:
-        """Request an acknowledgement."""
+        """Advertise `next_to_send` and request a report."""
         out = lane.outbound
         out.heartbeat_sent(now)
         lane.counters.heartbeats += 1
@@ -915,7 +912,7 @@ class Link:
 
 
 def _expiry(out: Outbound, now: Instant) -> int | None:
-    """When waiting or kept datagrams next expire, when somebody waits for the room."""
+    """Return when the oldest packet expires, or when to retry a queue that has no deadline."""
     if not out.queue and not out.sent_packets:
         return now + HEARTBEAT_PAUSE_MAX_NS if out.stream.queued else None
     first = out.sent_packets[0] if out.sent_packets else out.queue[0]

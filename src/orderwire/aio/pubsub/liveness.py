@@ -9,17 +9,13 @@ from orderwire.kernel import NS_PER_S, Instant
 CHECKS = 5
 """Checks per failure-detection timeout."""
 PROBES_MIN = 3
-"""Unanswered probes before a verdict. Time alone would blame the peers for this process's pause."""
+"""Unanswered probes before a failure. Time alone would blame peers for this process's pause."""
 
 
 class Liveness:
     """One timer for all watched links. It probes only those on which nothing has arrived lately.
 
-    Args:
-        silence_ns: The failure-detection timeout.
-        now: The clock of `Link.last_received_at`.
-        probe: Requests a response. The flag marks a repetition.
-        unresponsive: Disconnects a member.
+    `probe(link, is_repeated)` requests a response, and `unresponsive(link)` disconnects a member.
     """
 
     def __init__(

@@ -47,17 +47,11 @@ _RELEASE = struct.Struct("<Q?")
 
 
 class LocalLink:
-    """One member's end.
+    """One member's end of a local link.
 
-    Args:
-        connected: The socket.
-        pool: The endpoint's slots.
-        turn: The endpoint's receive budget.
-        received: Takes a datagram. If its `obj` is `Gathered`, that has the payload.
-        drained: Follows each read.
-        acknowledge: Reports what has been received.
-        unblocked: Called when the socket takes packets again.
-        closed: Called once, with the peer's fault if there was one.
+    `received` takes a datagram; if its `obj` is `Gathered`, that has the payload. `drained` follows
+    each read, and `acknowledge` sends reports. `unblocked` is called when the socket accepts output
+    again, and `closed` once, with the peer's protocol error if there was one.
     """
 
     def __init__(
@@ -73,7 +67,7 @@ class LocalLink:
         closed: Callable[[RemoteProtocolError | None], None],
     ) -> None:
         self.borrowed: dict[int, Slot] = {}
-        """Our slots that the member has not released."""
+        """This endpoint's slots that the member has not released."""
         self.unblocked = unblocked
         self._received, self._drained, self._closed = received, drained, closed
         self._acknowledge, self._turn = acknowledge, turn
@@ -94,7 +88,9 @@ class LocalLink:
         cost = packet.cost = packet.size + OVERHEAD_BYTES * (packet.last - packet.first + 1)
         out.on_packet_sent(packet, now)
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
-        if not self._send_shared(packet.data, packet.body):  # that is acknowledged unasked
+        if not self._send_shared(
+            packet.data, packet.body
+        ):  # the peer acknowledges those unprompted
             out.unpolled_cost += cost
             if poll := packet.large or out.unpolled_cost > _POLL_COST or now > out.poll_at:
                 out.unpolled_cost, out.poll_at = 0, now + HEARTBEAT_PAUSE_NS
@@ -178,7 +174,7 @@ class LocalLink:
         self.borrowed.pop(slot.number, None)
         self.socket.send(RETIRE, _NUMBER.pack(slot.number))
 
-    # Receiving: what the socket calls.
+    # Receiving: the socket's callbacks.
 
     def take_frame(self, kind: int, content: memoryview) -> None:
         """Take a frame. Raises RemoteProtocolError."""

@@ -25,15 +25,8 @@ _SINGLE_HEAD = struct.Struct("<BBxxHH16xQQQI")
 class LocalLinks:
     """A local link lasts no longer than the stream that has authenticated its member.
 
-    Args:
-        connections: The endpoint's streams.
-        links: Its links.
-        channels: Its channels.
-        turn: Its receive budget.
-        now: Its clock.
-        dispatch: Processes a datagram.
-        drained: Ends a batch of them.
-        watch: Arms a link's timer.
+    `dispatch` processes a datagram, `drained` ends a batch of them, and `watch` arms a link's
+    timer.
     """
 
     def __init__(
@@ -80,7 +73,7 @@ class LocalLinks:
         self._pump(link)
 
     def _receive(self, link: Link, data: memoryview) -> None:
-        """Take a datagram. For the next PDU of a lane without gaps, do `Link.data`'s work here."""
+        """Process a datagram. The next PDU of a lane without gaps bypasses `Link.on_data`."""
         link.last_received_at = now = self._now()
         if len(data) >= _SINGLE_HEAD.size:
             kind, flags, channel, count, number, deadline, before, extra_samples = (
@@ -126,7 +119,7 @@ class LocalLinks:
             self._watch(link, now)
 
     def disconnect(self, link: Link) -> None:
-        """Take what a member has sent before its stream ended, and close its socket."""
+        """Process what a member has sent before its stream ended, and close its socket."""
         self._pairing.withdraw(link.peer)
         if link.local is not None:
             link.local.socket.read_all()

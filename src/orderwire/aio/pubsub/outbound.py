@@ -1,8 +1,8 @@
 """The sending half of a transport lane: queueing, retransmission and heartbeats.
 
-Small PDUs of one loop turn are packed into a datagram, and a larger PDU is cut into segments.
-Either is one packet, which is kept until the peer has settled it or its deadline has passed.
-No I/O and no clock: the link passes the time.
+PDUs move from `open` to `queue` to `sent_packets`, where they stay until acknowledged or expired.
+Unlike QUIC (RFC 9002), the receiver detects loss and a retransmission keeps its number. A heartbeat
+serves as the probe timeout: it reveals tail loss and elicits a report. The caller passes the time.
 """
 
 from collections import deque
@@ -28,29 +28,26 @@ from orderwire.kernel import NS_PER_MS, Instant
 __all__ = ["OVERHEAD_BYTES", "Outbound", "Packet"]
 
 WAITING_BYTES_MAX = 16 << 20
-"""Bytes that may wait for the window of one peer on one channel."""
+"""A lane's send buffer. Overflow drops the oldest packets, or raises if there is no lifetime."""
 
 HEARTBEAT_PAUSE_MIN_NS = 2 * NS_PER_MS
 HEARTBEAT_PAUSE_NS = 10 * NS_PER_MS
-"""First heartbeat after the last datagram; sooner when copies do not live long."""
+"""Delay of the first heartbeat after a packet, or an eighth of the lifetime if that is less."""
 
 STEADY_PAUSE_MAX_NS = 50 * NS_PER_MS
 """In steady traffic the next datagram reveals a loss, so the first heartbeat waits for three
 intervals. Traffic is steady if that is within this time and a sixth of the lifetime."""
 
 LOSSY_NS = 2_000 * NS_PER_MS
-"""So long after a peer missed copies the way to it is taken for one that loses."""
+"""How long a path counts as lossy after a report with gaps."""
 
 RESEND_PAUSE_MAX_NS = 200 * NS_PER_MS
 HEARTBEAT_PAUSE_MAX_NS = 1_000 * NS_PER_MS
 HEARTBEATS_AFTER_EXPIRY_MAX = 16
-"""Heartbeats about copies that have expired, so that a peer learns what it lost at the tail."""
+"""Limits the heartbeats that let a peer count its tail loss after all packets have expired."""
 
 HEARTBEATS_AWAITED = 10
-"""Of them, the first, without growing pauses: who waits for the fate of all copies waits for these.
-
-Nothing can come any more; a peer that answers none of them stops nobody.
-"""
+"""The first of those have no backoff. `drain` waits for no more, so a dead peer cannot block it."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -132,7 +129,7 @@ class Outbound:
             self._steady_max_ns = min(STEADY_PAUSE_MAX_NS, lifetime_ns // 6)
 
     def resize(self, fit: int) -> None:
-        """Follow the size of the path's datagrams."""
+        """Set `payload_bytes_max`, and the controllers' segment size with it."""
         self.payload_bytes_max = fit
         self.flow.set_segment(fit)
         self.stream.flow.set_segment(2 * fit)
@@ -144,7 +141,7 @@ class Outbound:
         return self.queue_bytes + self.large_bytes - (large[0].size if large else 0)
 
     def enqueue(self, packet: Packet) -> None:
-        """Let a packed datagram wait for its turn."""
+        """Append a packet to the send queue."""
         self.queue.append(packet)
         if not packet.streamed:
             self.flow.newest = packet.expires
@@ -160,12 +157,12 @@ class Outbound:
             self.queue_bytes += size
 
     def next_packet(self, now: Instant) -> Packet | None:
-        """Take the next datagram to send for the first time; expired ones are dropped."""
+        """Drop expired packets, then `pop` if one is left."""
         self.drop_expired(now)
         return self.pop() if self.queue else None
 
     def pop(self) -> Packet:
-        """Take the first packet of the queue."""
+        """Take the first queued packet, to send or to drop it, and advance `next_to_send`."""
         packet = self.queue.popleft()
         self._count_queued(packet, -packet.size)
         self.next_to_send = packet.last + 1
@@ -175,7 +172,7 @@ class Outbound:
         return packet
 
     def pop_merged(self, way: Way) -> Packet:
-        """Take the first datagram, with the waiting ones that fit in: one header serves all."""
+        """Pop as many packets as fit one datagram. Those with explicit deadlines are not merged."""
         before, queue = self.sent_extra_samples, self.queue
         first = self.pop()
         parts, size = [first], first.size - HEAD_BYTES
@@ -200,7 +197,7 @@ class Outbound:
         return merged
 
     def on_packet_sent(self, packet: Packet, now: Instant) -> None:
-        """Note that this datagram was sent for the first time."""
+        """Record a first transmission, reset the heartbeat backoff and measure the interval."""
         packet.sends = 1
         packet.sent_at = self.last_sent_at = now
         self.heartbeats = self.expired_heartbeats = 0
@@ -221,7 +218,7 @@ class Outbound:
         self.steady_pause_ns, self._interval_ns = 0, self._steady_max_ns
 
     def to_stream(self, packet: Packet) -> None:
-        """Queue a packet of `sent_packets` for the stream."""
+        """Queue one of `sent_packets` for the stream."""
         self.stream.add(packet)
         self._count_queued(packet, packet.size)
 
@@ -234,7 +231,7 @@ class Outbound:
                 self.sent_packets.remove(packet)
 
     def drop_late(self, now: Instant) -> Packet | None:
-        """Drop the first waiting packet, which has a deadline, if it would not arrive in time."""
+        """Drop and return the first queued packet, which has a deadline, if it would be late."""
         packet, flow = self.queue[0], self.flow
         if packet.streamed:
             if packet.deadline >= now:
@@ -251,7 +248,10 @@ class Outbound:
         return self._drop_first()
 
     def drop_large(self, bytes_max: int) -> list[Packet]:
-        """Drop the oldest large messages that have not been started, down to this many bytes."""
+        """Drop the oldest large packets down to `bytes_max`, except the one being streamed.
+
+        If the stream has no other, this drops from the front of `queue`, small packets included.
+        """
         dropped = []
         large = self.stream.large
         while self.backlog - self.queue_bytes > bytes_max:
@@ -264,27 +264,27 @@ class Outbound:
         return packet
 
     def readdress(self, target: int) -> None:
-        """What waits is for this incarnation of the peer, the first that was met."""
+        """Write the peer's incarnation into the packets that were queued before the handshake."""
         for packet in self.queue:
             packet.data = readdressed(packet.data, target)
 
     def drop_expired(self, now: Instant) -> None:
-        """Drop waiting datagrams whose deadline has passed."""
+        """Drop expired packets from the front of the queue."""
         queue = self.queue
         while queue and queue[0].deadline and queue[0].deadline < now:
             self._drop_first()
 
     def drop_oldest(self, bytes_max: int) -> list[Packet]:
-        """Drop waiting datagrams, oldest first, until at most this many bytes wait; return them."""
+        """Drop and return the oldest queued packets until `queue_bytes <= bytes_max`."""
         dropped = []
         while self.queue and self.queue_bytes > bytes_max:
             dropped.append(self._drop_first())
         return dropped
 
     def packet_at_risk(self, now: Instant, fastest_ns: int) -> Packet | None:
-        """Return the datagram before the last one if, once lost, it cannot be repaired in time.
+        """Return the last packet but one if the path is lossy and too slow to repair it.
 
-        The last one shows that it is missing, half a round trip later; repair takes a whole one.
+        The peer would see the gap after half a round trip, and the repair takes a whole one more.
         """
         if now >= self.lossy_until or len(self.sent_packets) < 2:
             return None
@@ -300,7 +300,7 @@ class Outbound:
         return packet
 
     def expire(self, now: Instant) -> int:
-        """Forget sent datagrams whose deadline has passed; return the cost they had."""
+        """Discard expired packets from the front of `sent_packets`; return the cost freed."""
         flight = self.sent_packets
         freed = 0
         while flight and flight[0].deadline and flight[0].deadline < now:
@@ -312,7 +312,7 @@ class Outbound:
         return freed
 
     def abandon(self) -> int:
-        """Keep nothing for a peer that is gone, and wait for no answer; return the cost freed."""
+        """Discard and count all packets, and stop the heartbeats; return the cost freed."""
         while self.queue:
             self._drop_first()
         for packet in (*self.stream.small, *self.stream.large):
@@ -334,7 +334,7 @@ class Outbound:
             self._samples_unacked = unacked
 
     def for_new_incarnation(self) -> "Outbound":
-        """Return the sending half for a new incarnation of the peer; this one was abandoned."""
+        """Return empty state for a restarted peer, with the loss counters. Call `abandon` first."""
         assert not self.open, "abandoned with PDUs that are not packed"
         fresh = Outbound(self.lifetime_ns)
         fresh.resize(self.payload_bytes_max)
@@ -343,16 +343,16 @@ class Outbound:
         return fresh
 
     def resume(self) -> None:
-        """The peer is back: tell it how far we are, so that it learns what it lost."""
+        """Restart heartbeats after a reconnection, so that the peer can count what it lost."""
         self.heartbeats = self.expired_heartbeats = 0
 
     def on_report(
         self, report: Report, now: Instant, fastest_ns: int
     ) -> tuple[int, list[tuple[Packet, int]], list[Range]]:
-        """Forget what is settled, and what is missing and past its own deadline.
+        """Discard acknowledged packets, and missing ones that have expired.
 
-        Returns the cost of what was forgotten, the packets to send again with their
-        `Range.asked`, and the ranges asked for that will never come.
+        Returns the cost freed, the packets to retransmit with their `Range.asked`, and the NACKed
+        ranges that are no longer kept. The peer's numbers are capped at what was sent.
         """
         self.settled = max(self.settled, min(report.settled, self.next_to_send))
         seen = min(report.seen, self.next_to_send)
@@ -403,7 +403,7 @@ class Outbound:
         return freed
 
     def divert(self, packet: Packet) -> int:
-        """Move a packet of `sent_packets` to the stream; return the cost freed."""
+        """Move one of `sent_packets` from datagrams to the stream; return the cost freed."""
         freed = packet.cost
         self.flight_cost -= freed
         self.bytes_in_flight -= packet.size
@@ -413,7 +413,7 @@ class Outbound:
         return freed
 
     def _gone_ranges(self, missing: list[Range], kept: list[Packet]) -> list[Range]:
-        """Return which asked copies, of those sent once, are no longer kept."""
+        """Return the NACKed numbers below `next_to_send` that no `kept` packet holds."""
         gone: list[Range] = []
         at = 0
         for first, last, asked in missing:
@@ -435,19 +435,19 @@ class Outbound:
 
     @property
     def unsettled(self) -> bool:
-        """Whether the peer has yet to say what became of some copies, and may soon say it."""
+        """Whether some PDUs are not settled, and a report on them is still worth waiting for."""
         return self.settled < self.next_to_send and self.expired_heartbeats <= HEARTBEATS_AWAITED
 
     @property
     def needs_heartbeat(self) -> bool:
-        """Whether the peer is still to be told how far we are."""
+        """Whether some PDUs are not settled, and heartbeats for them have not run out."""
         return (
             self.settled < self.next_to_send
             and self.expired_heartbeats <= HEARTBEATS_AFTER_EXPIRY_MAX
         )
 
     def heartbeat_due(self, rtt_ns: int) -> int | None:
-        """When to tell the peer how far we are, because it has not settled everything yet."""
+        """Return when the next heartbeat is due. It backs off while packets are unacknowledged."""
         if not self.needs_heartbeat:
             return None
         doublings = self.heartbeats
@@ -459,7 +459,7 @@ class Outbound:
         return self.last_sent_at + min(pause, max(HEARTBEAT_PAUSE_MAX_NS, 2 * rtt_ns))
 
     def heartbeat_sent(self, now: Instant) -> None:
-        """Note that the peer has been told."""
+        """Record a heartbeat."""
         self.last_sent_at = now
         self.heartbeats += 1
         if not self.sent_packets:
@@ -475,7 +475,7 @@ alias_slots(Outbound, fit="payload_bytes_max", flight="sent_packets", unsent="ne
 
 
 def _requested(missing: list[Range], at: int, packet: Packet) -> int:
-    """Return what is asked for of this packet; ranges before `at` end before it."""
+    """Return the first `Range.asked` that covers this packet, or 0. Ranges before `at` do not."""
     while at < len(missing) and missing[at].first <= packet.last:
         if missing[at].asked:
             return missing[at].asked
@@ -484,9 +484,9 @@ def _requested(missing: list[Range], at: int, packet: Packet) -> int:
 
 
 def _may_retransmit(packet: Packet, now: Instant, fastest_ns: int) -> bool:
-    """Whether sending again makes sense: not on its way already, and still in time.
+    """Whether a retransmission would arrive in time, and would not duplicate the previous one.
 
-    Who nacks less than a round trip after the last sending cannot have missed that one.
+    A NACK that arrives within a round trip of a retransmission was sent before that could arrive.
     """
     if packet.sends > 1 and now - packet.sent_at < fastest_ns * 3 // 4:
         return False

@@ -70,32 +70,32 @@ class Packet:
         self.last = last
         self.samples = last - first + 1
         self.deadline = deadline
-        """0: none."""
+        """When it expires; 0 if never."""
         self.expires = deadline
-        """The deadline by the channel's lifetime, which a message's own may precede."""
+        """The deadline by the channel's lifetime, as sent in the header. `deadline <= expires`."""
         self.data = data
         self.body = body
         """A sole PDU, kept apart from the header in `data` so that all destinations share it."""
         self.size = len(data) + len(body)
         self.large = len(body) > LARGE_BYTES
         self.cost = 0 if streamed else self.size + OVERHEAD_BYTES
-        """Its share of the peer's socket buffer."""
+        """The bytes that it occupies in the peer's socket buffer; 0 if it is streamed."""
         self.segments = 1
-        """The datagrams that carry it. Those that the peer has leave `size` and `cost`."""
+        """The datagrams that carry it. Acknowledged ones are deducted from `size` and `cost`."""
         self.sends = 0
         self.sent_at = 0
         self.streamed = streamed
         self.position = 0
-        """Bytes that the lane had streamed at the end of this packet; 0 while it is queued."""
+        """The lane's stream offset after its last byte; 0 until it has been written completely."""
 
     def divide(self, segments: int, header_bytes: int) -> None:
-        """Let this many datagrams carry the body, each with a header of this size."""
+        """Account for sending the body in this many segments, each with a header."""
         self.segments = segments
         self.size = len(self.body) + segments * header_bytes
         self.cost = self.size + segments * OVERHEAD_BYTES
 
     def use_stream(self) -> None:
-        """Let the stream carry it whole, instead of segments."""
+        """Send it whole over the stream instead of in datagrams."""
         self.streamed, self.segments, self.cost = True, 1, 0
 
     def datagram(self, poll: bool = False) -> bytes:

@@ -1,4 +1,4 @@
-"""Which datagram sizes reach a peer: path MTU probing after RFC 8899.  Decision 0073.
+"""Path MTU discovery with probes, after RFC 8899.  Decision 0073.
 
 Probes are acknowledged over the stream, so each direction is tested separately. A probe counts as
 lost only after the peer has acknowledged a later one that was sent over the stream. An outage or a

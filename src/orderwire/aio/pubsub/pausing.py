@@ -13,12 +13,8 @@ from orderwire.kernel import Instant
 class Pausing:
     """One endpoint's part of `Channel.pause`.
 
-    Args:
-        channels: The endpoint's channels.
-        now: Its clock.
-        dispatch: Processes a datagram or stream frame.
-        touched: Marks a lane for the end of the current batch.
-        drained: Ends the batch.
+    `dispatch` processes an input, `touched` adds a lane to the current batch, and `drained` ends
+    it.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Who is there: members that are met, come back as new incarnations, fall silent or are gone."""
+"""What happens to a link when its peer connects, restarts, disconnects or fails."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -11,17 +11,15 @@ from orderwire.aio.pubsub.streaming import Reassembly
 from orderwire.kernel import Instant, ProcessId
 
 GONE_AFTER_S = 3.0
-"""A member whose stream stays broken for so long is gone: what has no lifetime and waits for it, or
-is still to come from it, is given up, so that nobody waits for the dead.  If it comes back after
-all, it is told what it lost.
-"""
+"""A member without a stream for this long has failed. Its lanes without a lifetime are abandoned,
+so that writers and readers stop waiting. If it reconnects, heartbeats reveal what it has lost."""
 
 
 class Presence:
-    """What an endpoint does when the stream to a member begins and ends.  Decision 0008.
+    """Applies the stream's events to the link. Decision 0008.
 
-    `read_all()` takes the datagrams that have arrived, `watch(link, now)` runs the link's timer,
-    `end_backlogs(link)` takes the input that waits in its paused lanes.
+    `read_all()` processes pending datagrams, `watch(link, now)` arms the link's timer, and
+    `end_backlogs(link)` processes the input of its paused lanes.
     """
 
     def __init__(
@@ -36,7 +34,7 @@ class Presence:
         end_backlogs: Callable[[Link], None] = lambda link: None,
     ) -> None:
         self.restarted = False
-        """Whether some member has said that it knew an earlier incarnation of this one."""
+        """Whether a peer's handshake has named an earlier incarnation of this member."""
         self.on_restarted: Callable[[ProcessId], None] | None = None
         self._session = session
         self._clock = clock
@@ -49,12 +47,12 @@ class Presence:
         self._timers: dict[ProcessId, asyncio.TimerHandle] = {}
 
     def on_handshake(self, peer: ProcessId, hello: Hello) -> None:
-        """Take a member's hello: its stream stands."""
+        """Start or resume sending to a member, and reset its lanes if it has restarted."""
         link = self._links[peer]
         if hello.known not in (0, self._session):
             self.restarted = True
         if link.peer_session not in (0, hello.session):
-            self._read_all()  # what its earlier incarnation has sent comes first
+            self._read_all()  # otherwise the old incarnation's datagrams become stale
             self._end_backlogs(link)
         restarts = link.restarts
         link.set_peer_session(hello.session)
@@ -65,7 +63,7 @@ class Presence:
                 self.on_restarted(peer)
         now = self._clock.now()
         link.stream_since = now
-        link.trip.unanswered = 0  # a hello is a word: what was asked before it does not count
+        link.trip.unanswered = 0  # the handshake proves that the peer is alive
         link.ping(now)
         timer = self._timers.pop(peer, None)
         if timer is not None:
@@ -79,23 +77,23 @@ class Presence:
                 self._watch(link, now)
 
     def on_disconnected(self, peer: ProcessId, *, closed: bool = False) -> None:
-        """The stream to a member has ended: it was `closed`, or else it timed out."""
+        """Start the GONE_AFTER_S timer. `closed` is false if the stream timed out."""
         self._end_backlogs(self._links[peer])
         for lane in self._links[peer].lanes.values():
             lane.reassembly = Reassembly()
         self._timers[peer] = self._loop.call_later(GONE_AFTER_S, self._on_timeout, peer, closed)
 
     def on_removed(self, link: Link) -> None:
-        """A member has left for good, as far as this link goes."""
+        """Abandon the lanes of a member that has left."""
         self._abandon(link)
 
     def on_unresponsive(self, link: Link) -> None:
-        """A member has not answered for too long."""
+        """Abandon the lanes of a member that has exceeded the failure-detection timeout."""
         link.trip.unanswered = 0
         self._abandon(link)
 
     def close(self) -> None:
-        """Stop waiting for members to come back."""
+        """Cancel the timers."""
         for timer in self._timers.values():
             timer.cancel()
 
@@ -107,7 +105,7 @@ class Presence:
             link.drop_unexpired(self._clock.now())
 
     def _abandon(self, link: Link) -> None:
-        """Give up what has no lifetime and waits for this member, or is missing from it."""
+        """Abandon the lanes without a lifetime. In the others, packets and gaps expire anyway."""
         self._end_backlogs(link)
         for lane in link.lanes.values():
             channel = self._channels[lane.channel]

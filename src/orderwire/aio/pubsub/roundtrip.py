@@ -1,27 +1,21 @@
-"""Pings to one peer: how long the way there and back takes, and whether anybody answers."""
+"""RTT estimation and failure detection for one peer, from PING and PONG."""
 
 from collections import deque
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Instant
 
 PING_PAUSE_NS = 1 * NS_PER_S
-"""Between two measurements, while there is traffic."""
+"""The ping interval while there is traffic."""
 
 FIRST_PING_PAUSE_NS = 50 * NS_PER_MS
-"""The same before the way is known."""
+"""The interval until there are FIRST_SAMPLES samples."""
 
 FIRST_SAMPLES = 4
-"""So many measurements make it known; until then the shortest counts.
-
-The first meet processes that are still starting: one of them taken for the way itself would let
-lost copies wait many times as long as it takes to repair them, for as long as it is remembered.
-"""
+"""Up to this many samples, the estimate is their minimum. A peer that is still starting responds
+slowly, and smoothing such a sample would delay NACKs long afterwards."""
 
 SILENT_PINGS = 4
-"""So many pings, at least, must have gone unanswered before a peer counts as silent.
-
-Time alone does not do: a process that was stopped itself finds that much time has passed.
-"""
+"""Unanswered pings before a failure. Time alone would blame the peer for this process's pause."""
 
 RTT_START_NS = 10 * NS_PER_MS
 RTT_MIN_NS = 100 * NS_PER_US
@@ -30,7 +24,7 @@ RTT_SAMPLES = 8
 
 
 class RoundTrip:
-    """What pings tell about one peer.  No I/O and no clock: the link passes the time."""
+    """One peer's estimator. The caller passes the time."""
 
     __slots__ = (
         "_interval_ns",
@@ -46,11 +40,11 @@ class RoundTrip:
 
     def __init__(self, silence_ns: int) -> None:
         self.rtt_ns = RTT_START_NS
-        """Smoothed."""
+        """RFC 9002's `smoothed_rtt`. It sets the NACK and heartbeat timers."""
         self.fastest_ns = RTT_MIN_NS
-        """Shortest of the last: what can still be in time is judged by it."""
+        """`min_rtt`, over the last RTT_SAMPLES. It decides whether a repair can be in time."""
         self.unanswered = 0
-        """Pings sent since the peer was last heard; who hears it sets 0."""
+        """Pings sent since the peer last responded. The receive path resets it."""
         self.due_at = FIRST_PING_PAUSE_NS
         """When the next ping is due, if there is traffic."""
         self._timeout_ns = silence_ns
@@ -69,7 +63,7 @@ class RoundTrip:
         self.due_at = self._pinged_at + (self._interval_ns if is_known else FIRST_PING_PAUSE_NS)
 
     def on_ping_sent(self, now: Instant) -> None:
-        """Note that a ping is sent."""
+        """Record a ping, and schedule the next."""
         if not self.unanswered:
             self._unanswered_since = now
         self.unanswered += 1
@@ -77,7 +71,7 @@ class RoundTrip:
         self._schedule()
 
     def add_sample(self, sample_ns: int) -> None:
-        """Take how long a ping and its answer took."""
+        """Update the estimates. A negative or implausibly long sample is ignored."""
         if not 0 <= sample_ns <= RTT_MAX_NS:
             return
         sample_ns = max(RTT_MIN_NS, sample_ns)
@@ -90,7 +84,7 @@ class RoundTrip:
             self.rtt_ns = (7 * self.rtt_ns + sample_ns) // 8
 
     def is_unresponsive(self, now: Instant) -> bool:
-        """Whether the peer has been asked for so long, and so often, without a word."""
+        """Whether SILENT_PINGS pings have gone unanswered, the first for the whole timeout."""
         return self.unanswered >= SILENT_PINGS and now - self._unanswered_since >= self._timeout_ns
 
     pinged, measured, is_silent = on_ping_sent, add_sample, is_unresponsive  # released names

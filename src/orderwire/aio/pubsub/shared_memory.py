@@ -42,11 +42,11 @@ class Slot(mmap.mmap):
     number: int
     descriptor: int
     audience: set["Borrower"]
-    """Who has received the descriptor, and can therefore read every later payload too."""
+    """The links that have received the descriptor, and so can read every later payload too."""
     addressees: frozenset["Borrower"]
-    """Who may map the current payload, and what is left of earlier ones. It never grows."""
+    """The links that may map it. It never grows, because the ends of earlier payloads remain."""
     borrowers: set["Borrower"]
-    """Who has been sent the current payload and has not released it."""
+    """The links that were sent the current payload and have not released it."""
     offset: int
     used: bool
 

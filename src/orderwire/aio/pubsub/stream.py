@@ -1,6 +1,6 @@
-"""TCP streams between members: length-prefixed frames, bounded both ways.
+"""TCP streams between members, with bounded buffers in both directions.
 
-A frame is a four-byte little-endian length, one byte that says what it is, and its content.
+A frame is a four-byte little-endian length, one byte for its kind, and its content.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ FRAME_BYTES_MAX = 4 << 20
 """Largest frame on a stream, without its length."""
 
 BUFFERED_BYTES_MAX = 32 << 20
-"""Bytes that may wait for a peer that does not read; more breaks the connection."""
+"""The write buffer's limit. A peer that lets it overflow is disconnected."""
 
 _JOINED_BYTES_MAX = 128 << 10
 """Beyond this, a second write costs less than a copy."""
@@ -47,7 +47,7 @@ class FrameKind(IntEnum):
     """What a frame of a stream carries."""
 
     HELLO = 0
-    """The first frame of either side: who it is, in which incarnation."""
+    """The first frame of either side: a `Hello`."""
     CONTROL = 1
     DATA = 2
     """The same bytes as a datagram."""
@@ -64,18 +64,18 @@ class FrameKind(IntEnum):
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """Who speaks."""
+    """The handshake message."""
 
     source: int
     session: int
-    """Incarnation of the speaker: grows with every start."""
+    """The sender's incarnation."""
     known: int = 0
-    """The first incarnation of the addressee that the speaker has met; 0: none."""
+    """The receiver's first incarnation that the sender has seen, or 0. It reveals a restart."""
     offer: Offer = msgspec.field(default_factory=Offer)
     token: bytes = NO_TOKEN
-    """A random value by which the speaker recognises the addressee at another address."""
+    """A random value by which the sender recognises the receiver at another address."""
     returned: bytes = NO_TOKEN
-    """The `token` that the addressee sent on an earlier connection."""
+    """The `token` that the receiver sent on an earlier connection."""
     ticket: bytes = NO_TOKEN
     """With discovery: derived from the GUIDs of both."""
 
@@ -110,26 +110,23 @@ class Hello(msgspec.Struct, frozen=True):
 
 
 class StreamOwner(Protocol):
-    """What a stream tells the endpoint."""
+    """The callbacks of a stream."""
 
     def stream_opened(self, stream: "Stream") -> None:
-        """A connection stands; nothing has been read."""
+        """Handle a new connection, before any input."""
 
     def stream_frame(self, stream: "Stream", kind: int, content: memoryview) -> None:
-        """Take one whole frame; `content` is valid until this returns.
-
-        Raises RemoteProtocolError, upon which the stream is closed.
-        """
+        """Process a frame, valid until this returns. RemoteProtocolError aborts the stream."""
 
     def stream_batch(self, stream: "Stream") -> None:
-        """All frames of one read have been handed over."""
+        """End the batch of frames from one read."""
 
     def stream_closed(self, stream: "Stream", error: Exception | None) -> None:
-        """The connection is gone."""
+        """Handle the end of the connection."""
 
 
 class Stream(asyncio.BufferedProtocol):
-    """One connection.  Reads into one buffer that grows to the largest frame and no further."""
+    """One connection. Its read buffer grows no larger than the largest frame."""
 
     def __init__(
         self,
@@ -141,18 +138,18 @@ class Stream(asyncio.BufferedProtocol):
     ) -> None:
         self._owner = owner
         self.dialled = dialled
-        """Whom we called, when it was us."""
+        """The member that this side connected to; None for an accepted connection."""
         self._buffer = FrameBuffer(_LENGTH, FRAME_BYTES_MAX, lent_bytes_min=LARGE_BYTES)
         self._transport: asyncio.Transport | None = None
         self._silence_s = silence_s
         self._buffered_bytes_max = buffered_bytes_max
         self.paused = False
-        """Whether the peer reads more slowly than we write."""
+        """Whether the write buffer is above its high-water mark."""
         self.on_resumed: Callable[[], None] | None = None
         self.peer: int | None = None
-        """Whom the endpoint found at the other side, once it knows."""
+        """The member at the other end; None until the handshake completes."""
         self.failed: RemoteProtocolError | None = None
-        """What the peer did wrong, when that ended the stream."""
+        """The peer's protocol error, if one ended the stream."""
         self.host = ""
         """The other side's IP address, kept after the stream has closed."""
         self.local_host = ""
@@ -196,10 +193,7 @@ class Stream(asyncio.BufferedProtocol):
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def send(self, kind: FrameKind, *parts: bytes | bytearray | memoryview) -> bool:
-        """Send one frame; False when it cannot be sent any more.
-
-        A peer that lets more than `buffered_bytes_max` pile up is cut off.
-        """
+        """Send one frame; return False if the stream is closed, or is aborted for a full buffer."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return False
@@ -229,19 +223,19 @@ class Stream(asyncio.BufferedProtocol):
             self._transport.resume_reading()
 
     def close(self) -> None:
-        """Close after what was written has gone out."""
+        """Close once the output is flushed."""
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close immediately, discarding the output."""
         if self._transport is not None:
             self._transport.abort()
 
-    # What asyncio calls.
+    # asyncio's protocol callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Remember the transport and tell the owner."""
+        """Configure the socket and notify the owner."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         if self._silence_s is not None:
             close_on_fork(transport.get_extra_info("socket"))
@@ -252,11 +246,11 @@ class Stream(asyncio.BufferedProtocol):
         self._owner.stream_opened(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where the next bytes go."""
+        """Return the free part of the read buffer."""
         return self._buffer.free_space()
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Cut the buffer into frames and hand them over."""
+        """Pass each complete frame to the owner."""
         self.bytes_received += nbytes
         try:
             if self.bytes_received == nbytes:
@@ -274,16 +268,16 @@ class Stream(asyncio.BufferedProtocol):
         return False
 
     def pause_writing(self) -> None:
-        """The kernel takes no more for now."""
+        """Record that the write buffer is above its high-water mark."""
         self.paused = True
 
     def resume_writing(self) -> None:
-        """The kernel has room again."""
+        """Record that the write buffer has drained."""
         self.paused = False
         if self.on_resumed is not None:
             self.on_resumed()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the owner."""
+        """Notify the owner."""
         self._transport = None
         self._owner.stream_closed(self, self.failed or exc)

@@ -44,8 +44,9 @@ class StreamSender:
         self.queued = 0
         self.sent = 0
         self.acknowledged = 0
+        """Stream offsets: the bytes written, and those that an ECHO has confirmed."""
         self.broken_at = 0
-        """Bytes sent over earlier streams."""
+        """`sent` at the last reconnection. Packets up to this offset may have been lost."""
         self.acknowledged_at_nack = 0
         """`acknowledged` when the peer last reported an old message as missing."""
         self._offset = 0
@@ -73,7 +74,7 @@ class StreamSender:
         self.queued -= 1
 
     def acknowledge(self, position: int, now: int) -> None:
-        """Take an ECHO."""
+        """Process an ECHO."""
         if self.acknowledged < position <= self.sent:
             self.acknowledged = position
             self.flow.acknowledged(position, now)
@@ -116,7 +117,7 @@ class StreamSender:
         flow = self.flow
         if not packet.deadline or not flow.blocked or packet.deadline < now:
             return 0 < packet.deadline < now
-        if packet.large and self._offset:  # an estimate is not worth what has been sent
+        if packet.large and self._offset:  # do not waste sent fragments on an estimate
             return False
         ahead = self.sent - self.acknowledged + packet.size
         return flow.is_stale(packet.expires, now) or flow.is_hopeless(packet.deadline, ahead, now)
@@ -167,7 +168,7 @@ class Reassembly:
             raise RemoteProtocolError(f"fragment from {offset} to {end} of {size} bytes")
         if not offset:
             self._size = size
-            viewed = sys.getrefcount(self._buffer) > 2  # the last message waits for its turn
+            viewed = sys.getrefcount(self._buffer) > 2  # the previous message is still in use
             if viewed or size > len(self._buffer):
                 # A mapping uses memory only as data arrives, whatever size the peer announces.
                 self._buffer = mmap.mmap(-1, size + _HEADERS_BYTES_MAX, flags=mmap.MAP_PRIVATE)

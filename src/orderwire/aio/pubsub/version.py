@@ -1,6 +1,6 @@
 """The versions of the publish/subscribe wire format, and how two members agree on one.
 
-Every handshake begins with `OWS`, one digit for the oldest version that the speaker supports, and
+Every handshake begins with `OWS`, one digit for the oldest version that the sender supports, and
 the member id (u16). Since version 4 it also has the newest version and a set of features. Two
 members use the newest version and the features that they have in common, so a release that still
 supports the previous version can be installed one member at a time.
@@ -23,7 +23,7 @@ LOCAL_LINK = 1
 
 MAGIC = b"OWS%d" % WIRE_VERSION
 LEGACY_REFUSAL = msgspec.msgpack.encode((4, WIRE_VERSION, "", ()))
-"""A control message that makes release 0.1.0 log our name and version."""
+"""A control message that makes release 0.1.0 log this member's name and version."""
 
 _RELEASES = {LEGACY_VERSION: " (Orderwire 0.1.0)", 3: " (Orderwire 0.2.0)"}
 _PREFIX = struct.Struct("<3scH")
