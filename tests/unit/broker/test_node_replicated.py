@@ -399,7 +399,7 @@ def test_a_fetch_waits_at_the_high_watermark_and_wishes_for_a_round() -> None:
 
 
 def test_a_follower_parks_what_it_has_not_yet_and_never_calls_it_out_of_range() -> None:
-    """[S004:10] 9 and 10."""
+    """[S004:10.9, 10.10]"""
     world = World("active-standby", original=1)
     world.replica.fill(2)
     world.tell(Advance(2))
@@ -423,7 +423,7 @@ def test_a_follower_parks_what_it_has_not_yet_and_never_calls_it_out_of_range() 
 def test_a_follower_asks_the_original_whether_an_offset_is_behind_the_end(
     mode: str, wait_ms: int
 ) -> None:
-    """[S004:4.7], [S004:10] 16: else a client waits for what never comes."""
+    """[S004:4.7], [S004:10.16]: else a client waits for what never comes."""
     world = World(mode, original=1)
     world.replica.takes_produce = mode == "active-active-lanes"
     world.replica.fill(2)
@@ -474,7 +474,7 @@ def test_the_original_knows_where_the_log_ends() -> None:
 
 
 def test_only_the_original_sends_consumers_elsewhere_and_only_once() -> None:
-    """[S004:10] 11."""
+    """[S004:10.11]"""
     world = World()
     world.replica.fill(1)
     world.tell(Advance(1))
