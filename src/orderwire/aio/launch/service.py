@@ -16,6 +16,7 @@ import msgspec
 
 from orderwire.aio.child_process import log_tail, reap_async, spawn_async
 from orderwire.aio.launch.broker import STOP_SECONDS_MAX
+from orderwire.kernel.backoff import Backoff
 
 _LOG = logging.getLogger(__name__)
 
@@ -94,7 +95,7 @@ class Service:
         _LOG.info("%s listens on %s (pid %d)", self.name, self.listening["listen"], process.pid)
 
     async def _keep_running(self) -> None:
-        backoff_s = BACKOFF_MIN_S
+        backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
         while True:
             try:
                 if self._process is None:
@@ -108,13 +109,12 @@ class Service:
                             await self._process.wait()
                 reason = f"{self.name} exited with status {status} (see {self._log})"
                 if time.monotonic() - started > BACKOFF_MAX_S:
-                    backoff_s = BACKOFF_MIN_S
+                    backoff.reset()
             except OSError as error:
                 reason = str(error)
             await self._reap()
-            _LOG.warning("%s; restarting it in %g s", reason, backoff_s)
-            await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+            _LOG.warning("%s; restarting it in %g s", reason, backoff.delay)
+            await asyncio.sleep(backoff.next())
 
     async def _reap(self) -> None:
         if (process := self._process) is None:

@@ -34,6 +34,7 @@ from orderwire.kernel import (
     MessagesDroppedError,
     PersistenceError,
 )
+from orderwire.kernel.backoff import Backoff
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.names import is_name
 from orderwire.participant import Dropped, Fifo, Participant, Reader, SelectiveTotal
@@ -248,7 +249,7 @@ class _Bridge:
         ]
 
     async def run(self) -> None:
-        loop, pause_s = asyncio.get_running_loop(), REJOIN_MIN_S
+        loop, backoff = asyncio.get_running_loop(), Backoff(REJOIN_MIN_S, REJOIN_MAX_S)
         while not self._stop.is_set():
             began, serving = loop.time(), False
             try:
@@ -270,9 +271,8 @@ class _Bridge:
                     raise
                 _LOG.error("%s; joining again", error)
             if loop.time() - began > REJOIN_MAX_S:
-                pause_s = REJOIN_MIN_S
-            await first_of(asyncio.sleep(pause_s), self._stop.wait())
-            pause_s = min(2 * pause_s, REJOIN_MAX_S)
+                backoff.reset()
+            await first_of(asyncio.sleep(backoff.next()), self._stop.wait())
         if not self._flow.position:  # otherwise the next run reads them again
             unsent = self._outbound.pending + self._adapter.unacknowledged
             self.report.drop("out", "stopped", f"{unsent} samples were not acknowledged", unsent)
