@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 
 import click
+import pytest
+from click.testing import CliRunner
 
 from orderwire.cli.main import COMMANDS, GROUPS, main
 
@@ -33,3 +35,10 @@ def test_the_overview_lists_each_command_in_one_group() -> None:
     assert sorted(listed) == sorted(COMMANDS)
     lines = main.get_help(click.Context(main)).partition("Everyday:")[2].splitlines()
     assert [line.split()[0] for line in lines if line[2:14].strip() in COMMANDS] == listed
+
+
+@pytest.mark.parametrize(("name", "argument"), [("pub", "[MESSAGE]..."), ("sub", "PATTERN...")])
+def test_arguments_are_not_listed_as_options(name: str, argument: str) -> None:
+    usage, _, options = CliRunner().invoke(main, [name, "--help"]).stdout.partition("Options:\n")
+    assert argument in usage
+    assert options.startswith("  --")

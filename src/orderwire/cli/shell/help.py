@@ -21,7 +21,7 @@ class SectionedCommand(click.Command):
         """Write one section per subject."""
         rows: dict[str, list[tuple[str, str]]] = {}
         for parameter in self.get_params(ctx):
-            if (row := parameter.get_help_record(ctx)) is not None:
+            if isinstance(parameter, click.Option) and (row := parameter.get_help_record(ctx)):
                 word = parameter.opts[0].lstrip("-").partition("-")[0]
                 shared = any(word in words for words in _SECTIONS.values())
                 rows.setdefault(word if shared else "", []).append(row)
