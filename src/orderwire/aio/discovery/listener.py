@@ -125,7 +125,7 @@ class Listener:
         task.add_done_callback(partial(self._taken, stream, accepted, host))
 
     async def _screen(self, accepted: socket.socket) -> bool:
-        """Look at the first bytes, before TLS; return whether they begin a tunnel."""
+        """Look at the first bytes, before TLS; return whether the connection is dealt with."""
         readable = asyncio.Event()
         self._loop.add_reader(accepted.fileno(), readable.set)
         try:
@@ -135,6 +135,8 @@ class Listener:
             self._loop.remove_reader(accepted.fileno())
         with contextlib.suppress(OSError):
             head = accepted.recv(len(_TUNNEL_HEAD), socket.MSG_PEEK)
+            if not head and self._is_secured:  # a port check, not a failed handshake
+                return True
             if head == _TUNNEL_HEAD:
                 ticket = accepted.recv(len(head) + TICKET_BYTES)[len(head) :]
                 if not self.enter_tunnel(ticket, accepted):
