@@ -17,6 +17,7 @@ from deltalake import DeltaTable, write_deltalake
 from snippets import ROOT, run_in_shell, snippets
 
 from orderwire.cli.main import main
+from orderwire.verify.external.reader import LogFile, pieces_of
 from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 
@@ -46,6 +47,9 @@ def frame():
     return pd.read_csv(io.StringIO(LOG), dtype=str, keep_default_na=False)
 
 
+JSONL = frame().to_json(orient="records", lines=True)
+
+
 @pytest.mark.parametrize(
     ("content", "line"),
     [
@@ -57,6 +61,10 @@ def frame():
         (LOG.replace(HEADER, "PROCESS, Event ,Message ID\n").replace("send", " Publish"), 6),
         (LOG.replace("message", "message,note").replace("d,7", 'd,7,"two\nlines"'), 7),
         (frame().to_json(orient="records", lines=True), 5),
+        ("# export\n\n" + JSONL.replace("\n", "\r\n  // a comment\r\n"), 11),
+        (frame().to_json(orient="records"), 5),
+        (("// export\n" + frame().to_json(orient="records", indent=1)).encode("utf-16"), 23),
+        ("[\r# first\r" + ",\r".join(JSONL.split()) + "]", 7),
         (frame().to_parquet(), 5),
         (gzip.compress(LOG[:30].encode()) + gzip.compress(LOG[30:].encode()), 6),
         (bz2.compress(LOG.encode()), 6),
@@ -70,6 +78,10 @@ def frame():
         "case",
         "quoted",
         "jsonl",
+        "comments",
+        "array",
+        "indented array",
+        "array with comment",
         "parquet",
         "gz",
         "bz2",
@@ -308,3 +320,28 @@ def test_order_benchmark_fails_if_the_audit_disagrees(monkeypatch):
     assert cross_check(logs, own, Path("log.csv"))["causal"] == 1
     with pytest.raises(SystemExit, match="but the benchmark counted"):
         cross_check(logs, own | {"causal": 2}, Path("log.csv"))
+
+
+@pytest.mark.parametrize(
+    ("content", "error"),
+    [
+        ('[{"process": "a"},\n 7]', "log, line 2: expected a JSON object"),
+        ('[{"process": "a"},\n', "log is not one complete JSON array"),
+        ('[{"process": "a"}]\n[{"process": "b"}]', "log is not one complete JSON array"),
+        (JSONL + '{"process": "a"} # comment', "log, line 6: expected one JSON object per line"),
+    ],
+)
+def test_malformed_json_is_never_audited_in_part(content, error):
+    result = run(content)
+    assert (result.exit_code, error in " ".join(result.stderr.split())) == (2, True), result.stderr
+
+
+def test_comment_marks_in_values_and_in_csv_are_data():
+    marked = frame().assign(process=lambda rows: "#" + rows.process, message="//" + frame().message)
+    for content in marked.to_csv(index=False), marked.to_json(orient="records", indent=1):
+        assert "#NA delivered //007 after //7" in run(content).stdout
+
+
+def test_spark_does_not_divide_a_json_array():
+    Path("log").write_text(frame().to_json(orient="records", indent=1) * 2, "utf-8-sig")
+    assert pieces_of(LogFile(Path("log"), "log"), 1, 10) == [None]

@@ -1,4 +1,4 @@
-"""Reading CSV, JSON Lines and Parquet logs into text columns with line numbers."""
+"""Reading CSV, JSON and Parquet logs into text columns with line numbers."""
 
 import csv
 import io
@@ -40,6 +40,9 @@ TITLE_LINES_MAX = 20
 _CHUNK_ROWS = 2_048
 _SCHEMA = pa.schema([*((name, pa.string()) for name in FIELDS), ("line", pa.int64())])
 _CODECS = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\x28\xb5\x2f\xfd": "zstd"}
+_COMMENT = ("#", "//")
+_JSON_START = re.compile(rb"(?:\s|\xef\xbb\xbf|(?:#|//)[^\r\n]*+)*+(?:\{|(\[)\s*+[]{#/])")
+"""Comment lines, then an object or (group 1) an array."""
 _INGESTED = ("_topic", "_partition", "_offset")
 
 
@@ -81,7 +84,7 @@ def read_part(file: LogFile, columns: Mapping[str, str]) -> Part:
 def pieces_of(file: LogFile, rows: int, text_bytes: int) -> list[tuple[int, int] | None]:
     """Divide a file into ranges of Parquet row groups or of bytes; None stands for all of it.
 
-    Compressed and UTF-16 text cannot be divided. Raises OSError.
+    Compressed text, UTF-16 and a JSON array cannot be divided. Raises OSError.
     """
     with open_input(file.location) as opened:
         size, magic = opened.size(), opened.read(4)
@@ -95,8 +98,9 @@ def pieces_of(file: LogFile, rows: int, text_bytes: int) -> list[tuple[int, int]
                         bounds.append(group + 1)
                         held = 0
         elif not magic.startswith((*_CODECS, b"\xff\xfe", b"\xfe\xff")) and size > text_bytes:
-            head = len(_head(opened))
-            bounds += [*range(head + text_bytes, size, text_bytes), size]
+            head = _head(opened)
+            if not ((start := _JSON_START.match(head)) and start[1]):
+                bounds += [*range(len(head) + text_bytes, size, text_bytes), size]
     return [*pairwise(bounds)] if len(bounds) > 2 else [None]
 
 
@@ -175,15 +179,14 @@ class _Reader:
         data = decode_text(data, self._origin, TraceError).encode()
         if not data or data.isspace():
             self._part.notes.append(f"{self._origin} is empty")
-        elif re.match(rb"\s*\[\s*\{", data):
-            raise TraceError(
-                f"{self._origin} is a JSON array; write one object per line (jq -c '.[]')"
-            )
         else:
-            is_json = self._file.location.suffix in (".jsonl", ".ndjson")
+            start = _JSON_START.match(data)
             with io.TextIOWrapper(io.BytesIO(data), encoding="utf-8") as lines:
-                if is_json or re.match(rb"\s*\{", data):
-                    self._part.rows = _collect(self._json_rows(lines))
+                if start and start[1]:
+                    self._part.rows = _collect(self._json_rows(self._items(lines), "a JSON object"))
+                elif start or self._file.location.suffix in (".jsonl", ".ndjson"):
+                    rows = self._json_rows(enumerate(lines, 1), "one JSON object per line")
+                    self._part.rows = _collect(rows)
                 else:
                     self._part.rows = self._csv(lines, data)
         return self._part
@@ -267,7 +270,25 @@ class _Reader:
         )
         return _collect(pick([*row, *constants, "", line]) for row, line in rows)
 
-    def _json_rows(self, lines: Iterable[str]) -> Iterator[Sequence[Any]]:
+    def _items(self, lines: Iterable[str]) -> Iterable[tuple[int, str]]:
+        """Return the items of a JSON array, each with the line on which it starts."""
+        text = "".join("\n" if _is_blank(line) else line for line in lines)
+        try:
+            items = [bytes(it).decode() for it in msgspec.json.decode(text, type=list[msgspec.Raw])]
+        except UNREADABLE as error:
+            raise TraceError(f"{self._origin} is not one complete JSON array: {error}") from None
+        numbers, start, end, line = [], 0, text.index("[") + 1, 1
+        for item in items:
+            found = text.index(item, end)
+            numbers.append(line := line + text.count("\n", start, found))
+            start, end = found, found + len(item)
+        if len({*numbers}) < len(items):
+            note = f"{self._origin} has several objects on a line; line N means its Nth object"
+            self._part.notes.append(note)
+            return enumerate(items, 1)
+        return zip(numbers, items, strict=True)
+
+    def _json_rows(self, texts: Iterable[tuple[int, str]], form: str) -> Iterator[Sequence[Any]]:
         decode = msgspec.json.Decoder(dict[str, Any], float_hook=str).decode
 
         @lru_cache(maxsize=1024)
@@ -276,18 +297,23 @@ class _Reader:
             names = (header[found[name]] if name in found else "\0" for name in FIELDS)
             return [(name, self._file.partition.get(name, "")) for name in names]
 
-        for number, line in enumerate(lines, 1):
-            if not line.isspace():
+        for number, line in texts:
+            if not _is_blank(line):
                 try:
                     record = decode(line.removeprefix("\ufeff"))
                 except UNREADABLE as error:
                     raise TraceError(
-                        f"{self._origin}, line {number}: expected one JSON object per line: {error}"
+                        f"{self._origin}, line {number}: expected {form}: {error}"
                     ) from None
                 yield [*[_text(record.get(*key)) for key in keys_of(tuple(record))], number]
         for name in REQUIRED:
             if name not in self._part.columns.values():
                 raise missing_column(self._origin, name, self._columns, self._part.columns)
+
+
+def _is_blank(line: str) -> bool:
+    """Whether a line of JSON is empty or a comment. A JSON string cannot span lines."""
+    return line.isspace() or line.lstrip("\ufeff \t").startswith(_COMMENT)
 
 
 def _collect(rows: Iterator[Sequence[Any]]) -> pa.Table:
