@@ -2,7 +2,7 @@
 
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,9 +23,11 @@ from orderwire.cli.output import EXIT_FAILED, emit_json, plain_console
 from orderwire.kernel import NS_PER_MS, NS_PER_S, OrderwireError
 from orderwire.trace.errors import TraceError
 from orderwire.trace.events import NO_ORDER
+from orderwire.trace.locations import S3Path
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.logs.report import NOTES, LogReport
 from orderwire.verify.report import DiscoveryReport, Instant, Report, RunReport, combine, worst
+from orderwire.verify.sentences import Names, describe, member_names
 from orderwire.verify.verdict import Verdict
 
 if TYPE_CHECKING:
@@ -137,9 +139,9 @@ def command(
     written by `orderwire chaos` or by brokers with --history-topic, is checked for durability and
     agreement between replicas.
 
-    Another system's log is one or more CSV, JSON Lines or Parquet files, folders or Delta tables
-    with the columns process, event (send or deliver) and message, and optionally time, destinations
-    and sender.
+    Another system's log is one or more CSV, JSON Lines, JSON array or Parquet files, folders or
+    Delta tables with the columns process, event (send or deliver) and message, and optionally time,
+    destinations and sender.
 
     SOURCE is a file (.arrow, .parquet), a folder of such files, a lake or its `events` table, or
     TOPIC@HOST:PORT. Exit status: 0 if VALID, 1 if a guarantee was violated (INVALID) or could not
@@ -224,6 +226,10 @@ def command(
     if logged:
         report = msgspec.structs.replace(report, verdict=worst([report.verdict, logged.verdict]))
     try:
+        violated = any(check.examples for run in report.runs for check in run.checks)
+        names = {}
+        if violated and not as_json and isinstance(found, Path | S3Path):
+            names = member_names(found)
         if report_file is not None:
             from orderwire.cli.auditing.pages import write_trace_page
             from orderwire.pipeline.audit.source import find_source
@@ -234,7 +240,7 @@ def command(
     if as_json:
         emit_json(msgspec.structs.asdict(report) | {"log": logged} if logged else report)
     else:
-        _print(report, logged)
+        _print(report, logged, names)
     if report.verdict is not Verdict.VALID:
         sys.exit(EXIT_FAILED)
 
@@ -329,7 +335,9 @@ def _print_log(log: LogReport) -> None:
             console.print(f"  {check.id}: {example}", style="dim")
 
 
-def _print(report: Report, log: LogReport | None = None) -> None:
+def _print(
+    report: Report, log: LogReport | None = None, names: Mapping[str, Names] | None = None
+) -> None:
     console = plain_console()
     for run in report.runs:
         console.print(_run_table(run))
@@ -346,7 +354,8 @@ def _print(report: Report, log: LogReport | None = None) -> None:
             if check.verdict is Verdict.UNKNOWN:
                 console.print(f"  {check.id} is UNKNOWN: {check.reason}")
             for example in check.examples[:2]:
-                console.print(f"  {check.id} ({check.title}): {example}", style="dim")
+                text = describe(example, (names or {}).get(run.run_id, {}))
+                console.print(f"  {check.id} ({check.title}): {text}", style="dim", soft_wrap=True)
     if log is not None:
         _print_log(log)
     style = _STYLES[report.verdict]

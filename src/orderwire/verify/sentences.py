@@ -1,0 +1,93 @@
+"""A trace's violations as sentences. A trace stores ids; the names come from its files."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pyarrow.compute as pc
+
+from orderwire.trace.events import EventKind
+from orderwire.trace.locations import Location
+from orderwire.trace.reader import read_trace, trace_files
+from orderwire.verify.kernels.lives import LIFE_BITS
+
+Names = Mapping[int, Sequence[str]]
+"""For each process id of a run, the name of each of its incarnations, oldest first."""
+
+_DELIVERED = "{member} delivered {message}"
+_OVERTAKEN = _DELIVERED + " after {witness}, which was sent later"
+_SENTENCES = {
+    "C1 duplicate": _DELIVERED + " again",
+    "C1 non-destination": _DELIVERED + ", but is not a destination",
+    "C1 altered": _DELIVERED + " with an altered timestamp",
+    "C1 spurious": "{member} got {message}, which was never sent",
+    "C1 missing": "{member} neither delivered {message} nor reported it lost",
+    "C2 undelivered": "{member} received {message} in time, but never delivered it",
+    "C2 before-arrival": _DELIVERED + " before it arrived",
+    "C2 late-accepted": _DELIVERED + ", which arrived after its deadline",
+    "C2 overdue": _DELIVERED + " after its deadline",
+    "C2 rejected": "{member} discarded {message}, which arrived in time",
+    "O1 overtaken": _OVERTAKEN,
+    "O2 overtaken": _OVERTAKEN,
+    "O3 avoidable": "{member} held {message} back for longer than its causes required",
+    "O3 premature": _DELIVERED + " before all its causes were delivered or had expired",
+    "T1 order": _DELIVERED + " after {witness}, but {other} delivered them in the opposite order",
+    "T2 cycle": "the members' delivery orders form a cycle through {message} and {witness}",
+    "T3 missing": "{member} never delivered {message}, although another member did",
+    "T3 undelivered": "{member} never delivered {message}, although its sender survived",
+    "D1 missing": "{member} did not list the live peer {peer}",
+}
+"""By check and kind. Any other violation is printed as its kind, member and message."""
+
+
+def member_names(source: Location) -> dict[str, Names]:
+    """Return the names by run: `Trace(path=FOLDER)` writes each member to `<name>.arrow`."""
+    starts = set()
+    for file in trace_files(source) if source.is_dir() else ():
+        if file.suffix == ".arrow":
+            trace = read_trace(file).select(["run_id", "process", "time_ns", "kind"])
+            rows = trace.filter(pc.field("kind") == EventKind.START.value).to_pylist()
+            if len({(row["run_id"], row["process"]) for row in rows}) == len(
+                {row["run_id"] for row in rows}
+            ):
+                name = file.name.removesuffix(".arrow")
+                starts |= {(row["time_ns"], row["run_id"], row["process"], name) for row in rows}
+    names: dict[str, dict[int, list[str]]] = {}
+    for _, run, process, name in sorted(starts):
+        names.setdefault(run, {}).setdefault(process, []).append(name)
+    return dict(names)
+
+
+def describe(example: Mapping[str, Any], names: Names) -> str:
+    """Return one of `example_rows` as a sentence, followed by its place and other evidence."""
+    row = {**example, **example.get("detail", {})}
+
+    def name(field: str, counter: str = "") -> str:
+        known = names.get(row.get(field, -1), ())
+        if counter in row and (life := row[counter] >> LIFE_BITS) < len(known):
+            return str(known[life])
+        return " or ".join(dict.fromkeys(known)) or f"process {row.get(field, -1)}"
+
+    def message(prefix: str) -> str:
+        number = row.get(f"{prefix}number", 0) % (1 << LIFE_BITS)
+        return f"message {number} of {name(f'{prefix}source', f'{prefix}number')}"
+
+    place = [field for field in ("process", "position") if field in row]
+    sentence = _SENTENCES.get(f"{row['check']} {row['kind']}")
+    if sentence is None:
+        sentence = "{kind}" + " at {member}" * ("process" in row)
+        if row["check"][0] == "D" or not {"source", "number"} <= row.keys():
+            sentence += ", concerning {peer}" * ("source" in row)
+            place += ["number"] * ("number" in row)
+        else:
+            sentence += ", concerning {message}" + " and {witness}" * ("witness_source" in row)
+    text = sentence.format(
+        kind=row["kind"],
+        member=name("process", "position"),
+        message=message(""),
+        witness=message("witness_"),
+        peer=name("source"),
+        other=name("other", "position_there"),
+    )
+    evidence = [*((field, example[field]) for field in place), *example.get("detail", {}).items()]
+    listed = ", ".join(f"{field.replace('_', ' ')} {value}" for field, value in evidence)
+    return f"{text} ({listed})" if listed else text
