@@ -78,8 +78,8 @@ async def node(me: int, run: dict[str, Any]) -> None:
 
 
 def sent_by(bed: Testbed, host: int) -> int:
-    counter = bed.start(host, "cat", f"/sys/class/net/{INTERFACE}/statistics/tx_bytes")
-    return int(counter.expect(""))
+    (link,) = json.loads(bed.hosts[host].run(f"ip -s -j link show {INTERFACE}"))
+    return link["stats64"]["tx"]["bytes"]
 
 
 def transfer(

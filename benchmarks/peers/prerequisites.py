@@ -26,7 +26,7 @@ MODULES = {
 """System → its Python module, from the dependency group `bench`."""
 _JGROUPS = {"javac": "default-jdk-headless", JGROUPS_JAR: "libjgroups-java"}
 PROGRAMS = {
-    "network": {"ip": "iproute2", "nft": "nftables", "ethtool": "ethtool"},
+    "network": {"nsenter": "util-linux", "ip": "iproute2", "nft": "nftables", "ethtool": "ethtool"},
     "nats": {"nats-server": "nats-server"},
     "jetstream": {"nats-server": "nats-server"},
     "kafka": {"java": "default-jre-headless", "mvn": "maven"},

@@ -18,6 +18,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from orderwire.chaos.namespaces import Namespace, Switch
+
 INTERFACE = "owbench0"
 """The interface of every host. Nodes that multicast refuse to start where it does not exist."""
 PORTS = range(5_000, 9_000)
@@ -93,14 +95,15 @@ class Node:
 class Testbed:
     """Starts nodes on numbered hosts, or on this machine's loopback if there are no hosts."""
 
-    def __init__(self, folder: Path, hosts: int) -> None:
+    def __init__(self, folder: Path, hosts: int, stack: contextlib.ExitStack) -> None:
         self.folder = folder
         self.nodes: list[Node] = []
-        self.switch = f"{folder.name}-switch"
-        self.namespaces = [f"{folder.name}-{host}" for host in range(hosts)]
+        self.hosts = [Namespace(stack, RunError) for _ in range(hosts)]
+        if hosts:
+            self.switch = Switch(stack, RunError, INTERFACE)
 
     def start(self, host: int, *command: object) -> Node:
-        enter = _inside(self.namespaces[host]) if self.namespaces else ()
+        enter = self.hosts[host].prefix if self.hosts else ()
         self.nodes.append(Node([*enter, *command], self.folder / f"node-{len(self.nodes)}.log"))
         return self.nodes[-1]
 
@@ -114,18 +117,16 @@ class Testbed:
                 "add rule bridge loss frames ether type ip"
                 f" numgen random mod 100000 < {round(percent * 1000)} drop\n"
             )
-        _run(*_inside(self.switch), "nft", "-f", "-", stdin=rules)
+        self.switch.run("nft -f -", rules)
 
     def set_bandwidth(self, megabits: float) -> None:
         """Limit every link in both directions with a token bucket."""
-        bucket = f"root tbf rate {megabits}mbit burst 32kb limit {LINK_QUEUE_BYTES}".split()
-        for host, namespace in enumerate(self.namespaces):
-            _run("tc", "-n", namespace, "qdisc", "add", "dev", INTERFACE, *bucket)
-            _run("tc", "-n", self.switch, "qdisc", "add", "dev", f"port{host}", *bucket)
+        for host in self.hosts:
+            self.switch.shape(host, f"tbf rate {megabits}mbit burst 32kb limit {LINK_QUEUE_BYTES}")
 
     def traffic(self) -> tuple[int, int]:
         """Return the frames and bytes sent by all hosts; a multicast frame counts once."""
-        links = json.loads(_run("ip", "-n", self.switch, "-s", "-j", "link"))
+        links = json.loads(self.switch.run("ip -s -j link"))
         ports = [link["stats64"]["rx"] for link in links if link["ifname"].startswith("port")]
         return sum(port["packets"] for port in ports), sum(port["bytes"] for port in ports)
 
@@ -139,11 +140,7 @@ def testbed(hosts: int, connect: Callable[[Testbed], None] | None = None) -> Ite
         previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGTERM, previous)
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="owbench-"))
-        bed = Testbed(Path(folder), hosts)
-        if hosts:
-            for namespace in (bed.switch, *bed.namespaces):
-                _run("ip", "netns", "add", namespace)
-                stack.callback(_run, "ip", "netns", "del", namespace)
+        bed = Testbed(Path(folder), hosts, stack)
         stack.callback(_stop, bed.nodes)
         if hosts:
             (connect or _connect)(bed)
@@ -174,47 +171,37 @@ def start_together(nodes: Sequence[Node]) -> None:
 
 def connect_pair(bed: Testbed, delay_ms: float) -> None:
     """Join two hosts by one link with segmentation offload, as a network card has."""
-    first, second = bed.namespaces
-    ends = [(first, "port0", bed.switch), (second, "port1", bed.switch)]
-    for namespace, peer, at in ends if delay_ms else [(first, INTERFACE, second)]:
-        lines = f"link add {INTERFACE} type veth peer name {peer} netns {at}"
-        _run("ip", "-n", namespace, *lines.split())
-        _run("ip", "-n", at, "link", "set", peer, "up")
-    for host, namespace in enumerate(bed.namespaces):
-        lines = f"link set lo up\naddr add {address(host)}/24 dev {INTERFACE}\n"
-        _run("ip", "-n", namespace, "-batch", "-", stdin=f"{lines}link set {INTERFACE} up")
+    if delay_ms:
+        for number, host in enumerate(bed.hosts):
+            bed.switch.link(f"port{number}", host, INTERFACE)
+    else:
+        bed.hosts[0].link(INTERFACE, bed.hosts[1], INTERFACE)
+    for number, host in enumerate(bed.hosts):
+        host.configure(INTERFACE, address(number))
     if delay_ms:
         command = [sys.executable, Path(__file__).with_name("delay_line.py"), delay_ms]
-        bed.nodes.append(Node([*_inside(bed.switch), *command], bed.folder / "delay.log"))
+        bed.nodes.append(Node([*bed.switch.prefix, *command], bed.folder / "delay.log"))
         bed.nodes[-1].expect("ready")
 
 
 def _connect(bed: Testbed) -> None:
     """Attach every host to the bridge, without IPv6 addresses, whose traffic would be counted."""
-    macs = [f"02:00:00:00:00:{host + 1:02x}" for host in range(len(bed.namespaces))]
-    lines = ["link add br0 type bridge mcast_snooping 0", *_link_up("br0")]
-    for host, namespace in enumerate(bed.namespaces):
-        peer = f"name {INTERFACE} address {macs[host]} netns {namespace}"
-        lines += [f"link add port{host} master br0 type veth peer {peer}", *_link_up(f"port{host}")]
-    _run("ip", "-n", bed.switch, "-batch", "-", stdin="\n".join(lines))
+    macs = [f"02:00:00:00:00:{host + 1:02x}" for host in range(len(bed.hosts))]
     # All namespaces share one limit of 1,024 learned ARP entries, which a mesh of 33 hosts
     # exceeds. Permanent entries are exempt.
     neighbours = [
         f"neigh add {address(host)} lladdr {mac} dev {INTERFACE} nud permanent"
         for host, mac in enumerate(macs)
     ]
-    for host, namespace in enumerate(bed.namespaces):
-        lines = ["link set lo up", f"addr add {address(host)}/24 dev {INTERFACE}"]
-        lines += [*_link_up(INTERFACE), f"route add 224.0.0.0/4 dev {INTERFACE}", *neighbours]
-        _run("ip", "-n", namespace, "-batch", "-", stdin="\n".join(lines))
+    if os.path.exists("/proc/net/if_inet6"):
+        for namespace in (bed.switch, *bed.hosts):
+            namespace.run("tee /proc/sys/net/ipv6/conf/default/addr_gen_mode", "1")  # none
+        bed.switch.run("ip -batch -", "link set br0 down addrgenmode none", "link set br0 up")
+    for number, host in enumerate(bed.hosts):
+        bed.switch.attach(host, address(number), f"address {macs[number]}")
+        host.run("ip -batch -", f"route add 224.0.0.0/4 dev {INTERFACE}", *neighbours)
         # With offloading, the bridge would count and drop up to 64 KiB as one frame.
-        offloads = [word for name in ("tso", "gso", "gro", "tx") for word in (name, "off")]
-        _run(*_inside(namespace), "ethtool", "-K", INTERFACE, *offloads)
-
-
-def _link_up(device: str) -> list[str]:
-    has_ipv6 = os.path.exists("/proc/net/if_inet6")
-    return [f"link set {device} addrgenmode none"] * has_ipv6 + [f"link set {device} up"]
+        host.run(f"ethtool -K {INTERFACE} tso off gso off gro off tx off")
 
 
 def _stop(nodes: list[Node]) -> None:
@@ -227,14 +214,3 @@ def _stop(nodes: list[Node]) -> None:
                 process.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
                 process.kill()
-
-
-def _inside(namespace: str) -> tuple[str, ...]:
-    return "ip", "netns", "exec", namespace
-
-
-def _run(*command: str, stdin: str = "") -> str:
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=60)
-    if done.returncode:
-        raise RunError(f"`{' '.join(command)}` failed: {done.stderr.strip()}")
-    return done.stdout

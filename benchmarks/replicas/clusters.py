@@ -2,19 +2,15 @@
 
 import asyncio
 import contextlib
-import ctypes
 import itertools
-import os
-import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 from peers import prerequisites
-from peers.testbed import INTERFACE, RunError, Testbed, address, testbed
+from peers.testbed import RunError, Testbed, address, testbed
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.broker import BrokerProcess
@@ -67,9 +63,8 @@ class Cluster:
     def limit_links(self, megabits: int) -> None:
         """Limit every broker's link in both directions; 0 removes the limit."""
         queue = f"tbf rate {megabits}mbit burst 32kb latency 50ms" if megabits else "pfifo"
-        for host, namespace in enumerate(self._bed.namespaces):
-            _run(f"tc -n {namespace} qdisc replace dev {INTERFACE} root {queue}")
-            _run(f"tc -n {self._bed.switch} qdisc replace dev port{host} root {queue}")
+        for host in self._bed.hosts:
+            self._bed.switch.shape(host, queue)
 
     def isr_shrinks(self) -> int:
         """Count removals from an ISR. Kafka waits 30 s, which is longer than any measurement."""
@@ -95,7 +90,7 @@ def orderwire(flush: str) -> Iterator[Cluster]:
         server = stack.enter_context(managed_zookeeper(bed.folder / "zookeeper", settings))
 
         def start(host: int) -> BrokerProcess:
-            with _inside(bed.namespaces[host]):
+            with bed.hosts[host].entered():
                 broker = BrokerProcess.start(
                     bed.folder / f"broker-{host}",
                     f"--node-id={host}",
@@ -138,40 +133,12 @@ def kafka(version: str) -> Iterator[Cluster]:
 
 @contextlib.contextmanager
 def _network() -> Iterator[Testbed]:
-    with testbed(len(BROKERS), _connect) as bed, _inside(bed.switch):
+    with testbed(len(BROKERS), _connect) as bed, bed.switch.entered():
         yield bed
 
 
 def _connect(bed: Testbed) -> None:
     """Attach the hosts to a bridge. Segmentation offload stays on, as on a network card."""
-    switch = ["link add br0 up type bridge", f"addr add {CLIENTS}/24 dev br0", "link set lo up"]
-    for host, namespace in enumerate(bed.namespaces):
-        peer = f"peer name {INTERFACE} netns {namespace}"
-        switch.append(f"link add port{host} up master br0 type veth {peer}")
-    _run(f"ip -n {bed.switch} -batch -", switch)
-    for host, namespace in enumerate(bed.namespaces):
-        lines = [f"addr add {address(host)}/24 dev {INTERFACE}", f"link set {INTERFACE} up"]
-        _run(f"ip -n {namespace} -batch -", [*lines, "link set lo up"])
-
-
-@contextlib.contextmanager
-def _inside(namespace: str) -> Iterator[None]:
-    """Move this thread, and the threads and processes that it starts, into a namespace."""
-
-    def enter(descriptor: int) -> None:
-        if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0):
-            raise RunError(f"setns failed: {os.strerror(ctypes.get_errno())}")
-
-    with (
-        Path("/proc/thread-self/ns/net").open() as home,
-        Path("/run/netns", namespace).open() as to,
-    ):
-        enter(to.fileno())
-        try:
-            yield
-        finally:
-            enter(home.fileno())
-
-
-def _run(command: str, lines: list[str] | None = None) -> None:
-    subprocess.run(command.split(), input="\n".join(lines or []), text=True, check=True)
+    bed.switch.configure("br0", CLIENTS)
+    for number, host in enumerate(bed.hosts):
+        bed.switch.attach(host, address(number))

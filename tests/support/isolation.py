@@ -19,14 +19,14 @@ from pathlib import Path
 
 import pytest
 
-_CLONE_NEWNET = 0x40000000
+from orderwire.chaos.namespaces import CLONE_NEWNET, OWN_NAMESPACE, in_namespace
+
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
-_OWN_NAMESPACE = "/proc/thread-self/ns/net"
 _TASKS = Path("/proc/self/task")
 ENDING_S = 10
 """How long a closed client may take to end."""
 
-_host = _OWN_NAMESPACE
+_host = OWN_NAMESPACE
 _known: set[str] = set()
 """Clients that belong to a shared fixture, or that were reported before."""
 _FAILED = pytest.StashKey[bool]()
@@ -41,27 +41,15 @@ def exclusive(name):
         yield
 
 
-@contextlib.contextmanager
-def in_namespace(path):
-    """Move the calling thread, and the processes that it starts, into a network namespace."""
-    setns = ctypes.CDLL(None).setns
-    with open(_OWN_NAMESPACE) as home, open(path) as there:
-        assert setns(there.fileno(), _CLONE_NEWNET) == 0
-        try:
-            yield
-        finally:
-            assert setns(home.fileno(), _CLONE_NEWNET) == 0
-
-
 def host_network():
     """Return a context in which package managers reach their registries."""
-    return contextlib.nullcontext() if _host == _OWN_NAMESPACE else in_namespace(_host)
+    return contextlib.nullcontext() if _host == OWN_NAMESPACE else in_namespace(_host)
 
 
 def _leave_host_network():
     global _host
-    host = os.open(_OWN_NAMESPACE, os.O_RDONLY)
-    if ctypes.CDLL(None).unshare(_CLONE_NEWNET) != 0:  # needs root
+    host = os.open(OWN_NAMESPACE, os.O_RDONLY)
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET) != 0:  # needs root
         os.close(host)
         return
     _host = f"/proc/self/fd/{host}"

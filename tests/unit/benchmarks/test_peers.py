@@ -70,7 +70,7 @@ def test_hosts_have_no_route_out_and_are_deleted(testbed: ModuleType) -> None:
     with testbed.testbed(1) as bed:
         routes = json.loads(bed.start(0, "ip", "-j", "route").expect("["))
     assert {route["dst"] for route in routes} == {"10.77.0.0/24", "224.0.0.0/4"}
-    assert bed.folder.name not in subprocess.check_output(["ip", "netns"], text=True)
+    assert not any(os.path.exists(each.path) for each in (bed.switch, *bed.hosts))
 
 
 def test_a_failed_node_is_reported_and_the_others_are_stopped(testbed: ModuleType) -> None:
