@@ -3,7 +3,7 @@
 from random import Random
 
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
-from orderwire.discovery.entrance import Entrance
+from orderwire.discovery.entrance import IdSource
 from orderwire.discovery.exchange import Exchange
 from orderwire.discovery.messages import Pull, Row, Status, Sync, SyncReply, fitting
 from orderwire.discovery.own import Own
@@ -37,7 +37,7 @@ class AntiEntropy:
         roster: Roster,
         own: Own,
         exchange: Exchange,
-        entrance: Entrance,
+        entrance: IdSource,
         timers: Timers,
         chance: Random,
     ) -> None:
@@ -46,11 +46,11 @@ class AntiEntropy:
         self._roster = roster
         self._own = own
         self._exchange = exchange
-        self._entrance = entrance
+        self._id_source = entrance
         self._timers = timers
-        self._chance = chance
-        self._pace = 1.0
-        self._turn = 0
+        self._rng = chance
+        self._interval_factor = 1.0
+        self._round = 0
         self._synced_at = 0
         self._met_seed = False
         self._seed_tries = 0
@@ -59,12 +59,14 @@ class AntiEntropy:
         """Restart the timer: at the fast pace, unless JOIN_ACKs are still delivering MAPs."""
         if self._mechanisms.ae:
             self._synced_at = now
-            self._pace = 1.0 if self._exchange.joining else NEWS_FACTOR
+            self._interval_factor = 1.0 if self._exchange.joining else NEWS_FACTOR
             self._schedule(now)
 
     def _schedule(self, now: Instant) -> None:
         settings = self._settings
-        period = self._chance.uniform(settings.sync_min_ns, settings.sync_max_ns) * self._pace
+        period = (
+            self._rng.uniform(settings.sync_min_ns, settings.sync_max_ns) * self._interval_factor
+        )
         self._timers.set(SYNC, Instant(now + int(period)))
 
     def due(self, now: Instant) -> DiscoveryEffects:
@@ -77,7 +79,7 @@ class AntiEntropy:
         self._synced_at = now
         news, self._exchange.news = self._exchange.news, False
         fast = news and not self._exchange.joining
-        self._pace = NEWS_FACTOR if fast else min(1.0, 2 * self._pace)
+        self._interval_factor = NEWS_FACTOR if fast else min(1.0, 2 * self._interval_factor)
         self._schedule(now)
         partner = self._partner()
         if partner is None:
@@ -86,34 +88,34 @@ class AntiEntropy:
         return [Post(addr, self.message(to, now))]
 
     def _partner(self) -> tuple[int | None, Address] | None:
-        roster, chance = self._roster, self._chance
-        seeds = [each for each in self._entrance.seeds if each != self._own.address]
-        if seeds and (self._wait_for(seeds) or chance.random() < SEED_SHARE):
+        roster, rng = self._roster, self._rng
+        seeds = [each for each in self._id_source.seeds if each != self._own.address]
+        if seeds and (self._only_seeds(seeds) or rng.random() < SEED_SHARE):
             self._seed_tries += 1
-            return None, chance.choice(seeds)
-        if self._mechanisms.probe and chance.random() < PROBE_SHARE:
+            return None, rng.choice(seeds)
+        if self._mechanisms.probe and rng.random() < PROBE_SHARE:
             expired = roster.expired()
             if expired:
                 probe("fdp: expired participant tried")
-                return None, chance.choice(expired).addr
+                return None, rng.choice(expired).addr
         if not roster.ring:
-            return (None, chance.choice(seeds)) if seeds else None
-        self._turn += 1
+            return (None, rng.choice(seeds)) if seeds else None
+        self._round += 1
         assert roster.me is not None
-        if self._turn % 2:
+        if self._round % 2:
             before = (roster.me - 1) % roster.id_space
             to = nearest(roster.ring, roster.me, before)
             if to is None:
                 to = roster.ring[0]
         else:
-            to = chance.choice(roster.ring)
+            to = rng.choice(roster.ring)
         addr = roster.address_of(to)
         assert addr is not None, f"{to} is on the ring without an address"
         return to, addr
 
-    def _wait_for(self, seeds: list[Address]) -> bool:
+    def _only_seeds(self, seeds: list[Address]) -> bool:
         """Whether to choose only seeds, because none has responded to a HELLO or SYNC yet."""
-        met = self._met_seed or self._entrance.met_seed
+        met = self._met_seed or self._id_source.met_seed
         return not met and self._seed_tries < SEED_TRIES * len(seeds)
 
     def message(self, to: int | None, now: Instant) -> Sync:
@@ -131,23 +133,23 @@ class AntiEntropy:
         found = fitting(rows, LISTED_BYTES_MAX)
         if len(found) == len(rows):
             return found
-        self._chance.shuffle(rows)
+        self._rng.shuffle(rows)
         return fitting(rows, LISTED_BYTES_MAX)
 
     def on_sync(self, source: Address, message: Sync, now: Instant) -> DiscoveryEffects:
         """Merge a SYNC; respond with our newer headers and a request for missing MAPs."""
-        self._note_seed(source)
+        self._check_seed(source)
         roster = self._roster
         assert roster.me is not None
-        told = {row.id: row for row in message.rows}
+        remote = {row.id: row for row in message.rows}
         self._exchange.merge_all(message.rows, source, now)
         own = self._own.row()
-        mine = [own] if _newer(own, told.get(own.id)) else []
+        mine = [own] if _newer(own, remote.get(own.id)) else []
         newer = [
             entry
             for entry in roster.entries.values()
             if (
-                (row := told.get(entry.id)) is None
+                (row := remote.get(entry.id)) is None
                 or entry.hb > row.hb
                 or entry.ver > row.ver
                 or entry.inc != row.inc
@@ -163,7 +165,7 @@ class AntiEntropy:
 
     def on_reply(self, source: Address, message: SyncReply, now: Instant) -> DiscoveryEffects:
         """Merge a response, serve its pull, and pull the MAPs that are missing here."""
-        self._note_seed(source)
+        self._check_seed(source)
         roster, exchange = self._roster, self._exchange
         assert roster.me is not None
         exchange.merge_all(message.rows, source, now)
@@ -175,17 +177,17 @@ class AntiEntropy:
             effects.append(Post(source, Pull(message.frm, roster.me, want)))
         return effects
 
-    def _note_seed(self, source: Address) -> None:
-        if source in self._entrance.seeds:
+    def _check_seed(self, source: Address) -> None:
+        if source in self._id_source.seeds:
             self._met_seed = True
 
 
-def _newer(known: Row | Entry, told: Row | None) -> bool:
+def _newer(known: Row | Entry, remote: Row | None) -> bool:
     """Whether our header has information that the partner's lacks."""
-    if told is None:
+    if remote is None:
         return True
-    if known.inc != told.inc:
-        return known.inc > told.inc
-    if (known.status is Status.LEFT) != (told.status is Status.LEFT):
+    if known.inc != remote.inc:
+        return known.inc > remote.inc
+    if (known.status is Status.LEFT) != (remote.status is Status.LEFT):
         return known.status is Status.LEFT
-    return known.hb > told.hb or known.ver > told.ver
+    return known.hb > remote.hb or known.ver > remote.ver

@@ -20,7 +20,7 @@ BACKOFF_MAX = 8
 """Cap on the exponential backoff of ASK retries, as a multiple of `ask_ns`."""
 
 
-class Held(msgspec.Struct, frozen=True):
+class Response(msgspec.Struct, frozen=True):
     """A source's response, with the request that it satisfies."""
 
     ver: int
@@ -31,6 +31,9 @@ class Held(msgspec.Struct, frozen=True):
     """Arrival time, to which the entries' ages are relative."""
 
 
+Held = Response  # Released name.
+
+
 class Source:
     """A peer's latest summary, and the state of our requests to it."""
 
@@ -39,7 +42,7 @@ class Source:
         self.inc = inc
         self.addr = addr
         self.summary = summary
-        self.held: Held | None = None
+        self.held: Response | None = None
         """The last response, possibly outdated; None if nothing is wanted."""
         self.told: bytes | None = None
         """The matching endpoints last indicated to the application, as a MAP; None for none."""
@@ -92,7 +95,7 @@ class Asking:
         source.wanted = wanted
         if not wanted:
             source.held = None
-        return self._go_on(source, frm, now)
+        return self._request_if_needed(source, frm, now)
 
     def answered(self, addr: Address, message: Details, now: Instant) -> Source | None:
         """Store a response and return its source; None unless it matches the request in flight."""
@@ -101,7 +104,7 @@ class Asking:
             return None
         if source.asked is None or source.asked[0] != message.number:
             return None
-        source.held = Held(message.ver, source.asked[1], message.entries, now)
+        source.held = Response(message.ver, source.asked[1], message.entries, now)
         source.asked = None
         source.backoff.reset()
         if message.ver >= source.summary.ver:
@@ -110,7 +113,7 @@ class Asking:
             probe("asking: answered with an older version")
         return source
 
-    def _go_on(self, source: Source, frm: int, now: Instant) -> list[Post]:
+    def _request_if_needed(self, source: Source, frm: int, now: Instant) -> list[Post]:
         if source.satisfied:
             source.asked = None
             self._timers.cancel(source.id)
@@ -118,9 +121,9 @@ class Asking:
         if self._timers.is_set(source.id):
             return []
         self._number += 1
-        pause = self._ask_ns * int(source.backoff.next())
+        timeout_ns = self._ask_ns * int(source.backoff.next())
         source.asked = self._number, source.wanted
-        self._timers.set(source.id, Instant(now + pause))
+        self._timers.set(source.id, Instant(now + timeout_ns))
         hashes = pack_hashes(source.wanted.hashes)
         ask = Ask(source.id, source.inc, frm, self._number, hashes, source.wanted.patterns)
         return [Post(source.addr, ask)]
@@ -129,7 +132,7 @@ class Asking:
         """Retry the requests that timed out."""
         posts: list[Post] = []
         for identity in cast("Iterator[int]", self._timers.pop_due(now)):
-            posts += self._go_on(self.sources[identity], frm, now)
+            posts += self._request_if_needed(self.sources[identity], frm, now)
         return posts
 
     def next_deadline(self) -> Instant | None:

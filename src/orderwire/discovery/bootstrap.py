@@ -91,18 +91,18 @@ class BootstrapServer:
         self._by_addr: dict[Address, int] = {}
         self._leases: dict[int, None] = {}
         """The keys of `_holders`, in order of expiry."""
-        self._place = 0
+        self._next_index = 0
         """Cyclic counter whose bit reversal is the next id to try. [decision 0024]"""
         self._bits = (settings.id_space - 1).bit_length()
         self._successors_only = successors_only
         self._both_ways = both_ways
         self._busy_until = 0
         """Estimated time at which the send queue is empty."""
-        self._silent_until = 0
+        self._recovery_end = 0
         """End of recovery. Until then a free id may belong to a member that has yet to renew."""
         if recovering:
             wait_ns = settings.lease_ns if settings.recovery_ns is None else settings.recovery_ns
-            self._silent_until = now + wait_ns
+            self._recovery_end = now + wait_ns
         self.requests = 0
         self.renewals = 0
         self.changed: dict[int, Holder | None] | None = None
@@ -113,9 +113,9 @@ class BootstrapServer:
         for identity, holder in holders.items():
             if holder.guid in self._by_guid:
                 self._free(self._by_guid[holder.guid])
-            self._vacate(holder.addr)
+            self._vacate_address(holder.addr)
             self._hold(identity, holder, now)
-            self._place = (self._reversed(identity) + 1) % (1 << self._bits)
+            self._next_index = (self._bit_reversed(identity) + 1) % (1 << self._bits)
 
     @property
     def epoch(self) -> int:
@@ -124,7 +124,7 @@ class BootstrapServer:
 
     def is_recovering(self, now: Instant) -> bool:
         """Whether the server is still rebuilding its table from renewals."""
-        return now < self._silent_until
+        return now < self._recovery_end
 
     def holders(self) -> dict[int, Holder]:
         """Return the leases by id."""
@@ -143,20 +143,20 @@ class BootstrapServer:
 
         Raises RemoteProtocolError for other messages, and for epochs above `EPOCH_MAX`.
         """
-        self._free_overdue(now)
+        self._expire_leases(now)
         if isinstance(message, RequestId):
-            self._rise_above(message.lost_inc)
+            self._advance_epoch(message.lost_inc)
             self.requests += 1
-            answer = self._request(message, now)
-            return [] if answer is None else [Post(source, answer)]
+            response = self._request(message, now)
+            return [] if response is None else [Post(source, response)]
         if isinstance(message, Renew):
-            self._rise_above(message.inc)
+            self._advance_epoch(message.inc)
             self.renewals += 1
             renewed = self._renew(message, now)
-            self._count(renewed, now)
+            self._account_response(renewed, now)
             return [Post(source, renewed)]
         if isinstance(message, Release):
-            self._rise_above(message.inc)
+            self._advance_epoch(message.inc)
             holder = self._holders.get(message.id)
             if holder is not None and (holder.guid, holder.inc) == (message.guid, message.inc):
                 self._free(message.id)
@@ -173,8 +173,8 @@ class BootstrapServer:
 
     # -- ids --------------------------------------------------------------------------------
 
-    def _count(self, answer: Message, now: Instant) -> None:
-        wire_ns = nominal_bytes(answer) * NS_PER_S // ANSWERS_BYTES_PER_S
+    def _account_response(self, response: Message, now: Instant) -> None:
+        wire_ns = nominal_bytes(response) * NS_PER_S // ANSWERS_BYTES_PER_S
         self._busy_until = max(self._busy_until, now) + wire_ns
 
     def _request(self, message: RequestId, now: Instant) -> IdReply | Full | None:
@@ -184,16 +184,16 @@ class BootstrapServer:
             held = None
         if held is not None:
             same = self._holders[held].addr == message.addr
-            self._vacate(message.addr, held)
+            self._vacate_address(message.addr, held)
             self._move(held, message.addr, now)
             if same and now + ON_ITS_WAY_NS < self._holders[held].answered_ns:
                 probe("bootstrap: answer on its way")
                 return None
         else:
             if self.is_recovering(now):
-                return Full(message.guid, self._ms_until(self._silent_until, now), True)
-            self._vacate(message.addr)
-            held = self._draw(message.wish)
+                return Full(message.guid, self._ms_until(self._recovery_end, now), True)
+            self._vacate_address(message.addr)
+            held = self._allocate(message.wish)
             if held is None:
                 retry_ms = self._ms_until(self._first_lease_end(now), now)
                 return Full(message.guid, retry_ms, limit=self._limit)
@@ -202,10 +202,10 @@ class BootstrapServer:
             self._hold(held, Holder(message.guid, inc, message.addr, 0), now)
         holder = self._holders[held]
         id_space = self.settings.id_space % ID_SPACE_MAX
-        answer = IdReply(message.guid, held, holder.inc, id_space, self._members(held))
-        self._count(answer, now)
+        response = IdReply(message.guid, held, holder.inc, id_space, self._members(held))
+        self._account_response(response, now)
         holder.answered_ns = self._busy_until
-        return answer
+        return response
 
     def _members(self, held: int) -> tuple[Contact, ...]:
         listed = self._holders
@@ -227,7 +227,7 @@ class BootstrapServer:
     def _limit(self) -> int:
         return min(self.settings.id_space, MEMBERS_MAX)
 
-    def _draw(self, wish: int | None) -> int | None:
+    def _allocate(self, wish: int | None) -> int | None:
         """Pick the preferred id if it is free, otherwise the next free one in bit-reversed order.
 
         That order spreads consecutive joiners around the ring, and the counter reuses freed ids
@@ -239,13 +239,13 @@ class BootstrapServer:
         if wish is not None and wish < size and wish not in self._holders:
             return wish
         while True:  # Terminates, because the table is not full.
-            identity = self._reversed(self._place)
-            self._place = (self._place + 1) % (1 << self._bits)
+            identity = self._bit_reversed(self._next_index)
+            self._next_index = (self._next_index + 1) % (1 << self._bits)
             if identity < size and identity not in self._holders:
                 return identity
 
-    def _reversed(self, place: int) -> int:
-        return int(format(place, f"0{self._bits}b")[::-1], 2) if self._bits else 0
+    def _bit_reversed(self, index: int) -> int:
+        return int(format(index, f"0{self._bits}b")[::-1], 2) if self._bits else 0
 
     def _extend(self, identity: int, holder: Holder, now: Instant) -> None:
         """Restart a lease. All have the same duration, so this one now expires last."""
@@ -258,24 +258,24 @@ class BootstrapServer:
         self._holders[identity] = holder
         self._by_guid[holder.guid] = identity
         self._by_addr[holder.addr] = identity
-        self._note(identity, holder)
+        self._record_change(identity, holder)
 
-    def _note(self, identity: int, holder: Holder | None) -> None:
+    def _record_change(self, identity: int, holder: Holder | None) -> None:
         if self.changed is not None:
             self.changed[identity] = holder
 
-    def _vacate(self, addr: Address, identity: int | None = None) -> None:
+    def _vacate_address(self, addr: Address, identity: int | None = None) -> None:
         """Free another id's lease at this address: its holder can no longer be listening there."""
-        past = self._by_addr.get(addr)
-        if past is not None and past != identity:
-            self._free(past)
+        previous = self._by_addr.get(addr)
+        if previous is not None and previous != identity:
+            self._free(previous)
 
     def _move(self, identity: int, addr: Address, now: Instant) -> None:
         holder = self._holders[identity]
         if self._by_addr.get(holder.addr) == identity:
             del self._by_addr[holder.addr]
         if holder.addr != addr:
-            self._note(identity, holder)
+            self._record_change(identity, holder)
         holder.addr = addr
         self._extend(identity, holder, now)
         self._by_addr[addr] = identity
@@ -283,13 +283,13 @@ class BootstrapServer:
     def _free(self, identity: int) -> None:
         holder = self._holders.pop(identity)
         del self._leases[identity]
-        self._note(identity, None)
+        self._record_change(identity, None)
         if self._by_guid.get(holder.guid) == identity:
             del self._by_guid[holder.guid]
         if self._by_addr.get(holder.addr) == identity:
             del self._by_addr[holder.addr]
 
-    def _free_overdue(self, now: Instant) -> None:
+    def _expire_leases(self, now: Instant) -> None:
         while self._leases and self._first_lease_end(now) < now:
             self._free(next(iter(self._leases)))
 
@@ -309,10 +309,14 @@ class BootstrapServer:
         holder = self._holders.get(message.id)
         if holder is not None and holder.inc > message.inc:
             return RenewNo(message.id, message.inc)
-        there = self._by_addr.get(message.addr)
-        if there is not None and there != message.id and self._holders[there].inc >= message.inc:
+        at_address = self._by_addr.get(message.addr)
+        if (
+            at_address is not None
+            and at_address != message.id
+            and self._holders[at_address].inc >= message.inc
+        ):
             return RenewNo(message.id, message.inc)
-        self._vacate(message.addr, message.id)
+        self._vacate_address(message.addr, message.id)
         if holder is not None and holder.guid != message.guid:
             self._free(message.id)
             holder = None
@@ -328,7 +332,7 @@ class BootstrapServer:
             self._move(message.id, message.addr, now)
         return RenewOk(message.id, message.inc, self._members(message.id))
 
-    def _rise_above(self, inc: int) -> None:
+    def _advance_epoch(self, inc: int) -> None:
         """Ensure that all future incarnations are higher than this one. [FDP/1 R1]"""
         epoch = inc >> EPOCH_SHIFT
         if epoch > EPOCH_MAX:

@@ -12,8 +12,8 @@ from orderwire.discovery.messages import (
     Leave,
     Row,
     Update,
+    aged,
     fitting,
-    held,
     nominal_bytes,
 )
 from orderwire.discovery.ring import (
@@ -92,7 +92,7 @@ class Broadcasts:
 
     # -- sending ----------------------------------------------------------------------------
 
-    def own(self, message: Broadcast, now: Instant) -> DiscoveryEffects:
+    def originate(self, message: Broadcast, now: Instant) -> DiscoveryEffects:
         """Originate a broadcast, filling in the routing fields for each first-hop target."""
         roster = self._roster
         assert roster.me is not None, "a participant without an id sends no broadcast"
@@ -105,7 +105,9 @@ class Broadcasts:
             both_ways=both_ways,
             policy=self._settings.policy,
         )
-        return self._copies(message, hops, 1, now)
+        return self._fan_out(message, hops, 1, now)
+
+    own = originate  # Released name.
 
     def relay(self, message: Broadcast, now: Instant) -> DiscoveryEffects:
         """Forward a broadcast, unless an earlier duplicate covered its range. [FDP/1 R10]"""
@@ -132,9 +134,9 @@ class Broadcasts:
             self._settings.policy,
         )
         hops = [hop for hop in hops if hop.to != row.id]
-        return self._copies(message, hops, message.hop + 1, now)
+        return self._fan_out(message, hops, message.hop + 1, now)
 
-    def _copies(
+    def _fan_out(
         self, message: Broadcast, hops: list[Hop], depth: int, now: Instant
     ) -> DiscoveryEffects:
         effects: DiscoveryEffects = []
@@ -187,15 +189,17 @@ class Broadcasts:
         row = copy.row
         key = (row.id, row.inc, copy.seq, copy.direction, copy.to)
         if isinstance(copy, (Join, Leave)):
-            self._await(key, copy, now, sends, late=late)
+            self._retain_until_acked(key, copy, now, sends, late=late)
         elif isinstance(copy, Update) and self._mechanisms.reroute:
-            self._remember(key, copy, now)
+            self._retain_update(key, copy, now)
         return [Post(addr, copy)]
 
-    def _await(self, key: Key, copy: Join | Leave, now: Instant, sends: int, *, late: bool) -> None:
+    def _retain_until_acked(
+        self, key: Key, copy: Join | Leave, now: Instant, sends: int, *, late: bool
+    ) -> None:
         """Retain a message until acknowledged, if it fits. The timeout grows with the backlog."""
         if key in self.pending:
-            self._forget(key)
+            self._pop_pending(key)
         size = nominal_bytes(copy)
         held = 0 if copy.row.id == self._roster.me else size
         limit = self._settings.pending_bytes_max
@@ -213,26 +217,26 @@ class Broadcasts:
         self.own_joins += awaited
         self.pending[key] = _Pending(copy, sends, now, cost, held, awaited)
         if self._mechanisms.arq or self._mechanisms.reroute:
-            patience = 2 * self._outstanding_bytes * NS_PER_S // self._rate
-            due = now + self._settings.ack_ns + min(patience, PATIENCE_NS_MAX)
+            transfer_ns = 2 * self._outstanding_bytes * NS_PER_S // self._rate
+            due = now + self._settings.ack_ns + min(transfer_ns, PATIENCE_NS_MAX)
             self._timers.set(key, Instant(due))
 
-    def _remember(self, key: Key, update: Update, now: Instant) -> None:
+    def _retain_update(self, key: Key, update: Update, now: Instant) -> None:
         """Retain an UPDATE for `ack_ns`, to reroute it if its target fails in that time."""
-        self._take_recent(key)
+        self._pop_recent(key)
         self._recent[key] = (now, update)
         self._recent_bytes += nominal_bytes(update)
-        past = now - self._settings.ack_ns
+        cutoff = now - self._settings.ack_ns
         while self._recent:
             oldest = next(iter(self._recent))
-            timely = self._recent[oldest][0] >= past
+            reroutable = self._recent[oldest][0] >= cutoff
             fits = self._recent_bytes <= self._settings.recent_bytes_max
-            if timely and fits and len(self._recent) <= RECENT_MAX:
+            if reroutable and fits and len(self._recent) <= RECENT_MAX:
                 break
-            self.forgotten += timely
-            self._take_recent(oldest)
+            self.forgotten += reroutable
+            self._pop_recent(oldest)
 
-    def _take_recent(self, key: Key) -> tuple[int, Update] | None:
+    def _pop_recent(self, key: Key) -> tuple[int, Update] | None:
         kept = self._recent.pop(key, None)
         if kept is not None:
             self._recent_bytes -= nominal_bytes(kept[1])
@@ -249,9 +253,9 @@ class Broadcasts:
         if took_ns >= RATE_SAMPLE_NS:
             measured = (nominal_bytes(pending.message) + ack_bytes) * NS_PER_S // took_ns
             self._rate = max(1, (3 * self._rate + measured) // 4)
-        self._forget(key)
+        self._pop_pending(key)
 
-    def _forget(self, key: Key) -> _Pending:
+    def _pop_pending(self, key: Key) -> _Pending:
         pending = self.pending.pop(key)
         self._outstanding_bytes -= pending.cost_bytes
         self._held_bytes -= pending.held_bytes
@@ -261,11 +265,11 @@ class Broadcasts:
 
     def overdue(self, key: Key, now: Instant) -> DiscoveryEffects:
         """Handle an acknowledgement timeout: retransmit, or suspect and reroute. [FDP/1 R14]"""
-        pending = self._forget(key)
-        copy = held(pending.message, now - pending.sent_ns)
+        pending = self._pop_pending(key)
+        copy = aged(pending.message, now - pending.sent_ns)
         roster, to = self._roster, key[4]
-        there = roster.address_of(to) is not None and not roster.suspected(to)
-        if there and self._mechanisms.arq and pending.sends < self._settings.sends_max:
+        routable = roster.address_of(to) is not None and not roster.suspected(to)
+        if routable and self._mechanisms.arq and pending.sends < self._settings.sends_max:
             probe("fdp: sent again")
             return self._send(copy, now, pending.sends + 1, late=True)
         return self.fail(to, now) + self._reroute(copy, now, late=True)
@@ -282,14 +286,14 @@ class Broadcasts:
         self._roster.suspect(identity)
         effects: DiscoveryEffects = []
         for key in [each for each in self.pending if each[4] == identity]:
-            pending = self._forget(key)
-            copy = held(pending.message, now - pending.sent_ns)
+            pending = self._pop_pending(key)
+            copy = aged(pending.message, now - pending.sent_ns)
             effects += self._reroute(copy, now, late=pending.sends > 1)
         since = now - self._settings.ack_ns
         for key in [each for each in self._recent if each[4] == identity]:
-            kept = self._take_recent(key)
+            kept = self._pop_recent(key)
             if kept is not None and kept[0] >= since:
-                effects += self._reroute(held(kept[1], now - kept[0]), now)
+                effects += self._reroute(aged(kept[1], now - kept[0]), now)
         return effects
 
     def _reroute(self, copy: Broadcast, now: Instant, *, late: bool = False) -> DiscoveryEffects:
@@ -307,11 +311,11 @@ class Broadcasts:
     def drop_all(self) -> None:
         """Discard all retained messages, because they carry an id that was lost."""
         for key in list(self.pending):
-            self._forget(key)
+            self._pop_pending(key)
         self._recent.clear()
         self._recent_bytes = 0
 
 
 def heartbeat(row: Row, seq: int) -> Heartbeat:
-    """Return a heartbeat with placeholder routing fields, for `Broadcasts.own`."""
+    """Return a heartbeat with placeholder routing fields, for `Broadcasts.originate`."""
     return Heartbeat(0, 0, row, seq, 1, 0, UP)

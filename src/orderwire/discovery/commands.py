@@ -103,11 +103,9 @@ class MapForm(Protocol):
 
     def difference(self, old: bytes, new: bytes) -> bytes:
         """Return the delta between two snapshots."""
-        ...
 
     def shortened(self, record: MapRecord) -> MapRecord:
         """Compact a record by applying its deltas to its snapshot."""
-        ...
 
 
 class WholeMaps:

@@ -31,13 +31,13 @@ A peer's first MAP is pulled for as long as the peer is a member. [FDP/1 R9]
 """
 
 
-class _Want(msgspec.Struct):
+class _PendingPull(msgspec.Struct):
     """A scheduled pull of one peer's MAP."""
 
     via: Address
     """The target of the first pull, usually the header's sender. Retries go to the MAP's owner."""
     due_ns: int
-    asks: int = 0
+    attempts: int = 0
 
 
 class Exchange:
@@ -51,9 +51,9 @@ class Exchange:
         self._roster = roster
         self._own = own
         self._timers = timers
-        self._wants: dict[int, _Want] = {}
-        self._dues: list[tuple[int, int]] = []
-        """Heap of (deadline, id). It covers all of `_wants`, and stale items are removed lazily."""
+        self._pulls: dict[int, _PendingPull] = {}
+        self._deadlines: list[tuple[int, int]] = []
+        """Heap of (deadline, id). It covers all of `_pulls`, and stale items are removed lazily."""
         self.joining = False
         """Our JOIN awaits acknowledgements. They carry MAPs, so pulls are deferred. [FDP/1 R15]"""
         self.news = False
@@ -68,15 +68,15 @@ class Exchange:
         roster = self._roster
         if roster.merge(row, now) is Merge.NEWS:
             self.news = True
-        if not self._mechanisms.pull or row.id in self._wants:
+        if not self._mechanisms.pull or row.id in self._pulls:
             return
         entry = roster.entries.get(row.id)
         if entry is not None and entry.inc == row.inc and entry.lacks_map and entry.is_live:
-            self._want(row.id, _Want(via, now + wait_ns))
+            self._schedule_pull(row.id, _PendingPull(via, now + wait_ns))
 
     def merge_all(self, rows: tuple[Row, ...], via: Address, now: Instant) -> None:
         """Merge the headers of an anti-entropy message."""
-        for row in self._roster.telling_more(rows, now):
+        for row in self._roster.merge_heartbeats(rows, now):
             if row.has_map:
                 self.merge(row, via, now)
             else:  # The sender lacks the MAP too, so it may be in flight: wait, then try its owner.
@@ -91,7 +91,7 @@ class Exchange:
         self.busy |= hop > 0
         entry = self._roster.entries[row.id]
         if not entry.lacks_map:
-            self._wants.pop(row.id, None)
+            self._pulls.pop(row.id, None)
         return [Indicate(Learnt(row.id, entry.inc, record.ver, entry.addr, record, hop))]
 
     def carried(self, maps: tuple[Carried, ...], source: Address, now: Instant) -> DiscoveryEffects:
@@ -102,7 +102,7 @@ class Exchange:
             effects += self.store(each.row, each.map, 0)
         return effects
 
-    def changed(
+    def apply_delta(
         self, row: Row, base: int, delta: bytes, hop: int, source: Address, now: Instant
     ) -> DiscoveryEffects:
         """Apply a delta. If its base is not the stored version, pull instead. [FDP/1 R12]"""
@@ -116,6 +116,8 @@ class Exchange:
         if not fits or held is None:
             return []
         return self.store(row, held.with_delta(row.ver, delta), hop)
+
+    changed = apply_delta  # Released name.
 
     # -- pull responses --------------------------------------------------------------------
 
@@ -164,7 +166,7 @@ class Exchange:
         for chain in message.chains:
             for ver, delta in enumerate(chain.deltas, chain.base + 1):
                 row = msgspec.structs.replace(chain.row, ver=ver)
-                effects += self.changed(row, ver - 1, delta, 0, source, now)
+                effects += self.apply_delta(row, ver - 1, delta, 0, source, now)
             self.merge(chain.row, source, now)
         return effects
 
@@ -173,8 +175,8 @@ class Exchange:
     def want_contacts(self, due: Instant) -> None:
         """Schedule a pull from each contact; it is dropped if the MAP arrives first. [FDP/1 R9]"""
         for contact in self._roster.contacts.values():
-            if contact.id not in self._wants:
-                self._want(contact.id, _Want(contact.addr, due))
+            if contact.id not in self._pulls:
+                self._schedule_pull(contact.id, _PendingPull(contact.addr, due))
 
     def claim(self, source: Address, rows: tuple[Row, ...], now: Instant) -> tuple[Have, ...]:
         """Return the missing MAPs that the headers' sender holds, for the caller to request.
@@ -197,27 +199,27 @@ class Exchange:
                 or (entry.turned_away and entry.turned_away >= row.ver)
             ):
                 continue
-            waiting = self._wants.get(row.id)
-            if waiting is not None and waiting.asks and waiting.due_ns > now:
+            waiting = self._pulls.get(row.id)
+            if waiting is not None and waiting.attempts and waiting.due_ns > now:
                 continue
-            self._want(row.id, _Want(source, now + self._settings.ask_ns, 1))
+            self._schedule_pull(row.id, _PendingPull(source, now + self._settings.ask_ns, 1))
             wanted.append(entry.held())
         return tuple(wanted)
 
-    def _want(self, identity: int, want: _Want) -> None:
-        self._wants[identity] = want
-        heappush(self._dues, (want.due_ns, identity))
+    def _schedule_pull(self, identity: int, pull: _PendingPull) -> None:
+        self._pulls[identity] = pull
+        heappush(self._deadlines, (pull.due_ns, identity))
 
     def _first_due(self) -> Instant:
-        """Return the earliest pull deadline. `_wants` must not be empty."""
-        dues, wants = self._dues, self._wants
-        while (want := wants.get(dues[0][1])) is None or want.due_ns != dues[0][0]:
-            heappop(dues)
-        return Instant(dues[0][0])
+        """Return the earliest pull deadline. `_pulls` must not be empty."""
+        deadlines, pulls = self._deadlines, self._pulls
+        while (pull := pulls.get(deadlines[0][1])) is None or pull.due_ns != deadlines[0][0]:
+            heappop(deadlines)
+        return Instant(deadlines[0][0])
 
     def arm(self) -> None:
         """Set the timer to the next pull, or cancel it if there is none or pulls are deferred."""
-        if self._wants and not self.joining and self._roster.me is not None:
+        if self._pulls and not self.joining and self._roster.me is not None:
             self._timers.set(FETCH, self._first_due())
         else:
             self._timers.cancel(FETCH)
@@ -225,18 +227,18 @@ class Exchange:
     def fetch(self, now: Instant) -> DiscoveryEffects:
         """Send the pulls that are due, in one message per target. [FDP/1 R9 R12]"""
         roster = self._roster
-        asked: dict[Address, tuple[int, list[Have]]] = {}
-        for identity, want in list(self._wants.items()):
+        by_target: dict[Address, tuple[int, list[Have]]] = {}
+        for identity, pull in list(self._pulls.items()):
             entry = roster.entries.get(identity)
             contact = roster.contacts.get(identity)
             lacks = entry is not None and entry.is_live and entry.lacks_map
             changed = contact is None and entry is not None and entry.map is not None
-            if (not lacks and contact is None) or (changed and want.asks >= ASKS_MAX):
-                del self._wants[identity]
+            if (not lacks and contact is None) or (changed and pull.attempts >= ASKS_MAX):
+                del self._pulls[identity]
                 continue
-            if want.due_ns > now:
+            if pull.due_ns > now:
                 continue
-            addr = want.via if not want.asks else roster.address_of(identity)
+            addr = pull.via if not pull.attempts else roster.address_of(identity)
             holder = None if addr is None else roster.holder(addr)
             if holder is None or addr is None or roster.suspected(holder):
                 holder, addr = identity, roster.address_of(identity)
@@ -246,12 +248,12 @@ class Exchange:
             else:
                 assert entry is not None
                 have = entry.held()
-            want.asks += 1
-            want.due_ns = now + self._settings.ask_ns
-            self._want(identity, want)
-            asked.setdefault(addr, (holder, []))[1].append(have)
+            pull.attempts += 1
+            pull.due_ns = now + self._settings.ask_ns
+            self._schedule_pull(identity, pull)
+            by_target.setdefault(addr, (holder, []))[1].append(have)
         assert roster.me is not None
         return [
             Post(addr, Pull(holder, roster.me, tuple(have)))
-            for addr, (holder, have) in asked.items()
+            for addr, (holder, have) in by_target.items()
         ]

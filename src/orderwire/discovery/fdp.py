@@ -10,11 +10,9 @@ from random import Random
 
 from orderwire.discovery.antientropy import SYNC, AntiEntropy
 from orderwire.discovery.broadcasting import Broadcasts, heartbeat
-from orderwire.discovery.commands import (
-    MapForm,
-)
+from orderwire.discovery.commands import MapForm
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
-from orderwire.discovery.entrance import Entrance
+from orderwire.discovery.entrance import IdSource
 from orderwire.discovery.exchange import FETCH, Exchange
 from orderwire.discovery.messages import (
     Addressed,
@@ -39,10 +37,7 @@ from orderwire.discovery.messages import (
 from orderwire.discovery.node import Node
 from orderwire.discovery.ring import UP, between, within
 from orderwire.discovery.roster import Entry, Merge
-from orderwire.discovery.settings import (
-    CARRIED_BYTES_MAX,
-    DiscoverySettings,
-)
+from orderwire.discovery.settings import CARRIED_BYTES_MAX, DiscoverySettings
 from orderwire.kernel import Instant, RemoteProtocolError, probe
 
 BUSY_PULLS = 5
@@ -55,7 +50,7 @@ class FdpNode(Node):
     def __init__(
         self,
         address: Address,
-        entrance: Entrance,
+        entrance: IdSource,
         settings: DiscoverySettings,
         chance: Random,
         form: MapForm | None = None,
@@ -80,33 +75,33 @@ class FdpNode(Node):
             "copies to reroute": broadcasts.forgotten,
         }
 
-    def _due(self, name: Hashable, now: Instant) -> DiscoveryEffects:
+    def _on_timer(self, name: Hashable, now: Instant) -> DiscoveryEffects:
         if isinstance(name, tuple):
             return self.broadcasts.overdue(name, now)
         if name == SYNC:
             return self._anti_entropy.due(now)
         if name == FETCH:
             return self._exchange.fetch(now)
-        return super()._due(name, now)
+        return super()._on_timer(name, now)
 
     # -- joining ----------------------------------------------------------------------------
 
-    def _joined(self, now: Instant) -> DiscoveryEffects:
+    def _announce_join(self, now: Instant) -> DiscoveryEffects:
         self._exchange.joining = True
         self._joined_at = now
         own = self.own
         row, seq = own.next_row(), own.next_seq()
         join = Join(0, 0, row, seq, 1, 0, UP, False, own.told, self.roster.holdings(), ())
-        effects = self.broadcasts.own(join, now)
+        effects = self.broadcasts.originate(join, now)
         self._anti_entropy.begin(now)
         return effects
 
-    def _id_lost(self) -> None:
+    def _on_id_lost(self) -> None:
         self.broadcasts.drop_all()
         self._exchange.joining = False
         self._timers.cancel(SYNC)
 
-    def _meet(self, contact: Contact, now: Instant) -> DiscoveryEffects:
+    def _on_contact(self, contact: Contact, now: Instant) -> DiscoveryEffects:
         """SYNC with a listed member that is unknown or has expired here. [FDP/1 R16]"""
         roster = self.roster
         if roster.me is None:
@@ -117,42 +112,44 @@ class FdpNode(Node):
 
     # -- originating broadcasts ------------------------------------------------------------
 
-    def _update(self, now: Instant) -> DiscoveryEffects:
+    def _announce_update(self, now: Instant) -> DiscoveryEffects:
         own = self.own
-        change = own.tell_change()
+        change = own.announce_delta()
         self._restart_heartbeat(now)
         row, seq = own.next_row(), own.next_seq()
         if change is None:  # The delta is too large: peers see the new version and pull.
-            return self.broadcasts.own(heartbeat(row, seq), now)
-        return self.broadcasts.own(Update(0, 0, row, seq, 1, 0, UP, *change), now)
+            return self.broadcasts.originate(heartbeat(row, seq), now)
+        return self.broadcasts.originate(Update(0, 0, row, seq, 1, 0, UP, *change), now)
 
-    def _beat(self, now: Instant) -> DiscoveryEffects:
+    def _send_heartbeat(self, now: Instant) -> DiscoveryEffects:
         own = self.own
         if own.map is not own.told:
-            return self._update(now)
+            return self._announce_update(now)
         self._restart_heartbeat(now)
         if self.settings.gossip_heartbeats:
             own.beat()
             return []
-        return self.broadcasts.own(heartbeat(own.next_row(), own.next_seq()), now)
+        return self.broadcasts.originate(heartbeat(own.next_row(), own.next_seq()), now)
 
-    def _say_goodbye(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
+    def _announce_leave(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
         self._timers.cancel(SYNC)
-        return self.broadcasts.own(Leave(0, 0, row, seq, 1, 0, UP), now)
+        return self.broadcasts.originate(Leave(0, 0, row, seq, 1, 0, UP), now)
 
     @property
-    def _is_dismissed(self) -> bool:
+    def _is_leave_acked(self) -> bool:
         return not self.broadcasts.pending
 
     # -- messages from peers ---------------------------------------------------------------
 
-    def _addressed(self, source: Address, message: Addressed, now: Instant) -> DiscoveryEffects:
+    def _on_peer_message(
+        self, source: Address, message: Addressed, now: Instant
+    ) -> DiscoveryEffects:
         roster = self.roster
         assert roster.me is not None
         if message.to != roster.me and message.to is not None:
             probe("fdp: not me")  # NOT_ME gets no response, so it cannot loop. [FDP/1 R5]
             return [Post(source, NotMe(message.to, roster.me))]
-        self._check(message)
+        self._validate(message)
         roster.heard(message.frm, source)
         if isinstance(message, Join):
             return self._on_join(source, message, now)
@@ -172,7 +169,7 @@ class FdpNode(Node):
             return self._anti_entropy.on_sync(source, message, now)
         return self._anti_entropy.on_reply(source, message, now)
 
-    def _check(self, message: Addressed) -> None:
+    def _validate(self, message: Addressed) -> None:
         """Reject out-of-range ids, invalid broadcast routing, and MAPs newer than their headers."""
         size = self.roster.id_space
         if isinstance(message, JoinAck) and message.maps is None and message.frm < size:
@@ -214,13 +211,13 @@ class FdpNode(Node):
             roster.learn_contact(contact, now)
         self._exchange.merge(row, source, now)
         effects = self._exchange.store(row, message.map, message.hop)
-        maps = self._report(message, now) if message.hop == 1 else None
+        maps = self._join_ack_maps(message, now) if message.hop == 1 else None
         assert roster.me is not None
         ack = JoinAck(message.frm, roster.me, row.id, row.inc, message.seq, message.direction, maps)
         effects.append(Post(source, ack))
         return effects + self.broadcasts.relay(message, now)
 
-    def _report(self, message: Join, now: Instant) -> tuple[Carried, ...]:
+    def _join_ack_maps(self, message: Join, now: Instant) -> tuple[Carried, ...]:
         """Return the MAPs in our range that the joiner lacks. [FDP/1 R8]
 
         The nearest target also covers the ids between the joiner and itself, which are in no range.
@@ -268,7 +265,7 @@ class FdpNode(Node):
         return effects
 
     def _on_update(self, source: Address, message: Update, now: Instant) -> DiscoveryEffects:
-        effects = self._exchange.changed(
+        effects = self._exchange.apply_delta(
             message.row, message.base, message.delta, message.hop, source, now
         )
         return effects + self.broadcasts.relay(message, now)
@@ -287,10 +284,10 @@ class FdpNode(Node):
 
     # -- failures --------------------------------------------------------------------------
 
-    def _not_there(self, identity: int, now: Instant) -> DiscoveryEffects:
+    def _on_not_me(self, identity: int, now: Instant) -> DiscoveryEffects:
         return self.broadcasts.fail(identity, now)
 
-    def _unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
+    def _on_unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
         holder = self.roster.holder(address)
         failed = self.broadcasts.targets_at(address)  # Includes peers that left without an ack.
         effects: DiscoveryEffects = []
@@ -310,9 +307,9 @@ class FdpNode(Node):
             return min(settings.pull_ns, took_ns)
         return min(took_ns, settings.ask_ns)
 
-    def _settle(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
+    def _after_input(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
         """Also start repair once the JOIN's acknowledgements have arrived or timed out."""
-        effects = super()._settle(effects, now)
+        effects = super()._after_input(effects, now)
         exchange = self._exchange
         if self.gone:
             return effects

@@ -10,7 +10,7 @@ gateway of its domain has a confirmed response.
 from collections.abc import Iterable
 from typing import TypeAlias
 
-from orderwire.discovery.asking import Held
+from orderwire.discovery.asking import Response
 from orderwire.discovery.domains import merged
 from orderwire.discovery.map_codec import decode_map, encode_map
 from orderwire.discovery.maps import FOREIGN_MAX, ForeignData, Map
@@ -25,72 +25,76 @@ GatewayKey: TypeAlias = tuple[str, int, int]
 """A remote gateway's backbone, id and incarnation."""
 
 
-class _Holding:
+class _CachedResponse:
     def __init__(self, domain: str, entries: list[tuple[Detail, Map, int]]) -> None:
         self.domain = domain
         self.entries = entries
         """Each detail, its decoded MAP, and the local time of its evidence."""
-        self.stood_until: Instant | None = None
+        self.confirmed_until: Instant | None = None
         """When confirmation ended; None while the response is confirmed."""
         self.ended = False
-        """Whether its gateway has left or expired. Implies that `stood_until` is set."""
+        """Whether its gateway has left or expired. Implies that `confirmed_until` is set."""
 
 
-class Holdings:
+class ForeignCache:
     """The latest response of each remote gateway."""
 
     def __init__(self, expire_ns: int, fail_ns: int) -> None:
         self._expire_ns = expire_ns
         self._fail_ns = fail_ns
-        self._holdings: dict[GatewayKey, _Holding] = {}
+        self._responses: dict[GatewayKey, _CachedResponse] = {}
         self.refused = 0
         """Entries omitted from the last report because of a limit."""
 
-    def put(self, key: GatewayKey, domain: str, held: Held) -> None:
+    def put(self, key: GatewayKey, domain: str, held: Response) -> None:
         """Store a response as confirmed. Raises RemoteProtocolError if a MAP is malformed."""
         entries = [
             (entry, decode_map(entry.map), held.at_ns - entry.age_ms * NS_PER_MS)
             for entry in held.entries
         ]
-        self._holdings[key] = _Holding(domain, entries)
+        self._responses[key] = _CachedResponse(domain, entries)
 
-    def stand(self, key: GatewayKey) -> None:
+    def confirm(self, key: GatewayKey) -> None:
         """Mark a gateway's response as confirmed."""
-        holding = self._holdings.get(key)
-        if holding is not None:
-            holding.stood_until = None
-            self._replace_ended(holding.domain)
+        response = self._responses.get(key)
+        if response is not None:
+            response.confirmed_until = None
+            self._drop_superseded(response.domain)
 
-    def doubt(self, key: GatewayKey, since: Instant) -> None:
+    stand = confirm  # Released name.
+
+    def mark_stale(self, key: GatewayKey, since: Instant) -> None:
         """Mark a gateway's response as unconfirmed from `since`, unless it already is."""
-        holding = self._holdings.get(key)
-        if holding is not None and holding.stood_until is None:
-            holding.stood_until = since
+        response = self._responses.get(key)
+        if response is not None and response.confirmed_until is None:
+            response.confirmed_until = since
+
+    doubt = mark_stale  # Released name.
 
     def end(self, key: GatewayKey, since: Instant) -> None:
         """Record that a gateway has been absent from `since`."""
-        self.doubt(key, since)
-        holding = self._holdings.get(key)
-        if holding is not None:
-            holding.ended = True
-            self._replace_ended(holding.domain)
+        self.mark_stale(key, since)
+        response = self._responses.get(key)
+        if response is not None:
+            response.ended = True
+            self._drop_superseded(response.domain)
 
-    def _replace_ended(self, domain: str) -> None:
+    def _drop_superseded(self, domain: str) -> None:
         """Drop the responses of a domain's departed gateways if another's is confirmed."""
-        told = {key: each for key, each in self._holdings.items() if each.domain == domain}
-        if any(each.stood_until is None for each in told.values()):
-            for key, each in told.items():
+        of_domain = {key: each for key, each in self._responses.items() if each.domain == domain}
+        if any(each.confirmed_until is None for each in of_domain.values()):
+            for key, each in of_domain.items():
                 if each.ended:
-                    del self._holdings[key]
+                    del self._responses[key]
 
     def remove(self, key: GatewayKey) -> None:
         """Drop a gateway's response."""
-        self._holdings.pop(key, None)
+        self._responses.pop(key, None)
 
     def drop(self, backbone: str) -> None:
         """Drop all responses received on a backbone."""
-        for key in [each for each in self._holdings if each[0] == backbone]:
-            del self._holdings[key]
+        for key in [each for each in self._responses if each[0] == backbone]:
+            del self._responses[key]
 
     def report(
         self, interests: Interests, now: Instant
@@ -98,20 +102,20 @@ class Holdings:
         """Expire entries; return those that match local interests, and the next expiry time."""
         soonest: int | None = None
         found: list[ForeignData] = []
-        for key, holding in list(self._holdings.items()):
+        for key, response in list(self._responses.items()):
             kept = []
-            for entry in holding.entries:
-                if holding.stood_until is not None:
-                    evidence = max(entry[2], holding.stood_until - self._fail_ns)
+            for entry in response.entries:
+                if response.confirmed_until is not None:
+                    evidence = max(entry[2], response.confirmed_until - self._fail_ns)
                     until = evidence + self._expire_ns
                     if until <= now:
                         probe("gateway: foreign entry forgotten")
                         continue
                     soonest = until if soonest is None else min(until, soonest)
                 kept.append(entry)
-            holding.entries = kept
-            if not kept and holding.stood_until is not None:
-                del self._holdings[key]
+            response.entries = kept
+            if not kept and response.confirmed_until is not None:
+                del self._responses[key]
             for detail, whole, _ in kept:
                 matching = tuple(
                     each for each in whole.endpoints if interests.is_match(each.kind, each.topic)
@@ -119,7 +123,7 @@ class Holdings:
                 if matching:
                     data = encode_map(Map(whole.participant, matching))
                     found.append(
-                        ForeignData(holding.domain, detail.id, detail.inc, detail.ver, data)
+                        ForeignData(response.domain, detail.id, detail.inc, detail.ver, data)
                     )
         due = None if soonest is None else Instant(soonest)
         return self._limited(merged(found)), due
@@ -133,6 +137,9 @@ class Holdings:
                 return entries[:count]
         self.refused = 0
         return entries
+
+
+Holdings = ForeignCache  # Released name.
 
 
 def foreign_of(maps: Iterable[Map]) -> tuple[ForeignData, ...]:

@@ -35,7 +35,7 @@ from orderwire.discovery.domains import (
 )
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
 from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.foreign import Holdings
+from orderwire.discovery.foreign import ForeignCache
 from orderwire.discovery.map_codec import decode, decode_map, encode_map
 from orderwire.discovery.maps import EndpointData, ForeignData, Map, ParticipantData
 from orderwire.discovery.messages import Ask, Detail, Details, MapRecord, Message
@@ -116,7 +116,6 @@ class MakeNode(Protocol):
 
     def __call__(self, backbone: str, guid: str) -> FdpNode:
         """Return an unstarted node whose `MapForm` is `CompactSummaries`."""
-        ...
 
 
 class _Member:
@@ -189,7 +188,7 @@ class Gateway:
         """The (id, incarnation, version) of each member covered by `_summary`."""
         self._backbones: dict[str, _Backbone] = {}
         """Non-empty exactly while active. A backbone stays until leaving it has finished."""
-        self._holdings = Holdings(self.settings.expire_ns, home.settings.fail_ns)
+        self._cache = ForeignCache(self.settings.expire_ns, home.settings.fail_ns)
         self._foreign: tuple[ForeignData, ...] = ()
         self._ending = False
         self.malformed = 0
@@ -199,19 +198,23 @@ class Gateway:
         """Execute a command at home, or on the named backbone. Raises LocalProtocolError."""
         if backbone:
             ring = self._backbones.get(backbone)
-            return [] if ring is None else self._on_ring(ring, ring.node.submit(command, now), now)
+            return (
+                []
+                if ring is None
+                else self._on_backbone_effects(ring, ring.node.submit(command, now), now)
+            )
         if isinstance(command, Start | Change):
             self._own = decode_map(command.map)
             self._own_ver += 1
             self._me = None
-            self._collect(now)
+            self._schedule_flush(now)
             command = msgspec.structs.replace(command, map=self._own_bytes())
-        effects = self._at_home(self.home.submit(command, now), now)
+        effects = self._on_home_effects(self.home.submit(command, now), now)
         if isinstance(command, End):
             self._ending = True
             self._timers.clear()
             for ring in list(self._backbones.values()):
-                effects += self._end(ring, now)
+                effects += self._leave_backbone(ring, now)
         return effects
 
     def receive(
@@ -219,7 +222,7 @@ class Gateway:
     ) -> GatewayEffects:
         """Handle a message from home or the named backbone. Raises RemoteProtocolError."""
         if not backbone:
-            return self._at_home(self.home.receive(source, message, now), now)
+            return self._on_home_effects(self.home.receive(source, message, now), now)
         ring = self._backbones.get(backbone)
         if ring is None:
             return []
@@ -227,20 +230,20 @@ class Gateway:
             return self._on_ask(ring, source, message, now)
         if isinstance(message, Details):
             return self._on_details(ring, source, message, now)
-        return self._on_ring(ring, ring.node.receive(source, message, now), now)
+        return self._on_backbone_effects(ring, ring.node.receive(source, message, now), now)
 
     def wake(self, now: Instant) -> GatewayEffects:
         """Run the timers that are due at `now`."""
-        effects = self._at_home(self.home.wake(now), now)
+        effects = self._on_home_effects(self.home.wake(now), now)
         for ring in list(self._backbones.values()):
-            effects += self._on_ring(ring, ring.node.wake(now), now)
+            effects += self._on_backbone_effects(ring, ring.node.wake(now), now)
             if ring.node.id is not None and ring.can_ask:
-                effects += _on(ring, ring.asking.wake(ring.node.id, now))
+                effects += _backbone_posts(ring, ring.asking.wake(ring.node.id, now))
         for name in self._timers.pop_due(now):
             if name == ROLE:
-                effects += self._take_role(now)
+                effects += self._switch_role(now)
             elif name == COLLECT:
-                effects += self._tell(now)
+                effects += self._flush_changes(now)
             else:
                 assert name == EXPIRE, name
                 effects += self._announce(now)
@@ -273,34 +276,34 @@ class Gateway:
     @property
     def domains(self) -> tuple[str, ...]:
         """The other domains that have gateways on its backbones."""
-        heard = {
-            far.summary.domain
+        known = {
+            remote.summary.domain
             for ring in self._backbones.values()
-            for far in ring.asking.sources.values()
+            for remote in ring.asking.sources.values()
         }
-        return tuple(sorted(heard - {self.domain}))
+        return tuple(sorted(known - {self.domain}))
 
     # -- home domain -----------------------------------------------------------------------
 
-    def _at_home(self, effects: DiscoveryEffects, now: Instant) -> GatewayEffects:
+    def _on_home_effects(self, effects: DiscoveryEffects, now: Instant) -> GatewayEffects:
         """Track membership from the home node's effects, and pass them on."""
         passed: GatewayEffects = []
         for effect in effects:
-            told = effect.indication if isinstance(effect, Indicate) else None
-            if isinstance(told, Gone) and self._backbones:
+            indication = effect.indication if isinstance(effect, Indicate) else None
+            if isinstance(indication, Gone) and self._backbones:
                 continue  # Indicated once the last backbone has been left too.
-            if isinstance(told, Joined):
-                self._inc = told.inc
+            if isinstance(indication, Joined):
+                self._inc = indication.inc
                 self._me = None
-                self._collect(now)
-            elif isinstance(told, Learnt):
-                self._members[told.id] = self._member(told.inc, told.map)
-                self._collect(now)
-            elif isinstance(told, Ended):
-                member = self._members.get(told.id)
-                if member is not None and member.inc == told.inc:
-                    del self._members[told.id]
-                    self._collect(now)
+                self._schedule_flush(now)
+            elif isinstance(indication, Learnt):
+                self._members[indication.id] = self._member(indication.inc, indication.map)
+                self._schedule_flush(now)
+            elif isinstance(indication, Ended):
+                member = self._members.get(indication.id)
+                if member is not None and member.inc == indication.inc:
+                    del self._members[indication.id]
+                    self._schedule_flush(now)
             passed.append(effect)
         return passed
 
@@ -312,7 +315,7 @@ class Gateway:
             whole = Map(ParticipantData(""))
         return _Member(inc, own_version(whole, record), whole, self._matches)
 
-    def _everyone(self) -> dict[int, _Member]:
+    def _all_members(self) -> dict[int, _Member]:
         """Return the home domain's members, including this one if it has an id."""
         me = self.home.id
         if me is None:
@@ -321,7 +324,7 @@ class Gateway:
             self._me = _Member(self._inc, self._own_ver, self._own, self._matches)
         return {**self._members, me: self._me}
 
-    def _collect(self, now: Instant) -> None:
+    def _schedule_flush(self, now: Instant) -> None:
         if not self._ending and not self._timers.is_set(COLLECT):
             self._timers.set(COLLECT, Instant(now + self.settings.collect_ns))
 
@@ -333,24 +336,24 @@ class Gateway:
     # -- the role -------------------------------------------------------------------------------
 
     @property
-    def _is_called(self) -> bool:
+    def _should_be_active(self) -> bool:
         me = self.home.id
-        willing = [each for each, member in self._everyone().items() if member.willing]
+        willing = [each for each, member in self._all_members().items() if member.willing]
         return me is not None and me in gateways(willing, self.settings.count)
 
-    def _watch_role(self, now: Instant) -> None:
-        if self._is_called == self.is_gateway:
+    def _check_role(self, now: Instant) -> None:
+        if self._should_be_active == self.is_gateway:
             self._timers.cancel(ROLE)
         elif not self._timers.is_set(ROLE):
             self._timers.set(ROLE, Instant(now + self.settings.settle_ns))
 
-    def _take_role(self, now: Instant) -> GatewayEffects:
+    def _switch_role(self, now: Instant) -> GatewayEffects:
         effects: GatewayEffects = []
-        if self._is_called == self.is_gateway:
+        if self._should_be_active == self.is_gateway:
             return effects
         if self.is_gateway:
             for ring in list(self._backbones.values()):
-                effects += self._end(ring, now)
+                effects += self._leave_backbone(ring, now)
             return effects
         assert self.home.id is not None
         guid = backbone_guid(self.domain, self.home.id)
@@ -359,43 +362,43 @@ class Gateway:
         for name in self._names:
             ring = _Backbone(name, self._make_node(name, guid), self.settings.ask_ns)
             self._backbones[name] = ring
-            effects += self._on_ring(ring, ring.node.submit(start, now), now)
+            effects += self._on_backbone_effects(ring, ring.node.submit(start, now), now)
         return [*effects, Indicate(RoleChanged(is_gateway=True))]
 
-    def _end(self, ring: _Backbone, now: Instant) -> GatewayEffects:
+    def _leave_backbone(self, ring: _Backbone, now: Instant) -> GatewayEffects:
         if ring.node.leaving:
             return []
-        return self._on_ring(ring, ring.node.submit(End(), now), now)
+        return self._on_backbone_effects(ring, ring.node.submit(End(), now), now)
 
     # -- export and import -----------------------------------------------------------------
 
-    def _tell(self, now: Instant) -> GatewayEffects:
+    def _flush_changes(self, now: Instant) -> GatewayEffects:
         """Process batched changes: check the role, export the summary, and import details."""
-        self._watch_role(now)
+        self._check_role(now)
         effects: GatewayEffects = []
         if self.is_gateway and self._summarise():
             change = Change(map=encode_summary(self._summary))
             for ring in list(self._backbones.values()):
                 if not ring.node.leaving:
-                    effects += self._on_ring(ring, ring.node.submit(change, now), now)
+                    effects += self._on_backbone_effects(ring, ring.node.submit(change, now), now)
                     effects += self._ask_all(ring, now)
         return effects + self._announce(now)
 
     def _summarise(self) -> bool:
         """Rebuild the domain's summary and interests if a member changed; return whether so."""
-        everyone = self._everyone()
-        contents = frozenset((each, member.inc, member.ver) for each, member in everyone.items())
+        members = self._all_members()
+        contents = frozenset((each, member.inc, member.ver) for each, member in members.items())
         if contents == self._contents:
             return False
         self._contents = contents
-        endpoints = [each for member in everyone.values() for each in member.endpoints]
+        endpoints = [each for member in members.values() for each in member.endpoints]
         self._interests = Interests(endpoints, self._matches)
         self._summary = summary_of(self._summary.ver + 1, endpoints, domain=self.domain)
         return True
 
     def _announce(self, now: Instant) -> GatewayEffects:
         """Update the foreign entries in the home MAP, and schedule their next expiry."""
-        foreign, due = self._holdings.report(self._interests, now)
+        foreign, due = self._cache.report(self._interests, now)
         if due is None:
             self._timers.cancel(EXPIRE)
         else:
@@ -404,12 +407,14 @@ class Gateway:
             return []
         self._foreign = foreign
         change = Change(map=self._own_bytes())
-        effects = self._at_home(self.home.submit(change, now), now)
+        effects = self._on_home_effects(self.home.submit(change, now), now)
         return [*effects, Indicate(ForeignChanged(foreign))]
 
     # -- the backbone ---------------------------------------------------------------------------
 
-    def _on_ring(self, ring: _Backbone, effects: DiscoveryEffects, now: Instant) -> GatewayEffects:
+    def _on_backbone_effects(
+        self, ring: _Backbone, effects: DiscoveryEffects, now: Instant
+    ) -> GatewayEffects:
         passed: GatewayEffects = []
         for effect in effects:
             if isinstance(effect, Post):
@@ -421,63 +426,63 @@ class Gateway:
             elif isinstance(effect.indication, Refused):
                 passed += [Indicate(OnBackbone(ring.name, effect.indication))]
             elif isinstance(effect.indication, Learnt):
-                passed += self._on_far(ring, effect.indication, now)
+                passed += self._on_remote_summary(ring, effect.indication, now)
             elif isinstance(effect.indication, Ended):
-                self._on_far_ended(ring, effect.indication, now)
+                self._on_remote_ended(ring, effect.indication, now)
             elif isinstance(effect.indication, Gone):
                 passed += self._on_gone(ring, now)
         return passed
 
     def _on_gone(self, ring: _Backbone, now: Instant) -> GatewayEffects:
         del self._backbones[ring.name]
-        self._holdings.drop(ring.name)
+        self._cache.drop(ring.name)
         if self._backbones:
             return []
         if self._ending:
             return [Indicate(Gone())] if self.home.gone else []
-        self._watch_role(now)
-        self._collect(now)
+        self._check_role(now)
+        self._schedule_flush(now)
         return [Indicate(RoleChanged(is_gateway=False))]
 
-    def _on_far(self, ring: _Backbone, learnt: Learnt, now: Instant) -> GatewayEffects:
+    def _on_remote_summary(self, ring: _Backbone, learnt: Learnt, now: Instant) -> GatewayEffects:
         try:
-            far = ring.asking.learn(learnt)
+            remote = ring.asking.learn(learnt)
         except RemoteProtocolError:
             self.malformed += 1
             return []
-        return self._ask(ring, far, now)
+        return self._ask(ring, remote, now)
 
-    def _on_far_ended(self, ring: _Backbone, ended: Ended, now: Instant) -> None:
-        far = ring.asking.forget(ended)
-        if far is None:
+    def _on_remote_ended(self, ring: _Backbone, ended: Ended, now: Instant) -> None:
+        remote = ring.asking.forget(ended)
+        if remote is None:
             return
         # A gateway that expired was last known to be alive `fail_ns` ago.
-        silent_ns = 0 if ended.left else ring.node.settings.fail_ns
-        self._holdings.end((ring.name, far.id, far.inc), Instant(now - silent_ns))
-        self._collect(now)
+        undetected_ns = 0 if ended.left else ring.node.settings.fail_ns
+        self._cache.end((ring.name, remote.id, remote.inc), Instant(now - undetected_ns))
+        self._schedule_flush(now)
 
     def _ask_all(self, ring: _Backbone, now: Instant) -> GatewayEffects:
         effects: GatewayEffects = []
-        for far in ring.asking.sources.values():
-            effects += self._ask(ring, far, now)
+        for remote in ring.asking.sources.values():
+            effects += self._ask(ring, remote, now)
         return effects
 
-    def _ask(self, ring: _Backbone, far: Source, now: Instant) -> GatewayEffects:
+    def _ask(self, ring: _Backbone, remote: Source, now: Instant) -> GatewayEffects:
         """Request what may match at home from a remote gateway, and update its cached response."""
         me = ring.node.id
-        if me is None or not ring.can_ask or far.summary.domain == self.domain:
+        if me is None or not ring.can_ask or remote.summary.domain == self.domain:
             return []
-        wanted = self._interests.wanted(far.summary)
-        posts = ring.asking.want(far, me, wanted, now)
-        key = ring.name, far.id, far.inc
+        wanted = self._interests.wanted(remote.summary)
+        posts = ring.asking.want(remote, me, wanted, now)
+        key = ring.name, remote.id, remote.inc
         if not wanted:  # Its cached entries no longer match, or no longer exist.
-            self._holdings.remove(key)
-        elif far.satisfied:
-            self._holdings.stand(key)
+            self._cache.remove(key)
+        elif remote.satisfied:
+            self._cache.confirm(key)
         else:
-            self._holdings.doubt(key, now)
-        self._collect(now)
-        return _on(ring, posts)
+            self._cache.mark_stale(key, now)
+        self._schedule_flush(now)
+        return _backbone_posts(ring, posts)
 
     def _on_ask(
         self, ring: _Backbone, source: Address, message: Ask, now: Instant
@@ -488,33 +493,33 @@ class Gateway:
         wanted = Wanted(frozenset(unpack_hashes(message.hashes)), message.patterns)
         live = self.home.live()
         entries = []
-        for identity, member in sorted(self._everyone().items()):
+        for identity, member in sorted(self._all_members().items()):
             matching = member.matching(wanted)
             if not matching:
                 continue
             entry = live.get(identity)
             age_ms = 0 if entry is None else -((entry.fresh - now) // NS_PER_MS)
-            told = with_entrance(member.participant, self._entrance)
-            data = encode_map(Map(told, tuple(matching)))
+            exported = with_entrance(member.participant, self._entrance)
+            data = encode_map(Map(exported, tuple(matching)))
             entries.append(Detail(identity, member.inc, member.ver, max(0, age_ms), data))
         assert ring.node.id is not None
-        answer = Details(
+        response = Details(
             message.frm, ring.node.id, ring.inc, message.number, self._summary.ver, tuple(entries)
         )
-        return [PostOn(ring.name, source, answer)]
+        return [PostOn(ring.name, source, response)]
 
     def _on_details(
         self, ring: _Backbone, source: Address, message: Details, now: Instant
     ) -> GatewayEffects:
-        far = ring.asking.answered(source, message, now)
-        if far is None:
+        remote = ring.asking.answered(source, message, now)
+        if remote is None:
             return []
-        assert far.held is not None
-        key = ring.name, far.id, far.inc
-        self._holdings.remove(key)
-        self._holdings.put(key, far.summary.domain, far.held)
-        return self._ask(ring, far, now)
+        assert remote.held is not None
+        key = ring.name, remote.id, remote.inc
+        self._cache.remove(key)
+        self._cache.put(key, remote.summary.domain, remote.held)
+        return self._ask(ring, remote, now)
 
 
-def _on(ring: _Backbone, posts: list[Post]) -> GatewayEffects:
+def _backbone_posts(ring: _Backbone, posts: list[Post]) -> GatewayEffects:
     return [PostOn(ring.name, post.to, post.message) for post in posts]

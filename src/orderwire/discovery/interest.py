@@ -13,7 +13,7 @@ import msgspec
 from orderwire.discovery.asking import Asking, Source
 from orderwire.discovery.commands import Change, Command, Ended, Joined, Learnt, MapForm, Start
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
-from orderwire.discovery.entrance import Entrance
+from orderwire.discovery.entrance import IdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.map_codec import decode_map, encode_map
 from orderwire.discovery.maps import Map, ParticipantData
@@ -60,16 +60,16 @@ class InterestNode:
     def __init__(
         self,
         address: Address,
-        entrance: Entrance,
+        entrance: IdSource,
         settings: DiscoverySettings,
         chance: Random,
         *,
         matches: Matches = same_topic,
-        node: Callable[[Address, Entrance, DiscoverySettings, Random, MapForm], FdpNode] = FdpNode,
+        node: Callable[[Address, IdSource, DiscoverySettings, Random, MapForm], FdpNode] = FdpNode,
     ) -> None:
         self.fdp = node(address, entrance, settings, chance, CompactSummaries())
         self._matches = matches
-        self._asking = Asking(settings.ask_ns)
+        self._requests = Asking(settings.ask_ns)
         self._summary = Summary(0, 0, b"")
         self._participant = ParticipantData("")
         self._inc = 0
@@ -81,12 +81,12 @@ class InterestNode:
     def submit(self, command: Command, now: Instant) -> DiscoveryEffects:
         """Execute a command as `FdpNode` does. Raises LocalProtocolError."""
         if not isinstance(command, Start | Change):
-            return self._passed_on(self.fdp.submit(command, now), now)
-        self._take_own(decode_map(command.map))
+            return self._translate(self.fdp.submit(command, now), now)
+        self._set_local_map(decode_map(command.map))
         data = encode_summary(self._summary)
         effects = self.fdp.submit(msgspec.structs.replace(command, map=data), now)
-        effects = self._passed_on(effects, now)
-        return effects + self._consider_all(now)
+        effects = self._translate(effects, now)
+        return effects + self._refresh_all(now)
 
     def receive(self, source: Address, message: Message, now: Instant) -> DiscoveryEffects:
         """Handle a peer's message. Raises RemoteProtocolError if it violates the protocol."""
@@ -94,37 +94,37 @@ class InterestNode:
             return self._on_ask(source, message)
         if isinstance(message, Details):
             return self._on_details(source, message, now)
-        return self._passed_on(self.fdp.receive(source, message, now), now)
+        return self._translate(self.fdp.receive(source, message, now), now)
 
     def wake(self, now: Instant) -> DiscoveryEffects:
         """Run the timers that are due at `now`."""
-        effects = self._passed_on(self.fdp.wake(now), now)
+        effects = self._translate(self.fdp.wake(now), now)
         if self.fdp.id is not None:
-            effects += self._asking.wake(self.fdp.id, now)
+            effects += self._requests.wake(self.fdp.id, now)
         return effects
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` must next be called."""
-        asking = None if self.fdp.id is None else self._asking.next_deadline()
+        asking = None if self.fdp.id is None else self._requests.next_deadline()
         return soonest(self.fdp.next_deadline(), asking)
 
     def details(self) -> dict[int, Map]:
         """Return the peers that have matching endpoints, with those endpoints, by id."""
         return {
             each.id: decode_map(each.told)
-            for each in self._asking.sources.values()
+            for each in self._requests.sources.values()
             if each.told is not None
         }
 
     # -- local endpoints -------------------------------------------------------------------
 
-    def _take_own(self, whole: Map) -> None:
-        self._participant = whole.participant
+    def _set_local_map(self, decoded: Map) -> None:
+        self._participant = decoded.participant
         self._summary = summary_of(
-            self._summary.ver + 1, whole.endpoints, participant=whole.participant
+            self._summary.ver + 1, decoded.endpoints, participant=decoded.participant
         )
-        self._interests = Interests(whole.endpoints, self._matches)
-        self._offer = Offer(whole.endpoints, self._matches)
+        self._interests = Interests(decoded.endpoints, self._matches)
+        self._offer = Offer(decoded.endpoints, self._matches)
 
     def _on_ask(self, source: Address, message: Ask) -> DiscoveryEffects:
         me = self.fdp.id
@@ -138,53 +138,53 @@ class InterestNode:
 
     # -- remote endpoints ------------------------------------------------------------------
 
-    def _passed_on(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
+    def _translate(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
         """Pass on the inner node's effects, replacing each `Learnt` summary with its details."""
         passed: DiscoveryEffects = []
         for effect in effects:
-            told = effect.indication if isinstance(effect, Indicate) else None
-            if isinstance(told, Learnt):
-                passed += self._on_learnt(told, now)
+            indication = effect.indication if isinstance(effect, Indicate) else None
+            if isinstance(indication, Learnt):
+                passed += self._on_learnt(indication, now)
                 continue
             passed.append(effect)
-            if isinstance(told, Ended):
-                self._asking.forget(told)
-            elif isinstance(told, Joined):
-                self._inc = told.inc
-                passed += self._consider_all(now)
+            if isinstance(indication, Ended):
+                self._requests.forget(indication)
+            elif isinstance(indication, Joined):
+                self._inc = indication.inc
+                passed += self._refresh_all(now)
         return passed
 
     def _on_learnt(self, learnt: Learnt, now: Instant) -> DiscoveryEffects:
         try:
-            source = self._asking.learn(learnt)
+            source = self._requests.learn(learnt)
         except RemoteProtocolError:
             self.malformed += 1
             return [Indicate(Unreadable(learnt.id, learnt.inc, learnt.map))]
         listed = Listed(source.id, source.inc, learnt.ver, source.addr, source.summary)
-        return [Indicate(listed), *self._consider(source, now)]
+        return [Indicate(listed), *self._refresh(source, now)]
 
-    def _consider_all(self, now: Instant) -> DiscoveryEffects:
-        sources = self._asking.sources.values()
-        return [effect for source in sources for effect in self._consider(source, now)]
+    def _refresh_all(self, now: Instant) -> DiscoveryEffects:
+        sources = self._requests.sources.values()
+        return [effect for source in sources for effect in self._refresh(source, now)]
 
-    def _consider(self, source: Source, now: Instant) -> DiscoveryEffects:
+    def _refresh(self, source: Source, now: Instant) -> DiscoveryEffects:
         """Request a peer's missing details, and indicate those already received."""
         me = self.fdp.id
         if me is None:
             return []
         wanted = self._interests.wanted(source.summary)
-        posts = self._asking.want(source, me, wanted, now)
-        return [*posts, *self._tell(source, wanted)]
+        posts = self._requests.want(source, me, wanted, now)
+        return [*posts, *self._indicate_matches(source, wanted)]
 
     def _on_details(self, addr: Address, message: Details, now: Instant) -> DiscoveryEffects:
-        if message.frm not in self._asking.sources or self.fdp.id is None:
+        if message.frm not in self._requests.sources or self.fdp.id is None:
             return []
         if [entry.id for entry in message.entries] != [message.frm]:
             raise RemoteProtocolError(f"{message.frm} responded with details of other participants")
-        source = self._asking.answered(addr, message, now)
-        return [] if source is None else self._consider(source, now)
+        source = self._requests.answered(addr, message, now)
+        return [] if source is None else self._refresh(source, now)
 
-    def _tell(self, source: Source, wanted: Wanted) -> DiscoveryEffects:
+    def _indicate_matches(self, source: Source, wanted: Wanted) -> DiscoveryEffects:
         """Indicate a peer's matching endpoints if they changed, also when none is left."""
         held = source.held
         data = self._matching(source) if held is not None and wanted else None
@@ -205,16 +205,16 @@ class InterestNode:
         assert source.held is not None
         data = source.held.entries[0].map
         try:
-            whole = decode_map(data)
+            decoded = decode_map(data)
         except RemoteProtocolError:
             self.malformed += 1
             return None
-        participant = source.summary.participant or whole.participant
+        participant = source.summary.participant or decoded.participant
         matching = tuple(
-            each for each in whole.endpoints if self._interests.is_match(each.kind, each.topic)
+            each for each in decoded.endpoints if self._interests.is_match(each.kind, each.topic)
         )
         if not matching:
             return None
-        if len(matching) == len(whole.endpoints) and participant == whole.participant:
+        if len(matching) == len(decoded.endpoints) and participant == decoded.participant:
             return data
         return encode_map(Map(participant, matching))

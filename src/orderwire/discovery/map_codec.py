@@ -68,6 +68,11 @@ _PRESET = (
 CHANGES_MAX = 2 * DELTAS_MAX
 """Deltas accepted in one record. Correct peers compact it before this limit."""
 
+_KeySteps = Annotated[
+    list[Annotated[int, msgspec.Meta(ge=1, le=KEY_MAX + 1)]],
+    msgspec.Meta(max_length=ENDPOINTS_MAX),
+]
+
 
 class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Endpoints sorted by key, in columns."""
@@ -86,29 +91,24 @@ class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """Indexes into `levels`, for all topics in sequence."""
     types: Annotated[list[Text], msgspec.Meta(max_length=ENDPOINTS_MAX)]
     qos: Annotated[list[Pairs], msgspec.Meta(max_length=ENDPOINTS_MAX)]
-    sorts: Annotated[list[tuple[EndpointKind, int, int]], msgspec.Meta(max_length=ENDPOINTS_MAX)]
-    """Distinct endpoint descriptors: (kind, index into `types`, index into `qos`)."""
-    key_steps: Annotated[
-        list[Annotated[int, msgspec.Meta(ge=1, le=KEY_MAX + 1)]],
-        msgspec.Meta(max_length=ENDPOINTS_MAX),
+    descriptors: Annotated[
+        list[tuple[EndpointKind, int, int]], msgspec.Meta(max_length=ENDPOINTS_MAX)
     ]
+    """Distinct endpoint descriptors: (kind, index into `types`, index into `qos`)."""
+    key_steps: _KeySteps
     """Per endpoint: the difference from the previous key, starting at -1."""
     topic_refs: Annotated[
         list[Annotated[int, msgspec.Meta(ge=0, le=ENDPOINTS_MAX)]],
         msgspec.Meta(max_length=ENDPOINTS_MAX),
     ]
     """Per endpoint: 0 for the next unused topic, or k for the k-th last one introduced."""
-    sort_refs: Annotated[
+    descriptor_refs: Annotated[
         list[Annotated[int, msgspec.Meta(ge=0, lt=ENDPOINTS_MAX)]],
         msgspec.Meta(max_length=ENDPOINTS_MAX),
     ]
 
 
 _ForeignList = Annotated[tuple[ForeignData, ...], msgspec.Meta(max_length=FOREIGN_MAX)]
-_KeySteps = Annotated[
-    list[Annotated[int, msgspec.Meta(ge=1, le=KEY_MAX + 1)]],
-    msgspec.Meta(max_length=ENDPOINTS_MAX),
-]
 
 
 class _MapBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
@@ -214,7 +214,7 @@ def decode_delta(data: bytes) -> MapDelta:
 def decode(record: MapRecord) -> Map:
     """Decode a record's snapshot and apply its deltas. Raises RemoteProtocolError."""
     whole = decode_map(record.full)
-    for data in _changes(record):
+    for data in _checked_deltas(record):
         whole = applied(whole, decode_delta(data))
     return whole
 
@@ -235,7 +235,7 @@ def partial(
     if possible(body.table.separator, body.table.levels):
         found = {row.key: row for row in _rows(body.table, wanted)}
     participant, foreign, own_ver = body.participant, body.foreign, body.own_ver
-    for data in _changes(record):
+    for data in _checked_deltas(record):
         change = _unpack(data, _delta_decoder)
         _check_foreign(change.foreign)
         for key in (*_keys(change.removed), *_keys(change.changed)):
@@ -254,7 +254,7 @@ def lookup(record: MapRecord, wanted: Callable[[str], bool]) -> list[EndpointDat
     return list(partial(record, wanted).endpoints)
 
 
-def _changes(record: MapRecord) -> Sequence[bytes]:
+def _checked_deltas(record: MapRecord) -> Sequence[bytes]:
     if len(record.deltas) > CHANGES_MAX:
         raise RemoteProtocolError(f"MAP has {len(record.deltas)} deltas; at most {CHANGES_MAX}")
     return record.deltas
@@ -357,10 +357,10 @@ def _table_of(rows: Sequence[EndpointData]) -> _Table:
     topics: dict[str, int] = {}
     types: dict[str, int] = {}
     qos: dict[Pairs, int] = {}
-    sorts: dict[tuple[EndpointKind, int, int], int] = {}
+    descriptors: dict[tuple[EndpointKind, int, int], int] = {}
     keys: list[int] = []
     topic_refs: list[int] = []
-    sort_refs: list[int] = []
+    descriptor_refs: list[int] = []
     for row in rows:
         known = topics.get(row.topic)
         if known is None:
@@ -371,16 +371,16 @@ def _table_of(rows: Sequence[EndpointData]) -> _Table:
             parts += [levels.setdefault(level, len(levels)) for level in split]
         else:
             topic_refs.append(len(topics) - known)
-        sort = (
+        descriptor = (
             row.kind,
             types.setdefault(row.type, len(types)),
             qos.setdefault(row.qos, len(qos)),
         )
-        sort_refs.append(sorts.setdefault(sort, len(sorts)))
+        descriptor_refs.append(descriptors.setdefault(descriptor, len(descriptors)))
         keys.append(row.key)
     return _Table(
-        separator, list(levels), depths, parts, list(types), list(qos), list(sorts), _steps(keys),
-        topic_refs, sort_refs,
+        separator, list(levels), depths, parts, list(types), list(qos), list(descriptors),
+        _steps(keys), topic_refs, descriptor_refs,
     )  # fmt: skip
 
 
@@ -401,25 +401,25 @@ def _topics(table: _Table) -> Iterator[str]:
 def _rows(table: _Table, wanted: Callable[[str], bool] | None = None) -> Iterator[EndpointData]:
     """Yield the endpoints, optionally filtered by topic. Raises RemoteProtocolError."""
     count = len(table.key_steps)
-    if not count == len(table.topic_refs) == len(table.sort_refs):
+    if not count == len(table.topic_refs) == len(table.descriptor_refs):
         raise RemoteProtocolError(
             f"MAP column lengths differ: {count} keys, {len(table.topic_refs)} topics and "
-            f"{len(table.sort_refs)} endpoint descriptors"
+            f"{len(table.descriptor_refs)} endpoint descriptors"
         )
     topics = list(_topics(table))
-    asked = [True] * len(topics) if wanted is None else [wanted(topic) for topic in topics]
-    if wanted is not None and not any(asked):
+    selected = [True] * len(topics) if wanted is None else [wanted(topic) for topic in topics]
+    if wanted is not None and not any(selected):
         return
-    sorts = []
-    for kind, type_ref, qos_ref in table.sorts:
+    descriptors = []
+    for kind, type_ref, qos_ref in table.descriptors:
         if not (0 <= type_ref < len(table.types) and 0 <= qos_ref < len(table.qos)):
             raise RemoteProtocolError("MAP refers to a missing type or QoS")
-        sorts.append((kind, table.types[type_ref], table.qos[qos_ref]))
-    if table.sort_refs and max(table.sort_refs) >= len(sorts):
+        descriptors.append((kind, table.types[type_ref], table.qos[qos_ref]))
+    if table.descriptor_refs and max(table.descriptor_refs) >= len(descriptors):
         raise RemoteProtocolError("MAP refers to a missing endpoint descriptor")
     used, key = 0, -1
-    for step, topic_ref, sort_ref in zip(
-        table.key_steps, table.topic_refs, table.sort_refs, strict=True
+    for step, topic_ref, descriptor_ref in zip(
+        table.key_steps, table.topic_refs, table.descriptor_refs, strict=True
     ):
         key += step
         used += topic_ref == 0
@@ -428,8 +428,8 @@ def _rows(table: _Table, wanted: Callable[[str], bool] | None = None) -> Iterato
             raise RemoteProtocolError(
                 f"MAP endpoint {key} has an invalid key or refers to a missing topic"
             )
-        if asked[at]:
-            kind, type_, qos = sorts[sort_ref]
+        if selected[at]:
+            kind, type_, qos = descriptors[descriptor_ref]
             yield EndpointData(key, kind, topics[at], type_, qos)
     if used != len(topics):
         raise RemoteProtocolError(f"{len(topics)} topics in a MAP, {used} of them are used")

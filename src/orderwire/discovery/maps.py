@@ -111,9 +111,9 @@ class Map(msgspec.Struct, frozen=True):
         """Build a MAP. Raises LocalProtocolError for duplicates and exceeded limits."""
         ordered = tuple(sorted(endpoints, key=_key))
         entries = tuple(sorted(foreign, key=_origin))
-        _refuse_participant(participant)
+        _check_participant(participant)
         for endpoint in ordered:
-            _refuse_endpoint(endpoint)
+            _check_endpoint(endpoint)
         for what, one, other in (
             *(("endpoint", a.key, b.key) for a, b in pairwise(ordered)),
             *(("entry", a.origin, b.origin) for a, b in pairwise(entries)),
@@ -152,15 +152,15 @@ def difference(old: Map, new: Map) -> MapDelta:
     """Return the delta for which `applied(old, delta) == new`."""
     before = {endpoint.key: endpoint for endpoint in old.endpoints}
     after = {endpoint.key for endpoint in new.endpoints}
-    told = {entry.origin: entry for entry in old.foreign}
+    old_foreign = {entry.origin: entry for entry in old.foreign}
     kept = {entry.origin for entry in new.foreign}
     return MapDelta(
         participant=None if new.participant == old.participant else new.participant,
         added=tuple(each for each in new.endpoints if each.key not in before),
         removed=tuple(key for key in before if key not in after),
         changed=tuple(each for each in new.endpoints if before.get(each.key, each) != each),
-        foreign=tuple(each for each in new.foreign if told.get(each.origin) != each),
-        foreign_removed=tuple(origin for origin in told if origin not in kept),
+        foreign=tuple(each for each in new.foreign if old_foreign.get(each.origin) != each),
+        foreign_removed=tuple(origin for origin in old_foreign if origin not in kept),
         own_ver=new.own_ver,
     )
 
@@ -205,29 +205,29 @@ def _origin(entry: ForeignData) -> tuple[str, int]:
     return entry.origin
 
 
-def _refuse_endpoint(endpoint: EndpointData) -> None:
+def _check_endpoint(endpoint: EndpointData) -> None:
     if not 0 <= endpoint.key <= KEY_MAX:
         raise LocalProtocolError(f"endpoint key {endpoint.key}, expected 0 … {KEY_MAX}")
-    _refuse_long("topic", endpoint.topic)
-    _refuse_long("type", endpoint.type)
-    _refuse_pairs("qos", endpoint.qos)
+    _check_length("topic", endpoint.topic)
+    _check_length("type", endpoint.type)
+    _check_pairs("qos", endpoint.qos)
 
 
-def _refuse_participant(participant: ParticipantData) -> None:
-    _refuse_long("guid", participant.guid)
-    _refuse_long("name", participant.name)
-    _refuse_pairs("addresses", participant.addresses)
-    _refuse_pairs("properties", participant.properties)
+def _check_participant(participant: ParticipantData) -> None:
+    _check_length("guid", participant.guid)
+    _check_length("name", participant.name)
+    _check_pairs("addresses", participant.addresses)
+    _check_pairs("properties", participant.properties)
 
 
-def _refuse_pairs(what: str, pairs: tuple[tuple[str, str], ...]) -> None:
+def _check_pairs(what: str, pairs: tuple[tuple[str, str], ...]) -> None:
     if len(pairs) > PAIRS_MAX:
         raise LocalProtocolError(f"{len(pairs)} values in {what}; at most {PAIRS_MAX}")
     for name, value in pairs:
-        _refuse_long(f"a name in {what}", name)
-        _refuse_long(name, value, VALUE_MAX)
+        _check_length(f"a name in {what}", name)
+        _check_length(name, value, VALUE_MAX)
 
 
-def _refuse_long(what: str, text: str, most: int = TEXT_MAX) -> None:
-    if len(text) > most:
-        raise LocalProtocolError(f"{what} {text[:40]!r}… has more than {most} characters")
+def _check_length(what: str, text: str, limit: int = TEXT_MAX) -> None:
+    if len(text) > limit:
+        raise LocalProtocolError(f"{what} {text[:40]!r}… has more than {limit} characters")

@@ -389,33 +389,38 @@ CONTACT_BYTES = 24
 _AddressedT = TypeVar("_AddressedT", bound=Addressed)
 
 
-def held(message: _AddressedT, held_ns: int) -> _AddressedT:
+def aged(message: _AddressedT, held_ns: int) -> _AddressedT:
     """Add queueing time to the ages in a message, so that it revives no dead peer. [FDP/1 D11]"""
     by_ms = -(-held_ns // NS_PER_MS)
     if not by_ms:
         return message
     if isinstance(message, Broadcast):
-        return replace(message, row=_older(message.row, by_ms))
+        return replace(message, row=_aged_row(message.row, by_ms))
     if isinstance(message, Sync | SyncReply):
-        return replace(message, rows=tuple(_older(row, by_ms) for row in message.rows))
+        return replace(message, rows=tuple(_aged_row(row, by_ms) for row in message.rows))
     if isinstance(message, JoinAck | Maps):
-        carried = tuple(replace(each, row=_older(each.row, by_ms)) for each in message.maps or ())
+        carried = tuple(
+            replace(each, row=_aged_row(each.row, by_ms)) for each in message.maps or ()
+        )
         message = replace(message, maps=None if message.maps is None else carried)
     if isinstance(message, Maps):
-        chains = tuple(replace(each, row=_older(each.row, by_ms)) for each in message.chains)
+        chains = tuple(replace(each, row=_aged_row(each.row, by_ms)) for each in message.chains)
         message = replace(message, chains=chains)
     return message
 
 
-def _older(row: Row, by_ms: int) -> Row:
+held = aged  # Released name.
+
+
+def _aged_row(row: Row, by_ms: int) -> Row:
     return replace(row, age_ms=row.age_ms + by_ms)
 
 
 def nominal_bytes(message: Message) -> int:
     """Estimate a message's wire size without encoding it."""
     if isinstance(message, Join):
-        several = len(message.members) * CONTACT_BYTES + len(message.have) * ROW_BYTES
-        return HEAD_BYTES + ROW_BYTES + message.map.size_bytes + several
+        lists_bytes = len(message.members) * CONTACT_BYTES + len(message.have) * ROW_BYTES
+        return HEAD_BYTES + ROW_BYTES + message.map.size_bytes + lists_bytes
     if isinstance(message, JoinAck):
         return HEAD_BYTES + (_carried_bytes(message.maps) if message.maps else 0)
     if isinstance(message, Maps):
@@ -486,8 +491,8 @@ def encode(message: Message) -> bytes:
         return plain
     packer = zlib.compressobj(1, zlib.DEFLATED, -15)
     packed = DEFLATED + packer.compress(plain) + packer.flush()
-    pays = len(packed) < len(plain) <= INFLATED_TIMES_MAX * len(packed)
-    return packed if pays else plain
+    worthwhile = len(packed) < len(plain) <= INFLATED_TIMES_MAX * len(packed)
+    return packed if worthwhile else plain
 
 
 def _inflated(data: memoryview) -> bytes:

@@ -22,7 +22,7 @@ from orderwire.discovery.commands import (
     WholeMaps,
 )
 from orderwire.discovery.effects import Address, DiscoveryEffects
-from orderwire.discovery.entrance import Entrance, LostId, Said
+from orderwire.discovery.entrance import IdEffects, IdSource, LostId
 from orderwire.discovery.messages import (
     Addressed,
     Contact,
@@ -35,7 +35,7 @@ from orderwire.discovery.messages import (
     Row,
     Status,
     Update,
-    held,
+    aged,
     nominal_bytes,
 )
 from orderwire.discovery.own import Own
@@ -62,15 +62,15 @@ class Node(ABC):
     def __init__(
         self,
         address: Address,
-        entrance: Entrance,
+        entrance: IdSource,
         settings: DiscoverySettings,
         chance: Random,
         form: MapForm | None = None,
     ) -> None:
         self.settings = settings
         self._mechanisms = settings.mechanisms
-        self._entrance = entrance
-        self._chance = chance
+        self._id_source = entrance
+        self._rng = chance
         self._timers = Timers()
         self.roster = Roster(settings, address)
         self.own = Own(address, self.roster, form if form is not None else WholeMaps())
@@ -86,32 +86,32 @@ class Node(ABC):
         """Execute a command. Raises LocalProtocolError if it is out of order or too large."""
         own = self.own
         if isinstance(command, Unreachable):
-            effects = self._from_entrance(self._entrance.unreachable(command.address, now), now)
+            effects = self._apply_id_effects(self._id_source.unreachable(command.address, now), now)
             if self.roster.me is not None:
-                effects += self._unreachable(command.address, now)
+                effects += self._on_unreachable(command.address, now)
         elif isinstance(command, Granted):
             effects = self._adopt(command, now)
         elif isinstance(command, Meet):
-            effects = self._from_entrance([*command.members], now)
+            effects = self._apply_id_effects([*command.members], now)
         elif isinstance(command, Start):
             if own.map.ver:
                 raise LocalProtocolError("duplicate Start: a participant starts once")
-            _refuse_long(command.map)
+            _check_map_size(command.map)
             own.map = MapRecord(1, command.map)
-            effects = self._from_entrance(self._entrance.ask(0, now), now)
+            effects = self._apply_id_effects(self._id_source.ask(0, now), now)
         elif isinstance(command, Change):
             if self.leaving or not own.map.ver:
                 raise LocalProtocolError("Change before Start or after End")
-            _refuse_long(command.map)
+            _check_map_size(command.map)
             own.map = MapRecord(own.told.ver + 1, command.map)
             wait = command.collect or self.roster.me is None
-            effects = [] if wait else self._update(now)
+            effects = [] if wait else self._announce_update(now)
         else:
             assert isinstance(command, End), command
             if not own.map.ver or self.leaving:
                 raise LocalProtocolError("End before Start, or twice")
             effects = self._leave(now)
-        return self._settle(effects, now)
+        return self._after_input(effects, now)
 
     def receive(self, source: Address, message: Message, now: Instant) -> DiscoveryEffects:
         """Handle a message from the peer listening at `source`. Raises RemoteProtocolError."""
@@ -121,30 +121,30 @@ class Node(ABC):
         if isinstance(message, Addressed):
             _check_lengths(message)
             if self.roster.me is None:
-                self._keep_early(source, message, now)
+                self._buffer_early(source, message, now)
             else:
-                effects = self._addressed(source, message, now)
+                effects = self._on_peer_message(source, message, now)
         elif isinstance(message, NotMe):
             if self.roster.me is not None and self.roster.address_of(message.asked) == source:
-                effects = self._not_there(message.asked, now)
+                effects = self._on_not_me(message.asked, now)
         else:
-            said = self._entrance.receive(source, message, now, self.roster)
-            effects = self._from_entrance(said, now)
-        return self._settle(effects, now)
+            id_effects = self._id_source.receive(source, message, now, self.roster)
+            effects = self._apply_id_effects(id_effects, now)
+        return self._after_input(effects, now)
 
     def wake(self, now: Instant) -> DiscoveryEffects:
         """Run the timers that are due at `now`."""
         effects: DiscoveryEffects = []
         for name in self._timers.pop_due(now):
-            effects += self._due(name, now)
-        due = self._entrance.next_deadline()
+            effects += self._on_timer(name, now)
+        due = self._id_source.next_deadline()
         if due is not None and due <= now:
-            effects += self._from_entrance(self._entrance.wake(now), now)
-        return self._settle(effects, now)
+            effects += self._apply_id_effects(self._id_source.wake(now), now)
+        return self._after_input(effects, now)
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` must next be called."""
-        return None if self.gone else soonest(self._timers.next(), self._entrance.next_deadline())
+        return None if self.gone else soonest(self._timers.next(), self._id_source.next_deadline())
 
     @property
     def id(self) -> int | None:
@@ -164,65 +164,67 @@ class Node(ABC):
     # -- hooks for subclasses --------------------------------------------------------------
 
     @abstractmethod
-    def _joined(self, now: Instant) -> DiscoveryEffects:
+    def _announce_join(self, now: Instant) -> DiscoveryEffects:
         """Announce this participant under its new id."""
 
     @abstractmethod
-    def _id_lost(self) -> None:
+    def _on_id_lost(self) -> None:
         """Discard the state that belongs to the lost id."""
 
     @abstractmethod
-    def _meet(self, contact: Contact, now: Instant) -> DiscoveryEffects:
+    def _on_contact(self, contact: Contact, now: Instant) -> DiscoveryEffects:
         """Handle a member listed by the server, a seed or a registry."""
 
     @abstractmethod
-    def _update(self, now: Instant) -> DiscoveryEffects:
+    def _announce_update(self, now: Instant) -> DiscoveryEffects:
         """Announce a change of the local MAP. [FDP/1 R12]"""
 
     @abstractmethod
-    def _beat(self, now: Instant) -> DiscoveryEffects:
+    def _send_heartbeat(self, now: Instant) -> DiscoveryEffects:
         """Send a heartbeat, or a deferred update in its place."""
 
     @abstractmethod
-    def _say_goodbye(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
+    def _announce_leave(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
         """Announce the departure. [FDP/1 R17]"""
 
     @property
     @abstractmethod
-    def _is_dismissed(self) -> bool:
+    def _is_leave_acked(self) -> bool:
         """Whether no acknowledgement is outstanding, so that leaving can finish."""
 
     @abstractmethod
-    def _addressed(self, source: Address, message: Addressed, now: Instant) -> DiscoveryEffects:
+    def _on_peer_message(
+        self, source: Address, message: Addressed, now: Instant
+    ) -> DiscoveryEffects:
         """Handle a peer's message while this node has an id. Raises RemoteProtocolError."""
 
     @abstractmethod
-    def _not_there(self, identity: int, now: Instant) -> DiscoveryEffects:
+    def _on_not_me(self, identity: int, now: Instant) -> DiscoveryEffects:
         """Handle NOT_ME: another participant now listens at this id's address. [FDP/1 R5]"""
 
     @abstractmethod
-    def _unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
+    def _on_unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
         """Handle a failed connection. [FDP/1 R14]"""
 
-    def _due(self, name: Hashable, now: Instant) -> DiscoveryEffects:
+    def _on_timer(self, name: Hashable, now: Instant) -> DiscoveryEffects:
         if name == HEARTBEAT:
-            return self._beat(now)
+            return self._send_heartbeat(now)
         if name == CHECK:
             self.roster.expire(now)
             self._timers.set(CHECK, Instant(now + self.settings.fail_ns // 4))
             return []
         assert name == LEAVE, name
-        return self._go()
+        return self._finish_leave()
 
     # -- joining and leaving ------------------------------------------------------------------
 
-    def _from_entrance(self, said: Said, now: Instant) -> DiscoveryEffects:
+    def _apply_id_effects(self, id_effects: IdEffects, now: Instant) -> DiscoveryEffects:
         effects: DiscoveryEffects = []
-        for each in said:
+        for each in id_effects:
             if isinstance(each, Granted):
                 effects += self._adopt(each, now)
             elif isinstance(each, Contact):
-                effects += self._meet(each, now)
+                effects += self._on_contact(each, now)
             elif isinstance(each, LostId):
                 self.roster.lost |= each.inc == self.roster.inc
             else:
@@ -235,23 +237,23 @@ class Node(ABC):
         if roster.me is not None or self.leaving:
             return []
         roster.adopt(granted.id, granted.inc, granted.id_space)
-        self._entrance.adopted(granted.id, granted.inc, now)
+        self._id_source.adopted(granted.id, granted.inc, now)
         for contact in granted.members:
             roster.learn_contact(contact, now)
-        self.own.tell_whole()
+        self.own.announce_snapshot()
         self._restart_heartbeat(now)
         if self._mechanisms.detect:
             self._timers.set(CHECK, Instant(now + self.settings.fail_ns // 4))
-        effects = [Indicate(Joined(granted.id, granted.inc)), *self._joined(now)]
+        effects = [Indicate(Joined(granted.id, granted.inc)), *self._announce_join(now)]
         early, self._early, self._early_bytes = self._early, [], 0
-        for came, source, message in early:
+        for received_at, source, message in early:
             try:
-                effects += self._addressed(source, held(message, now - came), now)
+                effects += self._on_peer_message(source, aged(message, now - received_at), now)
             except RemoteProtocolError:  # A peer's bad message must not fail our join.
                 probe("fdp: early message refused")
         return effects
 
-    def _keep_early(self, source: Address, message: Addressed, now: Instant) -> None:
+    def _buffer_early(self, source: Address, message: Addressed, now: Instant) -> None:
         if not self._mechanisms.early:
             return
         probe("fdp: early message")
@@ -266,7 +268,7 @@ class Node(ABC):
     def _restart_heartbeat(self, now: Instant) -> None:
         settings = self.settings
         if self._mechanisms.heartbeats:
-            period = self._chance.uniform(settings.heartbeat_min_ns, settings.heartbeat_max_ns)
+            period = self._rng.uniform(settings.heartbeat_min_ns, settings.heartbeat_max_ns)
             self._timers.set(HEARTBEAT, Instant(now + int(period)))
 
     def _lose_id(self, now: Instant) -> DiscoveryEffects:
@@ -276,32 +278,32 @@ class Node(ABC):
         self.roster.lose()
         for name in (HEARTBEAT, CHECK):
             self._timers.cancel(name)
-        self._id_lost()
+        self._on_id_lost()
         if self.leaving:
-            return self._go()
-        return self._from_entrance(self._entrance.ask(lost, now), now)
+            return self._finish_leave()
+        return self._apply_id_effects(self._id_source.ask(lost, now), now)
 
     def _leave(self, now: Instant) -> DiscoveryEffects:
         """Send LEAVE and wait for acknowledgements, for at most `leave_ns`. [FDP/1 R17]"""
         self.leaving = True
         self._timers.cancel(HEARTBEAT)
         if self.roster.me is None:
-            return self._from_entrance(self._entrance.release(now), now) + self._go()
+            return self._apply_id_effects(self._id_source.release(now), now) + self._finish_leave()
         self.own.left = True
         row, seq = self.own.next_row(), self.own.next_seq()
-        effects = self._say_goodbye(row, seq, now)
-        effects += self._from_entrance(self._entrance.release(now), now)
+        effects = self._announce_leave(row, seq, now)
+        effects += self._apply_id_effects(self._id_source.release(now), now)
         self._timers.set(LEAVE, Instant(now + self.settings.leave_ns))
         return effects
 
-    def _go(self) -> DiscoveryEffects:
+    def _finish_leave(self) -> DiscoveryEffects:
         if self.gone:
             return []
         self.gone = True
         self._timers.clear()
         return [Indicate(Gone())]
 
-    def _settle(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
+    def _after_input(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
         """Finish every input: replace a lost id, report ended peers and complete a departure."""
         roster = self.roster
         while roster.lost and not self.gone:
@@ -310,12 +312,12 @@ class Node(ABC):
             for identity, inc, status in roster.ended:
                 effects.append(Indicate(Ended(identity, inc, status is Status.LEFT)))
             roster.ended.clear()
-        if self.leaving and self._is_dismissed:
-            effects += self._go()
+        if self.leaving and self._is_leave_acked:
+            effects += self._finish_leave()
         return effects
 
 
-def _refuse_long(map_bytes: bytes) -> None:
+def _check_map_size(map_bytes: bytes) -> None:
     if len(map_bytes) > MAP_BYTES_MAX:
         raise LocalProtocolError(f"a MAP of {len(map_bytes)} bytes; at most {MAP_BYTES_MAX}")
 

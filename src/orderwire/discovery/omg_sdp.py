@@ -139,7 +139,7 @@ class OmgSdp:
         self._me = me
         self._endpoints = endpoints
         self._settings = settings
-        self._chance = chance
+        self._rng = chance
         self._peers: dict[ProcessId, Peer] = {}
         self._running = False
         self._announced = 0
@@ -168,9 +168,9 @@ class OmgSdp:
                     raise LocalProtocolError(f"participant {self._me} is already running")
                 self._running = True
                 settings = self._settings
-                jitter_ns = self._chance.randrange(settings.announcement_jitter_ns + 1)
+                jitter_ns = self._rng.randrange(settings.announcement_jitter_ns + 1)
                 self._announce_at = Instant(now + jitter_ns)
-                phase_ns = self._chance.randrange(settings.repair_ns) + 1
+                phase_ns = self._rng.randrange(settings.repair_ns) + 1
                 self._repair_at = Instant(now + settings.repair_ns + phase_ns)
                 return self.wake(now)
             case Leave():
@@ -182,7 +182,7 @@ class OmgSdp:
                 self._announce_at = self._reply_at = self._repair_at = self._next = None
                 return [Broadcast(Goodbye())]
             case Offer(endpoints):
-                return self._offer(endpoints)
+                return self._add_endpoints(endpoints)
             case _:
                 assert_never(command)
 
@@ -191,16 +191,16 @@ class OmgSdp:
         if not self._running:
             return []
         if type(pdu) is Endpoint:
-            return self._take_data(source, pdu.number)
+            return self._on_data(source, pdu.number)
         peer = self._peers.get(source)
         if peer is None:
             peer = self._peers[source] = Peer()
         match pdu:
             case EndpointAck():
                 peer.unacknowledged &= ~(1 << pdu.number)
-                return [] if peer.started else self._hear(source, peer)
+                return [] if peer.started else self._on_response(source, peer)
             case Announcement():
-                return self._meet(source, peer, pdu, now)
+                return self._on_announcement(source, peer, pdu, now)
             case Heartbeat(count):
                 if count > ENDPOINTS_MAX:
                     raise RemoteProtocolError(
@@ -208,19 +208,19 @@ class OmgSdp:
                     )
                 peer.count = max(peer.count, count)
                 peer.announced = True
-                effects = self._hear(source, peer)
+                effects = self._on_response(source, peer)
                 wait_ns = self._settings.heartbeat_response_ns
                 if wait_ns:
                     self._delay(_RESPOND, source, now + wait_ns)
                 else:
-                    effects.append(Send(source, self._answer(peer)))
+                    effects.append(Send(source, self._acknack(peer)))
                 return effects
             case AckNack():
                 if not peer.started:
-                    return self._hear(source, peer)
-                return self._take_answer(source, peer, pdu, now)
+                    return self._on_response(source, peer)
+                return self._on_acknack(source, peer, pdu, now)
             case Request():
-                return self._take_request(source, peer, pdu)
+                return self._on_request(source, peer, pdu)
             case Goodbye():
                 del self._peers[source]
                 return [Indicate(Gone(source))] if peer.known else []
@@ -239,24 +239,24 @@ class OmgSdp:
             self._reply_at = self._after_jitter(now) if self._replies_left else None
             effects.append(Broadcast(self._announcement()))
         while self._delayed and self._delayed[0][0] <= now:
-            _, what, who = heappop(self._delayed)
-            peer = self._peers.get(who)
+            _, kind, peer_id = heappop(self._delayed)
+            peer = self._peers.get(peer_id)
             if peer is None:
                 continue
-            if what == _RESPOND:
-                effects.append(Send(who, self._answer(peer)))
+            if kind == _RESPOND:
+                effects.append(Send(peer_id, self._acknack(peer)))
             else:
-                effects += self._send_again(who, peer)
+                effects += self._retransmit(peer_id, peer)
         if self._repair_at is not None and self._repair_at <= now:
             effects += self._repair(now)
-        self._plan()
+        self._update_deadline()
         return effects
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` must next be called."""
         return self._next
 
-    def _plan(self) -> None:
+    def _update_deadline(self) -> None:
         instants = [
             at for at in (self._announce_at, self._reply_at, self._repair_at) if at is not None
         ]
@@ -264,12 +264,12 @@ class OmgSdp:
             instants.append(Instant(self._delayed[0][0]))
         self._next = min(instants, default=None)
 
-    def _delay(self, what: int, who: ProcessId, at: int) -> None:
+    def _delay(self, kind: int, peer_id: ProcessId, at: int) -> None:
         """Schedule an ACKNACK or retransmission, unless one is already scheduled for this peer."""
-        if any(entry[1:] == (what, who) for entry in self._delayed):
+        if any(entry[1:] == (kind, peer_id) for entry in self._delayed):
             return
-        heappush(self._delayed, (at, what, who))
-        self._plan()
+        heappush(self._delayed, (at, kind, peer_id))
+        self._update_deadline()
 
     # SPDP
 
@@ -284,16 +284,16 @@ class OmgSdp:
         self._announce_at = Instant(now + period_ns)
         effects: SdpEffects = [Broadcast(self._announcement())]
         oldest = now - settings.lease_ns
-        for who, peer in sorted(self._peers.items()):
+        for peer_id, peer in sorted(self._peers.items()):
             if peer.known and peer.seen_at < oldest:
-                del self._peers[who]
-                effects.append(Indicate(Gone(who)))
+                del self._peers[peer_id]
+                effects.append(Indicate(Gone(peer_id)))
         return effects
 
     def _after_jitter(self, now: Instant) -> Instant:
-        return Instant(now + self._chance.randrange(self._settings.reply_jitter_ns) + 1)
+        return Instant(now + self._rng.randrange(self._settings.reply_jitter_ns) + 1)
 
-    def _meet(
+    def _on_announcement(
         self, source: ProcessId, peer: Peer, announcement: Announcement, now: Instant
     ) -> SdpEffects:
         peer.seen_at = now
@@ -308,23 +308,23 @@ class OmgSdp:
             self._replies_left = settings.replies
             if self._reply_at is None:
                 self._reply_at = self._after_jitter(now)
-                self._plan()
-        return effects + self._begin(source, peer, announcement)
+                self._update_deadline()
+        return effects + self._start_sedp(source, peer, announcement)
 
-    def _begin(self, source: ProcessId, peer: Peer, _announcement: Announcement) -> SdpEffects:
+    def _start_sedp(self, source: ProcessId, peer: Peer, _announcement: Announcement) -> SdpEffects:
         """Start the SEDP handshake. DATA follows once the peer has responded."""
         effects: SdpEffects = [Send(source, Heartbeat(0))]
         return effects + self._start_data(source, peer) if peer.heard else effects
 
     # SEDP, as a writer
 
-    def _take_request(self, source: ProcessId, _peer: Peer, _request: Request) -> SdpEffects:
+    def _on_request(self, source: ProcessId, _peer: Peer, _request: Request) -> SdpEffects:
         """Reject a request for selected keys, which only SDPBloom supports."""
         raise RemoteProtocolError(
             f"participant {source} sent a request, which SDP does not support"
         )
 
-    def _hear(self, source: ProcessId, peer: Peer) -> SdpEffects:
+    def _on_response(self, source: ProcessId, peer: Peer) -> SdpEffects:
         """Record a peer's response, and start sending DATA if it is also discovered."""
         peer.heard = True
         return self._start_data(source, peer) if peer.known and not peer.started else []
@@ -348,53 +348,53 @@ class OmgSdp:
             effects.append(Send(source, Heartbeat(peer.sent)))
         return effects
 
-    def _take_answer(
-        self, source: ProcessId, peer: Peer, answer: AckNack, now: Instant
+    def _on_acknack(
+        self, source: ProcessId, peer: Peer, acknack: AckNack, now: Instant
     ) -> SdpEffects:
-        spoken_of = (1 << answer.end) - 1
-        peer.unacknowledged = (peer.unacknowledged & ~spoken_of) | (
-            answer.missing & ((1 << peer.sent) - 1)
+        covered = (1 << acknack.end) - 1
+        peer.unacknowledged = (peer.unacknowledged & ~covered) | (
+            acknack.missing & ((1 << peer.sent) - 1)
         )
-        if not answer.missing:
+        if not acknack.missing:
             return []
-        peer.asked = answer.missing
+        peer.asked = acknack.missing
         wait_ns = self._settings.nack_response_ns
         if wait_ns:
             self._delay(_REPAIR, source, now + wait_ns)
             return []
-        return self._send_again(source, peer)
+        return self._retransmit(source, peer)
 
-    def _send_again(self, source: ProcessId, peer: Peer) -> SdpEffects:
+    def _retransmit(self, source: ProcessId, peer: Peer) -> SdpEffects:
         """Retransmit what the last ACKNACK requested and is still unacknowledged."""
         return self._send_data(source, peer, peer.asked & peer.unacknowledged)
 
     def _repair(self, now: Instant) -> SdpEffects:
         self._repair_at = Instant(now + self._settings.repair_ns)
         effects: SdpEffects = []
-        for who, peer in self._peers.items():
+        for peer_id, peer in self._peers.items():
             if peer.known:
-                effects += self._remind(who, peer)
+                effects += self._repair_peer(peer_id, peer)
         return effects
 
-    def _remind(self, who: ProcessId, peer: Peer) -> SdpEffects:
+    def _repair_peer(self, peer_id: ProcessId, peer: Peer) -> SdpEffects:
         """Send a HEARTBEAT to a peer that lacks DATA or has not completed the handshake."""
         if peer.unacknowledged or not peer.started:
-            return [Send(who, Heartbeat(peer.sent))]
+            return [Send(peer_id, Heartbeat(peer.sent))]
         return []
 
-    def _offer(self, endpoints: int) -> SdpEffects:
+    def _add_endpoints(self, endpoints: int) -> SdpEffects:
         if endpoints <= 0:
             raise LocalProtocolError(f"cannot add {endpoints} endpoints, expected at least 1")
         self._endpoints += endpoints
         effects: SdpEffects = []
-        for who, peer in self._peers.items():
+        for peer_id, peer in self._peers.items():
             if peer.started:
-                effects += self._send_new(who, peer, self.data)
+                effects += self._send_new(peer_id, peer, self.data)
         return effects
 
     # SEDP, as a reader
 
-    def _take_data(self, source: ProcessId, number: int) -> SdpEffects:
+    def _on_data(self, source: ProcessId, number: int) -> SdpEffects:
         peer = self._peers.get(source)
         if peer is None:
             peer = self._peers[source] = Peer()
@@ -411,7 +411,7 @@ class OmgSdp:
             effects.append(Send(source, endpoint_ack(number)))
         return effects
 
-    def _answer(self, peer: Peer) -> AckNack:
+    def _acknack(self, peer: Peer) -> AckNack:
         """Return an ACKNACK for as many missing sequence numbers as one can hold."""
         missing = ((1 << peer.count) - 1) & ~peer.got
         base = (missing & -missing).bit_length() - 1 if missing else peer.count

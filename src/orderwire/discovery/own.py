@@ -28,13 +28,15 @@ class Own:
         self._hb = 0
         self._seq = 0
 
-    def tell_whole(self) -> None:
+    def announce_snapshot(self) -> None:
         """Mark the current MAP as announced in full. Older deltas no longer lead to it."""
         if self.map is not self.told:
             self.told = self.map
             self.history.clear()
 
-    def tell_change(self) -> tuple[int, bytes] | None:
+    tell_whole = announce_snapshot  # Released name.
+
+    def announce_delta(self) -> tuple[int, bytes] | None:
         """Mark the current MAP as announced; return the previous version and the delta from it.
 
         Return None if the delta is too large to send; peers then pull the MAP. [FDP/1 R12]
@@ -52,6 +54,8 @@ class Own:
         while sum(map(len, self.history)) > MAP_BYTES_MAX:
             self.history.popleft()
         return base.ver, delta
+
+    tell_change = announce_delta  # Released name.
 
     def folded(self, record: MapRecord) -> MapRecord:
         """Compact a record if it has too many deltas, or they are larger than its snapshot."""
@@ -76,8 +80,8 @@ class Own:
         roster = self._roster
         assert roster.me is not None, "a participant without an id has no header"
         status = Status.LEFT if self.left else Status.LIVE
-        there = not self.left
-        return Row(roster.me, roster.inc, self.told.ver, self._hb, 0, self.address, status, there)
+        has_map = not self.left
+        return Row(roster.me, roster.inc, self.told.ver, self._hb, 0, self.address, status, has_map)
 
     def next_row(self) -> Row:
         """Increment the heartbeat counter and return the local header."""

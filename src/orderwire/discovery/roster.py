@@ -98,7 +98,7 @@ class Roster:
         """Total size of the entries' MAPs; at most `maps_bytes_max`."""
         self.maps_refused = 0
         """MAPs dropped at that limit."""
-        self._turned_away: set[int] = set()
+        self._rejected: set[int] = set()
 
     # -- local identity --------------------------------------------------------------------
 
@@ -106,9 +106,9 @@ class Roster:
         """Set the local identity, and expire the previous holders of its id and address."""
         self.me, self.inc, self.id_space, self.lost = identity, inc, id_space, False
         self.drop_contact(identity)
-        past = self.entries.pop(identity, None)
-        if past is not None:
-            self._end(past, Status.EXPIRED)
+        previous = self.entries.pop(identity, None)
+        if previous is not None:
+            self._end(previous, Status.EXPIRED)
         if self._mechanisms.versions:
             holder = self._by_addr.get(self._address)
             if holder is not None:
@@ -149,17 +149,17 @@ class Roster:
             entry.fresh = now - age_ns
             if change is Merge.NOTHING:
                 change = Merge.EVIDENCE
-            revived = entry.status is Status.EXPIRED and not self._too_old(age_ns)
-            if revived and self._claim(entry.addr, entry.id, entry.inc):
+            revived = entry.status is Status.EXPIRED and not self._is_timed_out(age_ns)
+            if revived and self._claim_address(entry.addr, entry.id, entry.inc):
                 entry.status = Status.LIVE
                 change = Merge.NEWS
             elif entry.id not in self._suspects:
                 return change
             self._suspects.pop(entry.id, None)
-            self._relink(entry.id)
+            self._update_ring(entry.id)
         return change
 
-    def telling_more(self, rows: Iterable[Row], now: Instant) -> Iterator[Row]:
+    def merge_heartbeats(self, rows: Iterable[Row], now: Instant) -> Iterator[Row]:
         """Merge stale and heartbeat-only headers, the common case; yield the rest for `merge`."""
         entries, suspects = self.entries, self._suspects
         versions, ages = self._mechanisms.versions, self._mechanisms.ages
@@ -177,13 +177,15 @@ class Roster:
                         continue
             yield row
 
+    telling_more = merge_heartbeats  # Released name.
+
     def _replace(self, old: Entry | None, row: Row, now: Instant, age_ns: int) -> Merge:
         """Create the entry of a new incarnation. It starts as a tombstone if already dead."""
         contact = self.contacts.get(row.id)
         if contact is not None and contact.inc > row.inc and self._mechanisms.versions:
             return Merge.NOTHING
         if old is None:
-            if self._forgettable(age_ns):
+            if self._is_past_retention(age_ns):
                 return Merge.NOTHING
             if len(self.entries) >= MEMBERS_MAX:
                 self.refused += 1
@@ -194,11 +196,11 @@ class Roster:
         if contact is not None:
             self._forget_contact(contact)
         suspected = self._suspects.pop(row.id, None)
-        free = self._vacate(row.addr, row.id, row.inc)
+        free = self._vacate_address(row.addr, row.id, row.inc)
         status = Status.LIVE
         if row.status is Status.LEFT:
             status = Status.LEFT
-        elif self._too_old(age_ns) or not free:
+        elif self._is_timed_out(age_ns) or not free:
             status = Status.EXPIRED
         entry = Entry(row, now - age_ns, status)
         self.entries[row.id] = entry
@@ -208,20 +210,20 @@ class Roster:
         elif held is not None:
             self._release(held)
         if contact is None or suspected is not None or status is not Status.LIVE:
-            self._relink(row.id)  # Otherwise the contact is already on the ring.
+            self._update_ring(row.id)  # Otherwise the contact is already on the ring.
         return Merge.NEWS
 
-    def _claim(self, addr: Address, identity: int, inc: int) -> bool:
+    def _claim_address(self, addr: Address, identity: int, inc: int) -> bool:
         """Assign an address to an incarnation, unless a newer one holds it. [FDP/1 R11.2]
 
         This prevents the revival of an expired entry whose address was reused. [decision 0024]
         """
-        free = self._vacate(addr, identity, inc)
+        free = self._vacate_address(addr, identity, inc)
         if free:
             self._by_addr[addr] = identity
         return free
 
-    def _vacate(self, addr: Address, identity: int, inc: int) -> bool:
+    def _vacate_address(self, addr: Address, identity: int, inc: int) -> bool:
         """Expire an older holder of the address; return False if it stays taken. [FDP/1 R11.2]"""
         if not self._mechanisms.versions:
             return True
@@ -257,7 +259,7 @@ class Roster:
         if len(self.contacts) >= MEMBERS_MAX:
             self.refused += 1
             return Merge.NOTHING
-        if not self._claim(contact.addr, contact.id, contact.inc):
+        if not self._claim_address(contact.addr, contact.id, contact.inc):
             return Merge.NOTHING
         if entry is not None and entry.status is Status.LIVE:
             self._end(entry, Status.EXPIRED)
@@ -265,7 +267,7 @@ class Roster:
         self._contact_since[contact.id] = now
         self._suspects.pop(contact.id, None)
         self._by_addr[contact.addr] = contact.id
-        self._relink(contact.id)
+        self._update_ring(contact.id)
         return Merge.NEWS
 
     def put_map(self, row: Row, record: MapRecord) -> bool:
@@ -277,31 +279,31 @@ class Roster:
             if entry.inc != row.inc or (entry.map is not None and entry.map.ver >= record.ver):
                 return False
             entry.ver = max(entry.ver, record.ver)
-        past = 0 if entry.map is None else entry.map.size_bytes
-        grown = record.size_bytes - past
+        previous = 0 if entry.map is None else entry.map.size_bytes
+        grown = record.size_bytes - previous
         if grown > 0 and self.maps_bytes + grown > self._settings.maps_bytes_max:
             probe("fdp: no room for a MAP")
             self.maps_refused += 1
             entry.turned_away = record.ver
-            self._turned_away.add(entry.id)
+            self._rejected.add(entry.id)
             return False
         self.maps_bytes += grown
         entry.map = record
         if grown < 0:
-            self._let_in()
+            self._clear_rejections()
         return True
 
     def _release(self, record: MapRecord) -> None:
         self.maps_bytes -= record.size_bytes
-        self._let_in()
+        self._clear_rejections()
 
-    def _let_in(self) -> None:
+    def _clear_rejections(self) -> None:
         """Space was freed: let the next header of each rejected MAP trigger a pull again."""
-        for identity in self._turned_away:
+        for identity in self._rejected:
             entry = self.entries.get(identity)
             if entry is not None:
                 entry.turned_away = 0
-        self._turned_away.clear()
+        self._rejected.clear()
 
     # -- failure detection -----------------------------------------------------------------
 
@@ -313,14 +315,14 @@ class Roster:
         if entry is None and identity not in self.contacts:
             return False
         self._suspects[identity] = 0 if entry is None else entry.hb
-        self._relink(identity)
+        self._update_ring(identity)
         return True
 
     def heard(self, identity: int, source: Address) -> None:
         """Clear the suspicion of a peer that sent a message directly. [FDP/1 R14]"""
         if identity in self._suspects and self.address_of(identity) == source:
             del self._suspects[identity]
-            self._relink(identity)
+            self._update_ring(identity)
 
     def suspects(self) -> Iterator[int]:
         """Yield the suspected ids."""
@@ -338,7 +340,7 @@ class Roster:
             if entry.status is Status.LIVE:
                 if now - entry.fresh > settings.fail_ns:
                     self._end(entry, Status.EXPIRED)
-            elif self._forgettable(now - entry.fresh):
+            elif self._is_past_retention(now - entry.fresh):
                 forgotten.append(entry.id)
         for identity in forgotten:
             del self.entries[identity]
@@ -354,7 +356,7 @@ class Roster:
         if contact is not None:
             self._forget_contact(contact)
             self._suspects.pop(identity, None)
-            self._relink(identity)
+            self._update_ring(identity)
 
     def _forget_contact(self, contact: Contact) -> None:
         del self.contacts[contact.id]
@@ -371,12 +373,12 @@ class Roster:
             self._release(record)
         if self._by_addr.get(entry.addr) == entry.id and entry.id not in self.contacts:
             del self._by_addr[entry.addr]
-        self._relink(entry.id)
+        self._update_ring(entry.id)
 
-    def _too_old(self, age_ns: int) -> bool:
+    def _is_timed_out(self, age_ns: int) -> bool:
         return self._mechanisms.detect and age_ns > self._settings.fail_ns
 
-    def _forgettable(self, age_ns: int) -> bool:
+    def _is_past_retention(self, age_ns: int) -> bool:
         """Whether a tombstone this old is deleted. Such headers are ignored, or it would recur."""
         if self.id_space <= SMALL_ID_SPACE or not self._mechanisms.detect:
             return False
@@ -452,7 +454,7 @@ class Roster:
         """Return the versions of all stored MAPs."""
         return tuple(each.held() for each in self.entries.values() if each.map is not None)
 
-    def _relink(self, identity: int) -> None:
+    def _update_ring(self, identity: int) -> None:
         """Restore the invariant of `ring` for one id."""
         entry = self.entries.get(identity)
         usable = (

@@ -78,7 +78,7 @@ class SdpBloom(OmgSdp):
     def _announcement(self) -> Announcement:
         return Announcement(self._filter.bits, self._filter.size_bytes)
 
-    def _begin(self, source: ProcessId, peer: Peer, announcement: Announcement) -> SdpEffects:
+    def _start_sedp(self, source: ProcessId, peer: Peer, announcement: Announcement) -> SdpEffects:
         """Request the wanted keys that a new peer's filter contains."""
         theirs = BloomFilter(announcement.filter_bits, announcement.filter_bytes)
         keys = tuple(key for key in self._wants if theirs.has(key)) if theirs.size_bytes else ()
@@ -87,12 +87,12 @@ class SdpBloom(OmgSdp):
         self._requests[source] = request = Request(keys)
         return [Send(source, request)]
 
-    def _hear(self, source: ProcessId, peer: Peer) -> SdpEffects:
+    def _on_response(self, source: ProcessId, peer: Peer) -> SdpEffects:
         """Record the response. Unlike in SDP, only a request starts DATA."""
         peer.heard = True
         return []
 
-    def _take_request(self, source: ProcessId, peer: Peer, request: Request) -> SdpEffects:
+    def _on_request(self, source: ProcessId, peer: Peer, request: Request) -> SdpEffects:
         if peer.started:
             return [Send(source, Heartbeat(peer.sent))]
         peer.started = True
@@ -101,12 +101,12 @@ class SdpBloom(OmgSdp):
         data = -(-endpoints // self._settings.endpoints_per_datagram)
         return self._send_new(source, peer, data) or [Send(source, Heartbeat(0))]
 
-    def _remind(self, who: ProcessId, peer: Peer) -> SdpEffects:
+    def _repair_peer(self, peer_id: ProcessId, peer: Peer) -> SdpEffects:
         """Send a HEARTBEAT if DATA is unacknowledged, and retry an unanswered request."""
         effects: SdpEffects = []
         if peer.unacknowledged:
-            effects.append(Send(who, Heartbeat(peer.sent)))
-        request = self._requests.get(who)
+            effects.append(Send(peer_id, Heartbeat(peer.sent)))
+        request = self._requests.get(peer_id)
         if request is not None and not peer.got and not peer.announced:
-            effects.append(Send(who, request))
+            effects.append(Send(peer_id, request))
         return effects

@@ -14,15 +14,13 @@ from typing import Annotated, TypeAlias
 import msgspec
 
 from orderwire.discovery.map_codec import CHANGES_MAX
-from orderwire.discovery.maps import EndpointData, EndpointKind, ParticipantData
+from orderwire.discovery.maps import PATTERN_MARK, EndpointData, EndpointKind, ParticipantData
 from orderwire.discovery.messages import PATTERNS_MAX, Count, MapRecord, Text
 from orderwire.kernel import LocalProtocolError, RemoteProtocolError, parsed
 
 HASHES_MAX = 1 << 20
 """Hashes per summary."""
 HASH_BYTES = 4
-PATTERN_MARK = "*"
-"""A reader's topic that contains this character is a pattern."""
 
 Matches: TypeAlias = Callable[[str, str], bool]
 """Whether a reader's topic or pattern (first argument) matches a writer's topic (second)."""
@@ -241,13 +239,13 @@ class Offer:
         asked = {key for key in wanted.hashes if key in self._by_hash}
         if wanted.patterns:
             for key, endpoints in self._by_hash.items():
-                if any(self._is_meant(each, wanted.patterns) for each in endpoints):
+                if any(self._matches_pattern(each, wanted.patterns) for each in endpoints):
                     asked.add(key)
         return sorted(
             (each for key in asked for each in self._by_hash[key]), key=lambda each: each.key
         )
 
-    def _is_meant(self, endpoint: EndpointData, patterns: tuple[str, ...]) -> bool:
+    def _matches_pattern(self, endpoint: EndpointData, patterns: tuple[str, ...]) -> bool:
         return endpoint.kind is EndpointKind.WRITER and any(
             self._matches(pattern, endpoint.topic) for pattern in patterns
         )

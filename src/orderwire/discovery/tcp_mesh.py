@@ -8,12 +8,9 @@ takes n − 1 messages from its originator, so every pair is connected. [FDP/1 6
 from collections.abc import Callable
 from random import Random
 
-from orderwire.discovery.commands import (
-    Learnt,
-    MapForm,
-)
+from orderwire.discovery.commands import Learnt, MapForm
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
-from orderwire.discovery.entrance import Entrance
+from orderwire.discovery.entrance import IdSource
 from orderwire.discovery.messages import (
     Addressed,
     Contact,
@@ -39,41 +36,41 @@ class MeshNode(Node):
     def __init__(
         self,
         address: Address,
-        entrance: Entrance,
+        entrance: IdSource,
         settings: DiscoverySettings,
         chance: Random,
         form: MapForm | None = None,
     ) -> None:
         super().__init__(address, entrance, settings, chance, form)
-        self._told: dict[int, int] = {}
+        self._sent_to: dict[int, int] = {}
         """By id, the latest incarnation to which our MAP was sent."""
         self._unacknowledged: set[int] = set()
         """Peers that have yet to acknowledge our LEAVE."""
 
     # -- joining ----------------------------------------------------------------------------
 
-    def _joined(self, now: Instant) -> DiscoveryEffects:
+    def _announce_join(self, now: Instant) -> DiscoveryEffects:
         self.own.beat()
         roster = self.roster
         effects: DiscoveryEffects = []
         for contact in list(roster.all_contacts()):
-            effects += self._tell(contact.id, contact.inc)
+            effects += self._send_map(contact.id, contact.inc)
         return effects
 
-    def _id_lost(self) -> None:
-        self._told.clear()
+    def _on_id_lost(self) -> None:
+        self._sent_to.clear()
 
-    def _meet(self, contact: Contact, now: Instant) -> DiscoveryEffects:
+    def _on_contact(self, contact: Contact, now: Instant) -> DiscoveryEffects:
         self.roster.learn_contact(contact, now)
-        return self._tell(contact.id, contact.inc)
+        return self._send_map(contact.id, contact.inc)
 
-    def _tell(self, identity: int, inc: int) -> DiscoveryEffects:
+    def _send_map(self, identity: int, inc: int) -> DiscoveryEffects:
         """Send our MAP to a peer, once per incarnation."""
         roster = self.roster
         addr = roster.address_of(identity)
-        if roster.me is None or addr is None or self._told.get(identity, -1) >= inc:
+        if roster.me is None or addr is None or self._sent_to.get(identity, -1) >= inc:
             return []
-        self._told[identity] = inc
+        self._sent_to[identity] = inc
         return [Post(addr, self._maps(identity))]
 
     def _maps(self, to: int) -> Maps:
@@ -82,17 +79,17 @@ class MeshNode(Node):
 
     # -- sending to all peers --------------------------------------------------------------
 
-    def _update(self, now: Instant) -> DiscoveryEffects:
-        return self._beat(now)
+    def _announce_update(self, now: Instant) -> DiscoveryEffects:
+        return self._send_heartbeat(now)
 
-    def _beat(self, now: Instant) -> DiscoveryEffects:
+    def _send_heartbeat(self, now: Instant) -> DiscoveryEffects:
         own, roster = self.own, self.roster
         me = roster.me
         assert me is not None
         self._restart_heartbeat(now)
-        change = own.tell_change() if own.map is not own.told else None
+        change = own.announce_delta() if own.map is not own.told else None
         row, seq = own.next_row(), own.next_seq()
-        return self._to_all(
+        return self._send_to_all(
             lambda to: (
                 Heartbeat(to, me, row, seq, 1, to, UP)
                 if change is None
@@ -100,17 +97,19 @@ class MeshNode(Node):
             )
         )
 
-    def _say_goodbye(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
+    def _announce_leave(self, row: Row, seq: int, now: Instant) -> DiscoveryEffects:
         me = self.roster.me
         assert me is not None
         self._unacknowledged = set(self.roster.ring)
-        return self._to_all(lambda to: Leave(to, me, row, seq, 1, to, UP))
+        return self._send_to_all(lambda to: Leave(to, me, row, seq, 1, to, UP))
 
     @property
-    def _is_dismissed(self) -> bool:
+    def _is_leave_acked(self) -> bool:
         return not self._unacknowledged
 
-    def _to_all(self, message_to: Callable[[int], Update | Heartbeat | Leave]) -> DiscoveryEffects:
+    def _send_to_all(
+        self, message_to: Callable[[int], Update | Heartbeat | Leave]
+    ) -> DiscoveryEffects:
         posts: DiscoveryEffects = []
         for identity in self.roster.ring:
             addr = self.roster.address_of(identity)
@@ -120,7 +119,9 @@ class MeshNode(Node):
 
     # -- messages ---------------------------------------------------------------------------
 
-    def _addressed(self, source: Address, message: Addressed, now: Instant) -> DiscoveryEffects:
+    def _on_peer_message(
+        self, source: Address, message: Addressed, now: Instant
+    ) -> DiscoveryEffects:
         roster = self.roster
         assert roster.me is not None
         if message.to != roster.me:
@@ -131,13 +132,13 @@ class MeshNode(Node):
             for each in message.maps:
                 roster.merge(each.row, now)
                 effects += self._store(each.row, each.map)
-                effects += self._tell(each.row.id, each.row.inc)
+                effects += self._send_map(each.row.id, each.row.inc)
             return effects
         if isinstance(message, Update):
             return self._on_update(source, message, now)
         if isinstance(message, Heartbeat):
             roster.merge(message.row, now)
-            return self._ask_if_lacking(source, message.row)
+            return self._pull_if_missing(source, message.row)
         if isinstance(message, Leave):
             roster.merge(message.row, now)
             row = message.row
@@ -157,10 +158,10 @@ class MeshNode(Node):
         held = None if entry is None or entry.inc != row.inc else entry.map
         roster.merge(row, now)
         if held is None or held.ver != message.base:
-            return self._ask_if_lacking(source, row)
+            return self._pull_if_missing(source, row)
         return self._store(row, held.with_delta(row.ver, message.delta))
 
-    def _ask_if_lacking(self, source: Address, row: Row) -> DiscoveryEffects:
+    def _pull_if_missing(self, source: Address, row: Row) -> DiscoveryEffects:
         entry = self.roster.entries.get(row.id)
         if entry is None or entry.inc != row.inc or not entry.is_live or not entry.lacks_map:
             return []
@@ -176,11 +177,11 @@ class MeshNode(Node):
 
     # -- failures --------------------------------------------------------------------------
 
-    def _not_there(self, identity: int, now: Instant) -> DiscoveryEffects:
+    def _on_not_me(self, identity: int, now: Instant) -> DiscoveryEffects:
         """Mesh nodes never send NOT_ME."""
         return []
 
-    def _unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
+    def _on_unreachable(self, address: Address, now: Instant) -> DiscoveryEffects:
         holder = self.roster.holder(address)
         if holder is not None:
             self.roster.suspect(holder)

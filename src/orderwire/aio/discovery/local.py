@@ -100,7 +100,7 @@ def _locked(directory: Path, pattern: str) -> Iterator[tuple[str, bytes]]:
 
 
 class LocalRegistry:
-    """Assigns one participant its id. Drives an `FdpNode` that has an `OutsideEntrance`."""
+    """Assigns one participant its id. Drives an `FdpNode` that has an `ExternalIdSource`."""
 
     def __init__(
         self,

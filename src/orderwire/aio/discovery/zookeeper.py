@@ -56,7 +56,7 @@ class BootstrapTimes(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class ZookeeperBootstrap:
-    """Gives one participant its id: drives an `FdpNode` with an `OutsideEntrance`.
+    """Gives one participant its id: drives an `FdpNode` with an `ExternalIdSource`.
 
     `submit` takes `Granted` and `Meet` in the loop, e.g. a `DiscoveryHost`'s; every `IdWanted` that
     the host tells is passed to `wanted`.  While no ZooKeeper answers the domain goes on: only

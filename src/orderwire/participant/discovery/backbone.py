@@ -17,7 +17,7 @@ from orderwire.aio.net.addresses import resolved
 from orderwire.aio.net.tls import Credentials
 from orderwire.discovery.commands import Refused
 from orderwire.discovery.effects import Address
-from orderwire.discovery.entrance import Entrance, SeedEntrance, ServerEntrance
+from orderwire.discovery.entrance import IdSource, SeedIdSource, ServerIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.gateway import Gateway, GatewaySettings, OnBackbone, RoleChanged
 from orderwire.discovery.settings import DiscoverySettings
@@ -104,7 +104,7 @@ class Backbones:
         self,
         settings: DiscoverySettings,
         transports: dict[str, DiscoveryTransport],
-        entrances: "dict[str, Callable[[str], Entrance]]",
+        entrances: "dict[str, Callable[[str], IdSource]]",
     ) -> None:
         self._settings = settings
         self._transports = transports
@@ -116,7 +116,7 @@ class Backbones:
     async def open(cls, backbones: Sequence[Backbone], settings: DiscoverySettings) -> Self:
         """Bind an address for each.  Raises LocalProtocolError, OSError."""
         transports: dict[str, DiscoveryTransport] = {}
-        entrances: dict[str, Callable[[str], Entrance]] = {}
+        entrances: dict[str, Callable[[str], IdSource]] = {}
         async with AsyncExitStack() as opened:
             for each in backbones:
                 server = None if each.bootstrap is None else await resolved(each.bootstrap)
@@ -205,13 +205,13 @@ def _entrance_of(
     server: Address | None,
     seeds: tuple[Address, ...],
     settings: DiscoverySettings,
-) -> "Callable[[str], Entrance]":
-    def make(guid: str) -> Entrance:
+) -> "Callable[[str], IdSource]":
+    def make(guid: str) -> IdSource:
         if server is not None:
             # A server takes a guid that comes again for the same life, whose counters go on.
-            return ServerEntrance(f"{guid}/{uuid.uuid4().hex}", address, server, settings)
+            return ServerIdSource(f"{guid}/{uuid.uuid4().hex}", address, server, settings)
         now_ms = time.time_ns() // NS_PER_MS
-        return SeedEntrance(
+        return SeedIdSource(
             guid, address, seeds, settings, Random(uuid.uuid4().hex), started_ms=now_ms
         )
 

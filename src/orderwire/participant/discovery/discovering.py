@@ -49,7 +49,7 @@ from orderwire.discovery.commands import (
     Unreachable,
 )
 from orderwire.discovery.domains import GATEWAY_PROPERTY
-from orderwire.discovery.entrance import Entrance, OutsideEntrance, SeedEntrance, ServerEntrance
+from orderwire.discovery.entrance import ExternalIdSource, IdSource, SeedIdSource, ServerIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.gateway import ForeignChanged
 from orderwire.discovery.interest import InterestNode, Listed, Unreadable
@@ -370,15 +370,15 @@ class Discovering:
 
     def _entrance(
         self, address: str, bootstrap: str | None, seeds: tuple[str, ...], chance: Random
-    ) -> Entrance:
+    ) -> IdSource:
         settings = self._settings
         if bootstrap is not None:
-            return ServerEntrance(
+            return ServerIdSource(
                 self._guid, address, bootstrap, settings.discovery, wish=settings.wish
             )
         if settings.zookeeper is not None or settings.is_local:
-            return OutsideEntrance()
-        entrance = SeedEntrance(
+            return ExternalIdSource()
+        entrance = SeedIdSource(
             self._guid,
             address,
             seeds,

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from orderwire.discovery.commands import Learnt, WholeMaps
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
-from orderwire.discovery.entrance import Entrance
+from orderwire.discovery.entrance import IdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.messages import (
     Broadcast,
@@ -224,7 +224,7 @@ class LanRun:
         self.domain.start_core(self.names[host], bytes(size), self._make, wish=wish)
 
     def _make(
-        self, address: Address, entrance: Entrance, settings: DiscoverySettings, chance: Random
+        self, address: Address, entrance: IdSource, settings: DiscoverySettings, chance: Random
     ) -> Core:
         form = self.form()
         if self.scenario.variant is Variant.MESH:

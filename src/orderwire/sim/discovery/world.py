@@ -24,7 +24,7 @@ from orderwire.discovery.commands import (
     Unreachable,
 )
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
-from orderwire.discovery.entrance import Entrance, SeedEntrance, ServerEntrance
+from orderwire.discovery.entrance import IdSource, SeedIdSource, ServerIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.messages import Message
 from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
@@ -180,7 +180,7 @@ class DiscoveryWorld:
         self,
         address: Address,
         map_bytes: bytes,
-        make: Callable[[Address, Entrance, DiscoverySettings, Random], CoreT],
+        make: Callable[[Address, IdSource, DiscoverySettings, Random], CoreT],
         *,
         wish: int | None = None,
     ) -> CoreT:
@@ -193,10 +193,10 @@ class DiscoveryWorld:
         self._apply(process, core.submit(Start(map=map_bytes), self.world.now_ns))
         return core
 
-    def _entrance(self, address: Address, guid: str, wish: int | None, chance: Random) -> Entrance:
+    def _entrance(self, address: Address, guid: str, wish: int | None, chance: Random) -> IdSource:
         if self.seeds:
             started_ms = 1_000_000 + self.world.now_ns // 1_000_000
-            return SeedEntrance(
+            return SeedIdSource(
                 guid,
                 address,
                 self.seeds,
@@ -205,7 +205,7 @@ class DiscoveryWorld:
                 started_ms=started_ms,
                 id_space=self._bootstrap.id_space,
             )
-        return ServerEntrance(guid, address, SERVER, self.settings, wish=wish)
+        return ServerIdSource(guid, address, SERVER, self.settings, wish=wish)
 
     def _begin(self, address: Address, core: DiscoveryCore) -> Process:
         life = self.lives.get(address, 0)
