@@ -12,7 +12,7 @@ from orderwire.aio.cluster.dynamic_config import SharedConfig
 from orderwire.aio.cluster.links import Peer, peer_of
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.security import STARTUP_TIMEOUT_NS, ClusterSecurity
-from orderwire.aio.cluster.session import KeptSession
+from orderwire.aio.cluster.session import SessionKeyFile
 from orderwire.aio.cluster.zookeeper import ClusterZookeeper
 from orderwire.aio.cluster.zookeeper_partition import Depose
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
@@ -54,8 +54,7 @@ WAITING_MAX = 10_000
 
 
 class ZookeeperDriver:
-    """The `Driver` of a cluster member. Each `done` callback runs once, unless it is closed
-    first."""
+    """The `Driver` of a cluster member. After `close`, pending `done` callbacks never run."""
 
     def __init__(
         self,
@@ -65,7 +64,7 @@ class ZookeeperDriver:
         *,
         client: ClientSettings | None = None,
         access: ZookeeperAccess | None = None,
-        kept: KeptSession | None = None,
+        kept: SessionKeyFile | None = None,
         metadata: LocalMetadata | None = None,
         dynamic: SharedConfig | None = None,
     ) -> None:
@@ -75,19 +74,19 @@ class ZookeeperDriver:
         self._incarnation = incarnation
         self._client = client
         self._access = access
-        self._kept = kept
+        self._key_file = kept
         self._metadata = metadata
         self._dynamic = dynamic or SharedConfig()
         self._zookeeper: ClusterZookeeper | None = None
         self._security: ClusterSecurity | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._addressed: Mapping[BrokerId, BrokerData] | None = None
+        self._cached_brokers: Mapping[BrokerId, BrokerData] | None = None
         self._addresses: tuple[BrokerAddress, ...] = ()
-        """Cached result of `brokers`, valid while `_addressed` is the current mapping."""
-        self._ids = range(0)
+        """Cached result of `brokers`, valid while `_cached_brokers` is the current mapping."""
+        self._free_ids = range(0)
         """The unused part of the reserved block of producer ids."""
         self._reserving = False
-        self._id_waiting: deque[Callable[[int | Refusal], None]] = deque()
+        self._id_requests: deque[Callable[[int | Refusal], None]] = deque()
 
     @property
     def cluster_id(self) -> str:
@@ -123,8 +122,8 @@ class ZookeeperDriver:
             client=self._client,
             access=self._access,
             by_zookeeper=_by_zookeeper,
-            predecessor=None if self._kept is None else self._kept.read(),
-            keep=None if self._kept is None else self._kept.keep,
+            predecessor=None if self._key_file is None else self._key_file.read(),
+            keep=None if self._key_file is None else self._key_file.keep,
             metadata=self._metadata,
         )
         self._dynamic.follow(self._zookeeper.config)
@@ -154,8 +153,8 @@ class ZookeeperDriver:
             task.cancel()
         if self._zookeeper is not None:
             await self._zookeeper.close()
-            if self._kept is not None:
-                self._kept.forget()
+            if self._key_file is not None:
+                self._key_file.forget()
 
     def is_sure(self) -> bool:
         """Whether the session lease is valid."""
@@ -173,9 +172,9 @@ class ZookeeperDriver:
 
     def brokers(self) -> Sequence[BrokerAddress]:
         """Return the registered brokers by ascending id."""
-        known = self._known()
-        if known is not self._addressed:  # The mapping is replaced, never mutated.
-            self._addressed = known
+        known = self._registered()
+        if known is not self._cached_brokers:  # The mapping is replaced, never mutated.
+            self._cached_brokers = known
             self._addresses = tuple(
                 BrokerAddress(
                     broker,
@@ -190,14 +189,13 @@ class ZookeeperDriver:
         return self._addresses
 
     def peers(self) -> Mapping[BrokerId, Peer]:
-        """Return the other brokers' internal listeners, and warn of any missing client
-        listeners."""
+        """Return the other brokers' internal listeners; warn of missing client listeners."""
         peers = {}
-        for broker, data in self._known().items():
+        for broker, data in self._registered().items():
             if broker != self._me:
                 with contextlib.suppress(LocalProtocolError):
                     peers[broker] = peer_of(data.internal, data.incarnation)
-            if missing := self._known().get(self._me, data).listeners.keys() - data.listeners:
+            if missing := self._registered().get(self._me, data).listeners.keys() - data.listeners:
                 _LOG.warning(
                     "broker %d has no --listener %s, whose clients cannot reach its partitions",
                     broker,
@@ -207,14 +205,14 @@ class ZookeeperDriver:
 
     def disks(self) -> Mapping[BrokerId, str | None]:
         """The disk state of every registered broker."""
-        return {broker: data.disk for broker, data in self._known().items()}
+        return {broker: data.disk for broker, data in self._registered().items()}
 
     def publish_disk(self, state: DiskState) -> None:
         """Report our disk's state to the other brokers; needs no event loop."""
         if self._zookeeper is not None:
             self._zookeeper.publish_disk(state.value)
 
-    def _known(self) -> Mapping[BrokerId, BrokerData]:
+    def _registered(self) -> Mapping[BrokerId, BrokerData]:
         return {} if self._zookeeper is None else self._zookeeper.brokers
 
     def view(self, topic: Topic, index: int) -> PartitionView | None:
@@ -228,8 +226,6 @@ class ZookeeperDriver:
         """Depose an exited broker without waiting for its session to expire."""
         if self._zookeeper is not None:
             self._zookeeper.process_ended(broker, incarnation)
-
-    # -- changes ----------------------------------------------------------------------------
 
     def create(self, topic: Topic, done: Done) -> None:
         """Create a topic."""
@@ -249,7 +245,7 @@ class ZookeeperDriver:
     def learn(self, topics: Sequence[str], done: Callable[[], None]) -> None:
         """Refresh the topic list and the named topics. Calls `done` even if ZooKeeper is down."""
 
-        async def learnt() -> None:
+        async def refresh() -> None:
             try:
                 if self._zookeeper is not None:
                     await self._zookeeper.topics.learn(topics)
@@ -257,7 +253,7 @@ class ZookeeperDriver:
                 _LOG.info("cannot list topics in ZooKeeper: %s", error)
             done()
 
-        self._spawn(learnt())
+        self._spawn(refresh())
 
     def _change(self, work: Coroutine[Any, Any, None], done: Done) -> None:
         async def changed() -> None:
@@ -265,7 +261,7 @@ class ZookeeperDriver:
             try:
                 await work
             except TopicRefused as error:
-                refusal = Refusal(_REFUSED.get(error.failure, _OTHERWISE), str(error))
+                refusal = Refusal(_ERROR_CODES.get(error.failure, _DEFAULT_ERROR), str(error))
             except LocalProtocolError as error:
                 refusal = Refusal(ErrorCode.INVALID_REQUEST, str(error))
             except (OSError, OrderwireError) as error:
@@ -277,28 +273,28 @@ class ZookeeperDriver:
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             _LOG.error("a cluster metadata update failed", exc_info=task.exception())
 
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
         """Allocate a producer id, waiting for a new block if necessary."""
-        if self._ids:
-            first, self._ids = self._ids[0], self._ids[1:]
+        if self._free_ids:
+            first, self._free_ids = self._free_ids[0], self._free_ids[1:]
             done(first)
-            if len(self._ids) < PRODUCER_ID_BLOCK // 2:
+            if len(self._free_ids) < PRODUCER_ID_BLOCK // 2:
                 self._reserve_soon()
-        elif len(self._id_waiting) >= WAITING_MAX:
+        elif len(self._id_requests) >= WAITING_MAX:
             done(
                 Refusal(
                     ErrorCode.COORDINATOR_NOT_AVAILABLE, "too many pending producer id requests"
                 )
             )
         else:
-            self._id_waiting.append(done)
+            self._id_requests.append(done)
             self._reserve_soon()
 
     def _reserve_soon(self) -> None:
@@ -312,11 +308,11 @@ class ZookeeperDriver:
         refusal: Refusal | None = None
         try:
             first = await self._zookeeper.take_producer_ids(PRODUCER_ID_BLOCK)
-            self._ids = range(first, first + PRODUCER_ID_BLOCK)
+            self._free_ids = range(first, first + PRODUCER_ID_BLOCK)
         except (OSError, OrderwireError) as error:
             refusal = Refusal(ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error))
         self._reserving = False
-        waiting, self._id_waiting = self._id_waiting, deque()
+        waiting, self._id_requests = self._id_requests, deque()
         for done in waiting:
             if refusal is not None:
                 done(refusal)
@@ -342,7 +338,7 @@ class ZookeeperDriver:
                 )
                 self._zookeeper.carry_out(topic, index, effect)
             case Evict(leader):
-                if (data := self._known().get(leader)) is not None:
+                if (data := self._registered().get(leader)) is not None:
                     self._zookeeper.carry_out(topic, index, Depose(leader, data.incarnation))
             case Elect() | Resign() | ChangeIsr() | Switch() | Lose() | Lock() | Unlock():
                 self._zookeeper.carry_out(topic, index, effect)
@@ -350,8 +346,8 @@ class ZookeeperDriver:
                 raise LocalProtocolError(f"not a ZooKeeper operation: {effect!r}")
 
 
-_OTHERWISE = ErrorCode.INVALID_REQUEST
-_REFUSED = {
+_DEFAULT_ERROR = ErrorCode.INVALID_REQUEST
+_ERROR_CODES = {
     Failure.ZNODE_EXISTS: ErrorCode.TOPIC_ALREADY_EXISTS,
     Failure.NO_ZNODE: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
     Failure.BAD_VERSION: ErrorCode.REQUEST_TIMED_OUT,

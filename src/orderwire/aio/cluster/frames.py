@@ -21,8 +21,8 @@ FRAME_BYTES_MAX = 128 << 20
 HELLO_BYTES_MAX = 1 << 10
 LENGTH_BYTES = 4
 HEADER = Struct("<IB")
-_ADDRESS = Struct("<IB16sI")
-_PLACE = Struct("<16sI")
+_MESSAGE_HEADER = Struct("<IB16sI")
+_PARTITION = Struct("<16sI")
 VERSION = 1
 
 
@@ -35,13 +35,14 @@ class FrameKind(IntEnum):
     """A heartbeat. With any content, it reports that one of the sender's links is congested."""
     STATUS = 2
     """An admin client's status request, or the JSON response."""
-    ASK = 3
+    REQUEST = 3
     """A request about a partition, outside the replication protocols."""
-    TOLD = 4
+    RESPONSE = 4
     ACTIVE_STANDBY = 16
     """This and all higher kinds carry the messages of one replication mode each."""
     ACTIVE_ACTIVE = 17
     LANES = 18
+    ASK, TOLD = REQUEST, RESPONSE  # Released names.
 
 
 MESSAGE_KINDS = {
@@ -68,7 +69,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     """The intended broker, which detects a reused address. ADMINISTRATOR accepts any broker."""
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class PeerRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A request to another broker."""
 
     number: int
@@ -81,7 +82,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Further arguments of transaction requests."""
 
 
-class Told(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class PeerResponse(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The response to the request with the same `number`."""
 
     number: int
@@ -93,6 +94,7 @@ class Told(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """In place of `result`: the response to a request for a damaged range."""
 
 
+Ask, Told = PeerRequest, PeerResponse  # Released names.
 _encoder = msgspec.msgpack.Encoder()
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 
@@ -112,17 +114,17 @@ def content_of(message: msgspec.Struct) -> bytes:
     return _encoder.encode(message)
 
 
-_ask_decoder = msgspec.msgpack.Decoder(Ask)
-_told_decoder = msgspec.msgpack.Decoder(Told)
+_request_decoder = msgspec.msgpack.Decoder(PeerRequest)
+_response_decoder = msgspec.msgpack.Decoder(PeerResponse)
 
 
-def read_request(kind: int, content: memoryview) -> Ask | Told:
+def read_request(kind: int, content: memoryview) -> PeerRequest | PeerResponse:
     """Decode a request or a response. Raises RemoteProtocolError."""
     try:
-        if kind == FrameKind.ASK:
-            return _ask_decoder.decode(content)
-        if kind == FrameKind.TOLD:
-            return _told_decoder.decode(content)
+        if kind == FrameKind.REQUEST:
+            return _request_decoder.decode(content)
+        if kind == FrameKind.RESPONSE:
+            return _response_decoder.decode(content)
     except UNREADABLE as error:
         raise RemoteProtocolError(f"cannot decode a frame of kind {kind}: {error}") from None
     raise RemoteProtocolError(f"unexpected frame of kind {kind}")
@@ -145,9 +147,9 @@ def message_frame(
     kind: FrameKind, topic_id: bytes, index: int, message: msgspec.Struct
 ) -> bytearray:
     """Encode a replication message directly into its frame, so that records are copied once."""
-    frame = bytearray(_ADDRESS.size)
-    _encoder.encode_into(message, frame, _ADDRESS.size)
-    _ADDRESS.pack_into(frame, 0, len(frame) - LENGTH_BYTES, kind, topic_id, index)
+    frame = bytearray(_MESSAGE_HEADER.size)
+    _encoder.encode_into(message, frame, _MESSAGE_HEADER.size)
+    _MESSAGE_HEADER.pack_into(frame, 0, len(frame) - LENGTH_BYTES, kind, topic_id, index)
     return frame
 
 
@@ -163,10 +165,10 @@ class Codec:
     def read(self, kind: int, content: memoryview) -> tuple[bytes, int, msgspec.Struct]:
         """Return topic id, partition and message.  Raises RemoteProtocolError."""
         decoder = self._decoders.get(kind)
-        if decoder is None or len(content) < _PLACE.size:
+        if decoder is None or len(content) < _PARTITION.size:
             raise RemoteProtocolError(f"invalid frame of kind {kind} and {len(content)} bytes")
-        topic_id, index = _PLACE.unpack_from(content)
+        topic_id, index = _PARTITION.unpack_from(content)
         try:
-            return topic_id, index, decoder.decode(content[_PLACE.size :])
+            return topic_id, index, decoder.decode(content[_PARTITION.size :])
         except UNREADABLE as error:
             raise RemoteProtocolError(f"cannot decode a message: {error}") from None

@@ -74,7 +74,7 @@ class Link(BufferedProtocol):
         """The peer's IP address."""
         self.greeted_or_ended = asyncio.Event()
         """Set when the peer's Hello was handled or the connection has closed."""
-        self._mine = hello
+        self._own_hello = hello
         self._opened = opened
         self._greeted = greeted
         self._received = received
@@ -92,10 +92,10 @@ class Link(BufferedProtocol):
         self._out_bytes = 0
         self.deferred: dict[Hashable, Callable[[], bytearray]] = {}
         """Frames that a later message may supersede, in which case the owner removes them."""
-        self._release: asyncio.TimerHandle | None = None
+        self._release_timer: asyncio.TimerHandle | None = None
         self._is_paused = False
-        self._why = "closed by the other side"
-        self._heard = self._pinged = self._loop.time()
+        self._close_reason = "closed by the other side"
+        self._received_at = self._pinged_at = self._loop.time()
         """When any bytes, and when a ping, last arrived."""
         self._written = 0
         self._written_before = self._delivered_before = 0
@@ -105,9 +105,7 @@ class Link(BufferedProtocol):
     @property
     def dialled(self) -> bool:
         """Whether this side opened the connection."""
-        return self._mine is not None
-
-    # -- asyncio callbacks ------------------------------------------------------------------
+        return self._own_hello is not None
 
     def connection_made(self, transport: BaseTransport) -> None:
         """Start the handshake timeout, and send our Hello if we connected."""
@@ -118,9 +116,9 @@ class Link(BufferedProtocol):
         if connected is not None:
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._opened(self)
-        if self._mine is not None:
-            self._write(hello_frame(self._mine))
-        self._timer = self._loop.call_later(HELLO_WAIT_S, self._look)
+        if self._own_hello is not None:
+            self._write(hello_frame(self._own_hello))
+        self._timer = self._loop.call_later(HELLO_WAIT_S, self._tick)
         watch_peer(transport.get_extra_info("ssl_object"), self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -129,9 +127,9 @@ class Link(BufferedProtocol):
             self._timer.cancel()
         self._transport = None
         self.greeted_or_ended.set()
-        if exc is not None and self._why == "closed by the other side":
-            self._why = str(exc) or type(exc).__name__
-        self._ended(self, self._why)
+        if exc is not None and self._close_reason == "closed by the other side":
+            self._close_reason = str(exc) or type(exc).__name__
+        self._ended(self, self._close_reason)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the free part of the receive buffer."""
@@ -139,9 +137,9 @@ class Link(BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Dispatch the complete frames; a protocol error closes the link."""
-        self._heard = self._loop.time()
+        self._received_at = self._loop.time()
         try:
-            self._take_frames(nbytes)
+            self._dispatch_frames(nbytes)
         except RemoteProtocolError as error:
             self.close(f"malformed: {error}")
         self._settled()
@@ -157,7 +155,7 @@ class Link(BufferedProtocol):
         """Close the link: half-open connections are not used."""
         return False
 
-    def _take_frames(self, nbytes: int) -> None:
+    def _dispatch_frames(self, nbytes: int) -> None:
         until = self._now() + TURN_S
         for kind, content in self._buffer.frames(nbytes):
             if self._transport is None:
@@ -166,13 +164,13 @@ class Link(BufferedProtocol):
                 if kind != FrameKind.HELLO:
                     raise RemoteProtocolError(f"the first frame is of kind {kind}, not a handshake")
                 self.hello = read_hello(content)
-                self._pinged = self._heard
+                self._pinged_at = self._received_at
                 self._buffer.length_max = FRAME_BYTES_MAX
                 self._greeted(self, self.hello)
                 self.greeted_or_ended.set()
-                self._look()
+                self._tick()
             elif kind == FrameKind.PING and not content:
-                self._pinged = self._heard
+                self._pinged_at = self._received_at
             else:
                 self._received(self, kind, content)
                 if self._now() > until and not self._transport.is_closing():
@@ -180,8 +178,6 @@ class Link(BufferedProtocol):
                     self._is_paused = True
                     self._loop.call_soon(self._resume)
                     return
-
-    # -- sending ----------------------------------------------------------------------------
 
     def greet(self, hello: Hello) -> None:
         """Respond to the peer's Hello."""
@@ -199,14 +195,14 @@ class Link(BufferedProtocol):
     def defer(self, key: Hashable, frame: Callable[[], bytearray]) -> None:
         """Send a frame within `DEFER_S`, unless it is removed from `deferred` first."""
         self.deferred[key] = frame
-        if self._release is None:
-            self._release = self._loop.call_later(DEFER_S, self.release)
+        if self._release_timer is None:
+            self._release_timer = self._loop.call_later(DEFER_S, self.release)
 
     def release(self) -> None:
         """Send the deferred frames now."""
-        if self._release is not None:
-            self._release.cancel()
-            self._release = None
+        if self._release_timer is not None:
+            self._release_timer.cancel()
+            self._release_timer = None
         deferred, self.deferred = self.deferred, {}
         for frame in deferred.values():
             self.send(frame())
@@ -233,11 +229,11 @@ class Link(BufferedProtocol):
     def close(self, why: str) -> None:
         """Abort the connection and discard unsent frames."""
         if self._transport is not None:
-            self._why = why
+            self._close_reason = why
             self._out.clear()
             self._transport.abort()
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         """Enforce the handshake and idle timeouts, send a ping, and report congestion."""
         if self._transport is None:
             return
@@ -246,14 +242,14 @@ class Link(BufferedProtocol):
         if self.hello is None:
             self.close("it has not said who it is")
             return
-        if self._loop.time() - self._heard > SILENCE_S:
+        if self._loop.time() - self._received_at > SILENCE_S:
             self.close(f"nothing has come for {SILENCE_S:g} s")
             return
         queued_before = self._written_before - self._delivered_before
         is_congested = self._is_congested(self._transport)
         queued = self._written_before - self._delivered_before
         self._write(plain_frame(FrameKind.PING))
-        self._timer = self._loop.call_later(PING_S, self._look)
+        self._timer = self._loop.call_later(PING_S, self._tick)
         if is_congested:
             self._congested(self)
         if min(queued, queued_before) >= _STANDING_BYTES:
@@ -264,8 +260,8 @@ class Link(BufferedProtocol):
         delivered = self._written - _queued_bytes(transport)
         sending = self._delivered_before < delivered < self._written_before
         self._written_before, self._delivered_before = self._written, delivered
-        receiving = self._heard > max(self._loop.time() - PING_S, self._pinged + _PING_LATE_S)
-        return sending or receiving
+        late = max(self._loop.time() - PING_S, self._pinged_at + _PING_LATE_S)
+        return sending or self._received_at > late
 
 
 def _queued_bytes(transport: Transport) -> int:

@@ -13,11 +13,11 @@ import msgspec
 from orderwire.aio.cluster.frames import (
     ADMINISTRATOR,
     VERSION,
-    Ask,
     Codec,
     FrameKind,
     Hello,
-    Told,
+    PeerRequest,
+    PeerResponse,
     content_of,
     message_frame,
     plain_frame,
@@ -35,8 +35,9 @@ from orderwire.kernel.errors import RemoteProtocolError
 
 _LOG = logging.getLogger(__name__)
 
-STRANGERS_MAX = 64
+UNIDENTIFIED_MAX = 64
 """Limit on links that serve no broker: those in the handshake, closing, or of admin clients."""
+STRANGERS_MAX = UNIDENTIFIED_MAX  # A released name.
 _PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 _DIAL_WAIT_S = 3.0
 _BACKLOG = 256
@@ -75,7 +76,7 @@ class ClusterLinks:
         connected: Callable[[BrokerId], None],
         disconnected: Callable[[BrokerId], None],
         received: Callable[[BrokerId, bytes, int, msgspec.Struct], None],
-        requested: Callable[[BrokerId, Ask | Told], None],
+        requested: Callable[[BrokerId, PeerRequest | PeerResponse], None],
         process_ended: Callable[[BrokerId, str], None],
         settled: Callable[[], None],
         status: Callable[[], bytes],
@@ -97,7 +98,7 @@ class ClusterLinks:
         self._requested = requested
         self._process_ended = process_ended
         self._probes: set[asyncio.Task[None]] = set()
-        self._doubted: dict[BrokerId, Peer] = {}
+        self._suspected: dict[BrokerId, Peer] = {}
         """Peers whose link broke, until they reconnect or a probe fails to prove their exit."""
         self._settled = settled
         self._status = status
@@ -106,13 +107,13 @@ class ClusterLinks:
         self._peers: dict[BrokerId, Peer] = {}
         self._links: dict[BrokerId, Link] = {}
         """Established links. Each one's Hello matches the peer's incarnation in `_peers`."""
-        self._strangers: set[Link] = set()
+        self._unidentified: set[Link] = set()
         self._dialling: dict[BrokerId, asyncio.Task[None]] = {}
-        self._next = count(1).__next__
+        self._next_connection = count(1).__next__
         self._server: Server | TlsListener | None = None
         self._closing = False
-        self._told: msgspec.Struct | None = None
-        self._told_frame: bytes | bytearray = b""
+        self._last_message: msgspec.Struct | None = None
+        self._last_frame: bytes | bytearray = b""
         """The last message since `flush` and its frame, so that a fan-out is encoded once."""
         self.address = ("", 0)
 
@@ -121,8 +122,8 @@ class ClusterLinks:
         if self._tls is not None:
             self._server = TlsListener(
                 self._tls.server,
-                lambda: self._link(None),
-                may_enter=self._may_enter,
+                lambda: self._new_link(None),
+                may_enter=self._may_handshake,
                 handshake_s=HELLO_WAIT_S,
             )
             await self._server.bind(host, port, _BACKLOG)
@@ -131,7 +132,7 @@ class ClusterLinks:
             return
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            lambda: self._link(None), host, port, backlog=_BACKLOG
+            lambda: self._new_link(None), host, port, backlog=_BACKLOG
         )
         name = self._server.sockets[0].getsockname()
         self.address = (str(name[0]), int(name[1]))
@@ -141,20 +142,19 @@ class ClusterLinks:
         self._closing = True
         for task in [*self._dialling.values(), *self._probes]:
             task.cancel()
-        for link in [*self._links.values(), *self._strangers]:
+        for link in [*self._links.values(), *self._unidentified]:
             link.release()
             link.close("we are closing")
         if self._server is not None:
             await accept_no_more(self._server)
 
     def restart(self, why: str) -> None:
-        """Reconnect to every peer. Unsent messages are discarded, and both sides see a
-        disconnect."""
+        """Reconnect to every peer. Unsent messages are lost, and both sides see a disconnect."""
         for broker in list(self._links):
             self._drop(broker, why)
             self._dial(broker)
 
-    def know(self, peers: Mapping[BrokerId, Peer]) -> None:
+    def set_peers(self, peers: Mapping[BrokerId, Peer]) -> None:
         """Set the registered peers, and close links to those that have left or restarted."""
         for broker, link in list(self._links.items()):
             peer = peers.get(broker)
@@ -164,7 +164,7 @@ class ClusterLinks:
         for broker in peers:
             self._dial(broker)
 
-    def tell(
+    def send_message(
         self, to: BrokerId, kind: FrameKind, topic_id: bytes, index: int, message: msgspec.Struct
     ) -> None:
         """Queue a replication message, or drop it if there is no link.
@@ -176,21 +176,24 @@ class ClusterLinks:
         link = self._links.get(to)
         if link is None:
             return
-        key, what = (topic_id, index), type(message)
+        key, message_type = (topic_id, index), type(message)
         if (isinstance(message, Records) and not message.records) or (
             isinstance(message, Commit) and not message.urgent
         ):
             link.defer(key, partial(message_frame, kind, topic_id, index, message))
             return
-        if link.deferred and what not in (Copied, RelayAppend):
+        if link.deferred and message_type not in (Copied, RelayAppend):
             superseded = link.deferred.pop(key, None)
-            if superseded is not None and what not in (Records, SyncClose):
+            if superseded is not None and message_type not in (Records, SyncClose):
                 link.send(superseded())
-        if message is not self._told:
-            self._told, self._told_frame = message, message_frame(kind, topic_id, index, message)
-        link.send(self._told_frame)
+        if message is not self._last_message:
+            self._last_frame = message_frame(kind, topic_id, index, message)
+            self._last_message = message
+        link.send(self._last_frame)
 
-    def ask(self, to: BrokerId, kind: FrameKind, message: Ask | Told) -> bool:
+    def send_control(
+        self, to: BrokerId, kind: FrameKind, message: PeerRequest | PeerResponse
+    ) -> bool:
         """Queue a request or response after the deferred frames; False if there is no link."""
         link = self._links.get(to)
         if link is None:
@@ -200,9 +203,11 @@ class ClusterLinks:
         link.send(plain_frame(kind, content_of(message)))
         return True
 
+    know, tell, ask = set_peers, send_message, send_control  # Released names.
+
     def flush(self) -> None:
         """Write the queued frames of every link."""
-        self._told, self._told_frame = None, b""
+        self._last_message, self._last_frame = None, b""
         for link in list(self._links.values()):
             link.flush()
 
@@ -213,8 +218,8 @@ class ClusterLinks:
 
     def may_have_ended(self, broker: BrokerId) -> bool:
         """Whether a peer is suspected to have exited, although its session has not expired yet."""
-        doubted = self._doubted.get(broker)
-        return doubted is not None and self._peers.get(broker) == doubted
+        suspected = self._suspected.get(broker)
+        return suspected is not None and self._peers.get(broker) == suspected
 
     # -- dialling ---------------------------------------------------------------------------
 
@@ -226,10 +231,10 @@ class ClusterLinks:
             and broker not in self._dialling
             and not self._closing
         ):
-            task = asyncio.get_running_loop().create_task(self._call(broker))
+            task = asyncio.get_running_loop().create_task(self._connect(broker))
             self._dialling[broker] = task
 
-    async def _call(self, broker: BrokerId) -> None:
+    async def _connect(self, broker: BrokerId) -> None:
         """Retry until a link is established or the peer is no longer registered."""
         loop = asyncio.get_running_loop()
         attempt = 0
@@ -238,12 +243,12 @@ class ClusterLinks:
                 peer = self._peers.get(broker)
                 if peer is None:
                     return
-                hello = self._hello(broker, self._next())
+                hello = self._hello(broker, self._next_connection())
                 context = None if self._tls is None else self._tls.client
                 try:
                     async with asyncio.timeout(_DIAL_WAIT_S):
                         _, link = await loop.create_connection(
-                            lambda hello=hello: self._link(hello),
+                            lambda hello=hello: self._new_link(hello),
                             peer.host,
                             peer.port,
                             ssl=context,
@@ -259,40 +264,39 @@ class ClusterLinks:
     def _hello(self, target: int, connection: int) -> Hello:
         return Hello(VERSION, self._cluster_id(), self._me, self._incarnation, connection, target)
 
-    def _link(self, hello: Hello | None) -> Link:
+    def _new_link(self, hello: Hello | None) -> Link:
         return Link(
             hello=hello,
-            opened=self._opened,
-            greeted=self._greeted,
-            received=self._frame,
+            opened=self._on_opened,
+            greeted=self._on_hello,
+            received=self._on_frame,
             settled=self._settled,
-            ended=self._ended,
+            ended=self._on_closed,
             congested=self._report_congestion,
             saturated=self._report_saturation,
         )
 
-    def _may_enter(self, host: str) -> bool:
+    def _may_handshake(self, host: str) -> bool:
         """Whether another TLS handshake may begin."""
         assert isinstance(self._server, TlsListener)
-        if len(self._strangers) + self._server.handshakes.total() < STRANGERS_MAX:
+        if len(self._unidentified) + self._server.handshakes.total() < UNIDENTIFIED_MAX:
             return True
         self.ends["too many strangers"] += 1
         return False
 
-    def _opened(self, link: Link) -> None:
+    def _on_opened(self, link: Link) -> None:
         """Count a new connection as unidentified until its handshake names a peer."""
         if self._closing:
             link.close("we are closing")
-        elif not link.dialled and len(self._strangers) >= STRANGERS_MAX:
+        elif not link.dialled and len(self._unidentified) >= UNIDENTIFIED_MAX:
             link.close("too many strangers")
         else:
-            self._strangers.add(link)
+            self._unidentified.add(link)
 
     # -- links ------------------------------------------------------------------------------
 
-    def _greeted(self, link: Link, hello: Hello) -> None:
-        """Validate a handshake. Raises RemoteProtocolError if it is for another broker or
-        cluster."""
+    def _on_hello(self, link: Link, hello: Hello) -> None:
+        """Validate a handshake. Raises RemoteProtocolError for a wrong broker or cluster id."""
         if hello.source == ADMINISTRATOR:
             link.greet(self._hello(ADMINISTRATOR, hello.connection))
             return
@@ -316,14 +320,14 @@ class ClusterLinks:
                 link.close("an older connection")
                 return
             self._drop(broker, "a newer connection took its place")
-        self._strangers.discard(link)
+        self._unidentified.discard(link)
         self._links[broker] = link
-        self._doubted.pop(broker, None)
+        self._suspected.pop(broker, None)
         if self._me > broker:  # The peer connected, and awaits our Hello.
             link.greet(self._hello(broker, hello.connection))
         self._connected(broker)
 
-    def _frame(self, link: Link, kind: int, content: memoryview) -> None:
+    def _on_frame(self, link: Link, kind: int, content: memoryview) -> None:
         assert link.hello is not None
         source = link.hello.source
         if source == ADMINISTRATOR:
@@ -358,17 +362,17 @@ class ClusterLinks:
         """Close a link, and report the disconnect without waiting for `connection_lost`."""
         link = self._links.pop(broker, None)
         if link is not None:
-            self._strangers.add(link)  # Until `_ended`.
+            self._unidentified.add(link)  # Until `_on_closed`.
             link.close(why)
             self._disconnected(broker)
 
-    def _ended(self, link: Link, why: str) -> None:
+    def _on_closed(self, link: Link, why: str) -> None:
         self.ends[why.partition(":")[0]] += 1
         if why.startswith("malformed"):
             self.malformed[link.host] += 1
             if self.malformed[link.host].bit_count() == 1:
                 _LOG.warning("link with %s closed: %s", link.host, why)
-        self._strangers.discard(link)
+        self._unidentified.discard(link)
         if link.hello is None or link.hello.source == ADMINISTRATOR:
             return
         broker = BrokerId(link.hello.source)
@@ -379,7 +383,7 @@ class ClusterLinks:
             if self._closing:
                 peer = None
             if peer is not None:  # Set first: `disconnected` may call `may_have_ended`.
-                self._doubted[broker] = peer
+                self._suspected[broker] = peer
             self._disconnected(broker)
             self._settled()
             self._dial(broker)
@@ -398,7 +402,7 @@ class ClusterLinks:
         if self._peers.get(broker) != peer or broker in self._links:
             return
         if not ended:
-            self._doubted.pop(broker, None)
+            self._suspected.pop(broker, None)
         else:
             _LOG.info("broker %d refuses connections: its process has exited", broker)
             self._process_ended(broker, peer.incarnation)

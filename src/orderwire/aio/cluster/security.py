@@ -35,7 +35,7 @@ _SECRET = "secret"
 _CHANGES_MAX = 1_000
 """Limit on changes in flight."""
 
-_Texts = dict[str, str]
+_Credentials = dict[str, str]
 
 
 class ClusterSecurity:
@@ -59,12 +59,12 @@ class ClusterSecurity:
         """
         guard.store = self
         self._guard = guard
-        self._told_users(set(self._users.znodes))
-        self._users.listeners.append(self._told_users)
+        self._on_users(set(self._users.znodes))
+        self._users.listeners.append(self._on_users)
         if guard.dormant:  # It needs neither the secret nor ACLs, so do not delay the startup.
             return
         await self._config.scope.retry(lambda: self._load(guard), STARTUP_TIMEOUT_NS)
-        self._config.listeners.append(self._told_config)
+        self._config.listeners.append(self._on_config)
 
     async def _load(self, guard: Guard) -> None:
         try:
@@ -84,7 +84,7 @@ class ClusterSecurity:
         for task in list(self._tasks):
             task.cancel()
 
-    def _told_config(self, names: set[str]) -> None:
+    def _on_config(self, names: set[str]) -> None:
         assert self._guard is not None
         try:
             rules = self._acls.current()
@@ -93,14 +93,14 @@ class ClusterSecurity:
         except AclsDamaged as error:
             _LOG.error("keeping the previous ACLs: %s", error)
 
-    def _told_users(self, names: set[str]) -> None:
+    def _on_users(self, names: set[str]) -> None:
         assert self._guard is not None
         for name in names:
             znode = self._users.znodes.get(name)
-            texts: _Texts = {}
+            texts: _Credentials = {}
             if znode is not None:
                 try:
-                    texts = msgspec.json.decode(znode.data, type=_Texts)
+                    texts = msgspec.json.decode(znode.data, type=_Credentials)
                 except UNREADABLE:
                     self._guard.damaged += 1
                     _LOG.error(
@@ -108,11 +108,9 @@ class ClusterSecurity:
                     )
             self._guard.told_user(unquote(name), texts)
 
-    # -- changes ----------------------------------------------------------------------------
-
     def put_user(self, name: str, texts: Mapping[str, str], done: Done) -> None:
         """Replace a user's credentials on all brokers. Empty `texts` delete the user."""
-        self._begin(self._put_user(quote(name, safe=""), texts), done)
+        self._start_change(self._put_user(quote(name, safe=""), texts), done)
 
     async def _put_user(self, name: str, texts: Mapping[str, str]) -> None:
         if texts:
@@ -125,9 +123,9 @@ class ClusterSecurity:
 
     def change_rules(self, change: Change, done: Done) -> None:
         """Change the ACLs on all brokers. `change` is applied to the latest stored rules."""
-        self._begin(self._acls.change(change), done)
+        self._start_change(self._acls.change(change), done)
 
-    def _begin(self, work: Coroutine[Any, Any, None], done: Done) -> None:
+    def _start_change(self, work: Coroutine[Any, Any, None], done: Done) -> None:
         if len(self._tasks) >= _CHANGES_MAX:
             work.close()
             done(

@@ -19,14 +19,14 @@ _LOG = logging.getLogger(__name__)
 _FILE = "zookeeper-session"
 
 
-class _Kept(msgspec.Struct, frozen=True):
+class _Contents(msgspec.Struct, frozen=True):
     ensemble: str
     session: int
     password: bytes
     location: str = ""
 
 
-class KeptSession:
+class SessionKeyFile:
     """The key file. Only its owner can read it, because the key gives control of the session.
 
     The file only speeds up a restart, so I/O errors are not raised.
@@ -38,18 +38,17 @@ class KeptSession:
         self._ensemble = ensemble
 
     def read(self) -> SessionKey | None:
-        """Return the saved key, or None if it is unreadable or not for this directory and
-        ensemble."""
+        """Return the saved key, or None if unreadable or from another directory or ensemble."""
         try:
-            kept = msgspec.json.decode(self._path.read_bytes(), type=_Kept)
+            saved = msgspec.json.decode(self._path.read_bytes(), type=_Contents)
             location = self._location()
         except FileNotFoundError:
             return None
         except (OSError, *UNREADABLE) as error:
             _LOG.warning("cannot parse %s: %s", self._path, error)
             return None
-        ours = (kept.ensemble, kept.location) == (self._ensemble, location)
-        return (kept.session, kept.password) if ours else None
+        ours = (saved.ensemble, saved.location) == (self._ensemble, location)
+        return (saved.session, saved.password) if ours else None
 
     def _location(self) -> str:
         """Identify the directory: a copy's lock does not prove that the broker has exited."""
@@ -59,8 +58,8 @@ class KeptSession:
     def keep(self, key: SessionKey) -> None:
         """Replace the saved key."""
         try:
-            kept = _Kept(self._ensemble, *key, self._location())
-            write_atomically(self._path, msgspec.json.encode(kept), sync=False, mode=0o600)
+            saved = _Contents(self._ensemble, *key, self._location())
+            write_atomically(self._path, msgspec.json.encode(saved), sync=False, mode=0o600)
         except OSError as error:
             _LOG.warning("%s cannot be written: %s", self._path, error)
 
@@ -68,3 +67,6 @@ class KeptSession:
         """Delete the key after a clean shutdown."""
         with contextlib.suppress(OSError):
             self._path.unlink()
+
+
+KeptSession = SessionKeyFile  # A released name.

@@ -16,7 +16,7 @@ import logging
 import secrets
 import time
 from base64 import urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Protocol, Self
 
@@ -25,7 +25,12 @@ import msgspec
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.outdated import BrokerLevels, OutdatedBrokers
 from orderwire.aio.cluster.zookeeper_marks import LazyMarks
-from orderwire.aio.cluster.zookeeper_partition import Coordinated, Depose, FollowedPartition, Seer
+from orderwire.aio.cluster.zookeeper_partition import (
+    Coordinated,
+    Depose,
+    FollowedPartition,
+    PartitionListener,
+)
 from orderwire.aio.cluster.zookeeper_topics import FollowedTopics
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Session, SessionKey, ZookeeperClient
@@ -65,7 +70,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError, OrderwireE
 _LOG = logging.getLogger(__name__)
 _CLUSTER_ID_BYTES = 16
 _CLUSTER_ID_CHARACTERS_MAX = 64
-_BEATS = 8
+_HEARTBEATS = 8
 """Heartbeats per session timeout."""
 
 
@@ -73,7 +78,7 @@ class BrokerIdTaken(OrderwireError):
     """Another live broker is registered with this id."""
 
 
-_FINAL = (BrokerIdTaken, ZookeeperRefused, Malformed)
+_FATAL = (BrokerIdTaken, ZookeeperRefused, Malformed)
 """Errors that fail the startup at once, because retrying would not help."""
 
 
@@ -96,28 +101,23 @@ class ClusterTimes(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Reconnect after this share of the session timeout without a response."""
 
 
-class Member(Seer, Protocol):
+class Member(PartitionListener, Protocol):
     """The broker's callbacks for metadata and session changes."""
 
     def topic_changed(self, topic: Topic) -> None:
         """A topic was created, or its partitions, replicas or configs changed."""
-        ...
 
     def topic_gone(self, topic_id: bytes) -> None:
         """A topic was deleted."""
-        ...
 
     def brokers_changed(self) -> None:
         """A registration or a decommissioning mark changed."""
-        ...
 
     def session_in_doubt(self, in_doubt: bool) -> None:
         """The lease expired, so other brokers may lead our partitions; False when that ends."""
-        ...
 
     def session_lost(self) -> None:
         """The session ended, and with it all our leaderships."""
-        ...
 
 
 class ClusterZookeeper:
@@ -165,31 +165,31 @@ class ClusterZookeeper:
         self._member = member
         self._by_zookeeper = by_zookeeper
         self._predecessor = predecessor
-        self._keep = keep
+        self._save_key = keep
         self._access = access
         self._times = times or ClusterTimes()
-        self._members = ZnodeFolder(self.scope, BROKERS, self._brokers_told)
+        self._registrations = ZnodeFolder(self.scope, BROKERS, self._on_brokers)
         self.outdated = OutdatedBrokers(self.scope, lambda: self.brokers)
         self.levels = BrokerLevels(self.scope, lambda: self.brokers)
         self.topics = FollowedTopics(
             self.scope,
-            self._topic_told,
-            self._topic_gone,
+            self._on_topic,
+            self._on_topic_deleted,
             change_ns=self._times.change_ns,
             metadata=metadata,
         )
-        self.config = ZnodeFolder(self.scope, CONFIG, self._config_told)
+        self.config = ZnodeFolder(self.scope, CONFIG, self._on_config)
         """ACLs, dynamic settings and decommissioning marks."""
         self.users = ZnodeFolder(self.scope, USERS)
         """Opaque credentials by user name."""
         self._joined: asyncio.Future[None] | None = None
         """The outcome of the first registration, which `open` awaits."""
         self._joining: asyncio.Task[None] | None = None
-        self._upkeep: list[asyncio.Task[None]] = []
-        self._hung_up_ns = 0
+        self._background: list[asyncio.Task[None]] = []
+        self._reconnected_for_ns = 0
         """`client.heard_ns` at the last forced reconnect, so that each outage forces only one."""
         self._in_doubt = False
-        self._registered_in: int | None = None
+        self._registered_session: int | None = None
         """Id of the last registered session. Also read by the thread of `publish_disk`."""
         self._published: tuple[tuple[int, str], Any] | None = None
         """The session and disk state of the last `publish_disk`, and its result."""
@@ -207,9 +207,9 @@ class ClusterZookeeper:
         """
         loop = asyncio.get_running_loop()
         self._joined = loop.create_future()
-        await self._end_predecessor()
+        await self._close_previous_session()
         await self.client.open()
-        telling = loop.create_task(self._tell_of_waiting())
+        logging_task = loop.create_task(self._log_startup_delay())
         try:
             async with asyncio.timeout(self._times.join_ns / NS_PER_S):
                 await self._joined
@@ -225,14 +225,12 @@ class ClusterZookeeper:
                 ) from None
             raise
         finally:
-            telling.cancel()
-        self._upkeep = [loop.create_task(self._beat()), loop.create_task(self._flush())]
+            logging_task.cancel()
+        self._background = [_spawn(self._heartbeat()), _spawn(self._flush_marks())]
         if self._metadata is not None:
-            self._upkeep.append(loop.create_task(self._metadata.run(self.client)))
-        for task in self._upkeep:
-            task.add_done_callback(_report)
+            self._background.append(_spawn(self._metadata.run(self.client)))
 
-    async def _tell_of_waiting(self) -> None:
+    async def _log_startup_delay(self) -> None:
         """Periodically log why the startup is blocked."""
         while True:
             await asyncio.sleep(self.client.settings.reply_ns / NS_PER_S)
@@ -244,7 +242,7 @@ class ClusterZookeeper:
                     "broker id %d is still registered; waiting for that session to expire", self.me
                 )
 
-    async def _end_predecessor(self) -> None:
+    async def _close_previous_session(self) -> None:
         """Resume the previous process's session and close it, to delete its ephemeral znodes."""
         key, self._predecessor = self._predecessor, None
         if key is None:
@@ -259,8 +257,8 @@ class ClusterZookeeper:
 
     async def close(self) -> None:
         """Close the session, which ends our registration and all our leaderships."""
-        tasks = [*self._upkeep, *([self._joining] if self._joining is not None else [])]
-        self._upkeep, self._joining = [], None
+        tasks = [*self._background, *([self._joining] if self._joining is not None else [])]
+        self._background, self._joining = [], None
         for task in tasks:
             task.cancel()
         self.scope.cancel()
@@ -288,13 +286,12 @@ class ClusterZookeeper:
         await self.close()
 
     def is_sure(self, now_ns: int | None = None) -> bool:
-        """Whether the lease is valid. Reads the clock, so it is right even after a process
-        pause."""
+        """Whether the lease is valid. Reads the clock, so a process pause cannot fool it."""
         if now_ns is None:
             now_ns = time.monotonic_ns()
-        return self.scope.live and now_ns < self._sure_until_ns()
+        return self.scope.live and now_ns < self._lease_end_ns()
 
-    def _sure_until_ns(self) -> int:
+    def _lease_end_ns(self) -> int:
         return self.client.heard_ns + self.client.session_ns * self._times.sure_permille // 1_000
 
     # -- requests ---------------------------------------------------------------------------
@@ -315,14 +312,14 @@ class ClusterZookeeper:
 
     def process_ended(self, broker: BrokerId, incarnation: str) -> None:
         """Depose an exited leader wherever we are in the ISR, before its session expires."""
-        for partition in self._every_partition():
+        for partition in self._all_partitions():
             view = partition.view
             if view is not None and view.original == broker and self.me in view.isr:
                 self.carry_out(partition.topic, partition.index, Depose(broker, incarnation))
 
     def publish_disk(self, state: str) -> None:
         """Put the disk's state in our registration. Call it periodically, from one thread."""
-        session = self._registered_in
+        session = self._registered_session
         if session is None:
             return
         if self._published is None:
@@ -336,8 +333,7 @@ class ClusterZookeeper:
             self._published = (session, state), result
 
     async def take_producer_ids(self, count: int) -> int:
-        """Reserve `count` consecutive producer ids that are unique in the cluster; return the
-        first.
+        """Reserve `count` consecutive, never used producer ids, and return the first.
 
         Raises ZookeeperUnavailable (the ids may be skipped), ZookeeperRefused, Malformed.
         """
@@ -360,17 +356,16 @@ class ClusterZookeeper:
     def _on_session(self, session: Session) -> None:
         match session:
             case Session.CONNECTED if self.scope.live:
-                self._again()
+                self._reread()
             case Session.CONNECTED:
                 if self._joining is None or self._joining.done():
-                    self._joining = asyncio.get_running_loop().create_task(self._join())
-                    self._joining.add_done_callback(_report)
+                    self._joining = _spawn(self._join())
             case Session.LOST:
-                self._lose("the session ended")
+                self._on_session_lost("the session ended")
             case Session.SUSPENDED:
-                pass  # The session may survive; `_beat` enforces the lease.
+                pass  # The session may survive; `_heartbeat` enforces the lease.
 
-    def _lose(self, why: str) -> None:
+    def _on_session_lost(self, why: str) -> None:
         """Discard the session's pending work and views, and notify the broker."""
         if self._joining is not None:
             self._joining.cancel()
@@ -381,13 +376,13 @@ class ClusterZookeeper:
         self.scope.cancel()
         for folder in self._folders():
             folder.abandon()
-        for partition in self._every_partition():
+        for partition in self._all_partitions():
             partition.abandon()
         self.marks.abandon()
         self._member.session_lost()
-        self._doubt(False)
+        self._set_in_doubt(False)
 
-    def _doubt(self, in_doubt: bool) -> None:
+    def _set_in_doubt(self, in_doubt: bool) -> None:
         if in_doubt != self._in_doubt:
             self._in_doubt = in_doubt
             self._member.session_in_doubt(in_doubt)
@@ -396,18 +391,11 @@ class ClusterZookeeper:
         """Register in a new session and start the watches. Retries after a transient error."""
         try:
             await self._register()
-        except (
-            ZookeeperUnavailable,
-            BrokerIdTaken,
-            ZookeeperRefused,
-            ZnodeFailure,
-            Malformed,
-        ) as e:
+        except (ZookeeperUnavailable, ZnodeFailure, *_FATAL) as e:
             self.scope.failed(e)
             joined = self._joined
-            final = isinstance(e, BrokerIdTaken | ZookeeperRefused | Malformed)
             mismatch = None if self._metadata is None else self._metadata.mismatch
-            if joined is not None and not joined.done() and (final or mismatch):
+            if joined is not None and not joined.done() and (isinstance(e, _FATAL) or mismatch):
                 joined.set_exception(mismatch or e)
                 return
             if mismatch is not None:
@@ -415,17 +403,16 @@ class ClusterZookeeper:
             _LOG.warning("broker %d cannot register: %s", self.me, e)
             await asyncio.sleep(self.scope.limits.retry_max_ns / NS_PER_S)
             if self.client.session is Session.CONNECTED:
-                self._joining = asyncio.get_running_loop().create_task(self._join())
-                self._joining.add_done_callback(_report)
+                self._joining = _spawn(self._join())
             return
         self.scope.live = True
         self.scope.trouble = None
         self.sessions += 1
         key = self.client.session_key
-        self._registered_in = None if key is None else key[0]
-        if self._keep is not None and key is not None:
-            self._keep(key)
-        for worker in (*self._folders(), *self._every_partition()):
+        self._registered_session = None if key is None else key[0]
+        if self._save_key is not None and key is not None:
+            self._save_key(key)
+        for worker in (*self._folders(), *self._all_partitions()):
             worker.kick()
         if self._joined is not None and not self._joined.done():
             self._joined.set_result(None)
@@ -436,7 +423,7 @@ class ClusterZookeeper:
             await client.ensure(path)
         end_ns = time.monotonic_ns() + self._times.predecessor_ns
         path = broker_path(self.me)
-        while not await self._registered():
+        while not await self._try_register():
             changed = asyncio.Event()
             if await client.exists(path, changed.set):
                 left_ns = end_ns - time.monotonic_ns()
@@ -444,15 +431,15 @@ class ClusterZookeeper:
                     async with asyncio.timeout(max(0, left_ns) / NS_PER_S):
                         await changed.wait()
                 if time.monotonic_ns() >= end_ns:
-                    await self._refuse(path)
-        self.cluster_id = await self._cluster()
+                    await self._raise_id_taken(path)
+        self.cluster_id = await self._read_cluster_id()
         for folder in self._folders():
             folder.again()
             await folder.read()
         if self._metadata is not None:
             await self._metadata.join(client, self.cluster_id)
 
-    async def _registered(self) -> bool:
+    async def _try_register(self) -> bool:
         """Create our ephemeral registration. False means that another session's was in the way."""
         client, path = self.client, broker_path(self.me)
         try:
@@ -475,30 +462,30 @@ class ClusterZookeeper:
             pass
         return False
 
-    async def _refuse(self, path: str) -> None:
+    async def _raise_id_taken(self, path: str) -> None:
         """Raise BrokerIdTaken, unless the other registration has gone."""
         with contextlib.suppress(NoZnode):
             znode = await self.client.get(path)
-            who = znode.data[:200]
+            holder = znode.data[:200]
             with contextlib.suppress(Malformed):
                 other = decode(BrokerData, path, znode.data)
-                who = f"{other.host}:{other.port}, internal {other.internal}".encode()
+                holder = f"{other.host}:{other.port}, internal {other.internal}".encode()
             raise BrokerIdTaken(
-                f"broker {self.me} is already running at {who.decode(errors='replace')}; choose "
+                f"broker {self.me} is already running at {holder.decode(errors='replace')}; choose "
                 "another --node-id, or stop that broker"
             )
 
-    async def _cluster(self) -> str:
+    async def _read_cluster_id(self) -> str:
         """Return the cluster id. The first broker generates it."""
-        drawn = urlsafe_b64encode(secrets.token_bytes(_CLUSTER_ID_BYTES)).rstrip(b"=")
+        generated = urlsafe_b64encode(secrets.token_bytes(_CLUSTER_ID_BYTES)).rstrip(b"=")
         with contextlib.suppress(ZnodeExists):
-            await self.client.create(CLUSTER_ID, drawn)
+            await self.client.create(CLUSTER_ID, generated)
         data = (await self.client.get(CLUSTER_ID)).data
         if not (data.isascii() and 0 < len(data) <= _CLUSTER_ID_CHARACTERS_MAX):
             raise Malformed(f"{CLUSTER_ID} holds {data[:100]!r}; expected a cluster's id")
         return data.decode("ascii")
 
-    async def _beat(self) -> None:
+    async def _heartbeat(self) -> None:
         """Send heartbeats, check the lease, and replace an unresponsive connection.
 
         An expired lease does not make the broker resign. A ZooKeeper that stalls on its disk
@@ -507,30 +494,30 @@ class ClusterZookeeper:
         client, times = self.client, self._times
         while True:
             now_ns, session_ns = time.monotonic_ns(), client.session_ns
-            wait_ns = session_ns // _BEATS
+            wait_ns = session_ns // _HEARTBEATS
             if self.scope.live:
-                left_ns = self._sure_until_ns() - now_ns
-                silent_ns = now_ns - client.heard_ns
+                left_ns = self._lease_end_ns() - now_ns
+                idle_ns = now_ns - client.heard_ns
                 if left_ns <= 0 and not self._in_doubt:
-                    _LOG.warning("no response from ZooKeeper for %d ms", silent_ns // NS_PER_MS)
-                self._doubt(left_ns <= 0)
+                    _LOG.warning("no response from ZooKeeper for %d ms", idle_ns // NS_PER_MS)
+                self._set_in_doubt(left_ns <= 0)
                 if (
-                    silent_ns * 1_000 > session_ns * times.silent_permille
-                    and self._hung_up_ns != client.heard_ns
+                    idle_ns * 1_000 > session_ns * times.silent_permille
+                    and self._reconnected_for_ns != client.heard_ns
                 ):
-                    self._hung_up_ns = client.heard_ns
+                    self._reconnected_for_ns = client.heard_ns
                     client.hang_up()
                 if left_ns > 0:
                     wait_ns = min(wait_ns, left_ns)
-            if self.scope.usable and now_ns - client.heard_ns >= session_ns // _BEATS:
-                self.scope.spawn(self._call())
+            if self.scope.usable and now_ns - client.heard_ns >= session_ns // _HEARTBEATS:
+                self.scope.spawn(self._ping())
             await asyncio.sleep(wait_ns / NS_PER_S)
 
-    async def _call(self) -> None:
+    async def _ping(self) -> None:
         with contextlib.suppress(ZookeeperUnavailable, ZookeeperRefused):
             await self.client.exists("/")
 
-    async def _flush(self) -> None:
+    async def _flush_marks(self) -> None:
         while True:
             await asyncio.sleep(self._times.lazy_ns / NS_PER_S)
             self.marks.flush()
@@ -539,7 +526,7 @@ class ClusterZookeeper:
 
     def _folders(self) -> tuple[ZnodeFolder, ...]:
         return (
-            self._members,
+            self._registrations,
             self.outdated,
             self.levels,
             self.config,
@@ -547,14 +534,14 @@ class ClusterZookeeper:
             self.users,
         )
 
-    def _every_partition(self) -> list[FollowedPartition]:
+    def _all_partitions(self) -> list[FollowedPartition]:
         return [each for partitions in self.partitions.values() for each in partitions]
 
-    def _again(self) -> None:
+    def _reread(self) -> None:
         """Read everything again after a reconnect, which loses all watches."""
         for folder in self._folders():
             folder.again()
-        for partition in self._every_partition():
+        for partition in self._all_partitions():
             partition.again()
         self.marks.kick()
 
@@ -572,14 +559,14 @@ class ClusterZookeeper:
         """Whether a broker must not get new replicas."""
         return f"{DECOMMISSIONED}{broker}" in self.config.znodes
 
-    def _config_told(self, names: set[str]) -> None:
+    def _on_config(self, names: set[str]) -> None:
         if any(name.startswith(DECOMMISSIONED) for name in names):
             self.brokers = dict(self.brokers)  # The driver caches addresses by its identity.
             self._member.brokers_changed()
 
-    def _brokers_told(self, names: set[str]) -> None:
+    def _on_brokers(self, names: set[str]) -> None:
         brokers: dict[BrokerId, BrokerData] = {}
-        for name, znode in self._members.znodes.items():
+        for name, znode in self._registrations.znodes.items():
             path = f"{BROKERS}/{name}"
             try:
                 brokers[decode_broker_id(path, name)] = decode(BrokerData, path, znode.data)
@@ -591,7 +578,7 @@ class ClusterZookeeper:
             self.levels.kick()
             self._member.brokers_changed()
 
-    def _topic_told(self, topic: Topic) -> None:
+    def _on_topic(self, topic: Topic) -> None:
         self.levels.topic_changed(topic)
         partitions = self.partitions.setdefault(topic.topic_id, [])
         for partition in partitions:
@@ -613,14 +600,20 @@ class ClusterZookeeper:
         for partition in partitions:
             partition.kick()
 
-    def _topic_gone(self, topic: Topic) -> None:
+    def _on_topic_deleted(self, topic: Topic) -> None:
         self.levels.topic_changed(topic, deleted=True)
         for partition in self.partitions.pop(topic.topic_id, []):
             partition.close()
         self._member.topic_gone(topic.topic_id)
 
 
-def _report(task: "asyncio.Task[None]") -> None:
+def _spawn(work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    task = asyncio.get_running_loop().create_task(work)
+    task.add_done_callback(_report_failure)
+    return task
+
+
+def _report_failure(task: "asyncio.Task[None]") -> None:
     """Report an unexpected exception now, instead of when `close` awaits the task."""
     if not task.cancelled() and task.exception() is not None:
         context = {"message": "a ZooKeeper task failed", "exception": task.exception()}

@@ -1,7 +1,7 @@
 """Write the sync marks, `syncStart` and `syncEnd`, of many partitions in batches.  [S004:4.6]
 
-When rounds use direct messages, a commit does not depend on the marks [S004:R6], which are only
-hints. So only each partition's latest marks are written, at the next flush.
+When rounds use direct messages, a commit does not wait for the marks [S004:R6]; a new leader uses
+`syncStart` only as a lower bound. So only each partition's latest marks are written.
 """
 
 import asyncio
@@ -17,8 +17,9 @@ from orderwire.aio.zookeeper.scope import SessionScope, Worker
 from orderwire.broker.coordination.commands import Operation
 from orderwire.broker.replication.effects import SetSync
 
-TOGETHER_MAX = 64
+BATCH_PARTITIONS_MAX = 64
 """Partitions per transaction. Each adds up to two writes and their leadership checks."""
+TOGETHER_MAX = BATCH_PARTITIONS_MAX  # A released name.
 
 
 class _Marks:
@@ -38,22 +39,22 @@ class _Marks:
         if effect.end is not None:
             self.end = effect
 
-    def behind(self, older: "_Marks") -> None:
+    def restore(self, older: "_Marks") -> None:
         """Restore the marks of a failed write, unless newer ones have arrived."""
         self.start = self.start or older.start
         self.end = self.end or older.end
 
-    def wishes(self) -> list[SetSync]:
+    def effects(self) -> list[SetSync]:
         """Return one effect if it set both marks, and otherwise one per mark."""
         start, end = self.start, self.end
         if start is not None and start is end:
             return [start]
-        wishes = []
+        effects = []
         if start is not None:
-            wishes.append(SetSync(start.start, None, start.epoch, start.round))
+            effects.append(SetSync(start.start, None, start.epoch, start.round))
         if end is not None:
-            wishes.append(SetSync(None, end.end, end.epoch, end.round))
-        return wishes
+            effects.append(SetSync(None, end.end, end.epoch, end.round))
+        return effects
 
 
 class LazyMarks(Worker):
@@ -92,30 +93,30 @@ class LazyMarks(Worker):
 
     async def step(self) -> None:
         """Write one batch."""
-        chosen = list(self._marks)[: min(self._due, TOGETHER_MAX)]
-        taken = {partition: self._marks.pop(partition) for partition in chosen}
-        self._due -= len(taken)
+        chosen = list(self._marks)[: min(self._due, BATCH_PARTITIONS_MAX)]
+        batch = {partition: self._marks.pop(partition) for partition in chosen}
+        self._due -= len(batch)
         try:
-            await asyncio.gather(*(_learn(each, marks) for each, marks in taken.items()))
-            while taken and not await self._write(taken):
+            await asyncio.gather(*(_read_sync_start(each, marks) for each, marks in batch.items()))
+            while batch and not await self._write(batch):
                 pass
         except (ZookeeperUnavailable, ZookeeperRefused):
-            for partition, marks in taken.items():
-                self._marks.setdefault(partition, _Marks()).behind(marks)
+            for partition, marks in batch.items():
+                self._marks.setdefault(partition, _Marks()).restore(marks)
             raise
 
-    async def _write(self, taken: dict[FollowedPartition, _Marks]) -> bool:
+    async def _write(self, batch: dict[FollowedPartition, _Marks]) -> bool:
         """Try one transaction. If a partition fails it, remove that one and return False."""
         operations: list[Operation] = []
         owners: list[FollowedPartition] = []
-        for partition, marks in list(taken.items()):
-            for wish in marks.wishes():
-                mine = partition.marks(wish)
-                if mine is None:
-                    taken.pop(partition, None)
+        for partition, marks in list(batch.items()):
+            for effect in marks.effects():
+                writes = partition.sync_operations(effect)
+                if writes is None:
+                    batch.pop(partition, None)
                 else:
-                    operations += mine
-                    owners += [partition] * len(mine)
+                    operations += writes
+                    owners += [partition] * len(writes)
         if operations:
             try:
                 self.written += 1
@@ -123,17 +124,17 @@ class LazyMarks(Worker):
             except MultiRefused as refused:
                 partition = owners[refused.index]
                 partition.refused += 1
-                del taken[partition]
+                del batch[partition]
                 return False
-        for partition, marks in taken.items():
-            for wish in marks.wishes():
-                partition.marked(wish)
+        for partition, marks in batch.items():
+            for effect in marks.effects():
+                partition.sync_written(effect)
         return True
 
 
-async def _learn(partition: FollowedPartition, marks: _Marks) -> None:
-    for wish in marks.wishes():
+async def _read_sync_start(partition: FollowedPartition, marks: _Marks) -> None:
+    for effect in marks.effects():
         try:
-            await partition.learn_sync_start(wish.epoch)
+            await partition.learn_sync_start(effect.epoch)
         except NoZnode:  # The topic was deleted; `_write` leaves the partition out.
             return

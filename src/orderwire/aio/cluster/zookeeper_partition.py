@@ -7,7 +7,7 @@ conditional on the state last read, so a stale broker's write fails.
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias, assert_never
 
 import msgspec
@@ -53,8 +53,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_S
 
 EFFECTS_MAX = 256
-"""Limit on a partition's queued effects. Further ones are dropped, and the view is reported
-again."""
+"""Limit on queued effects. Further ones are dropped, and the view is reported again."""
 FIRST_TURN_S = PRECEDENCE_NS / NS_PER_S
 """Unused; kept as a released name. `broker.replication.leadership` times elections."""
 _READS_MAX = 16
@@ -73,20 +72,17 @@ Coordinated: TypeAlias = (
 )
 
 
-class Seer(Protocol):
+class PartitionListener(Protocol):
     """Callbacks for changes of a partition's znodes."""
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
         """The view changed, or one of our updates was attempted and this is the outcome."""
-        ...
 
     def locked(self, topic_id: bytes, index: int) -> None:
         """A replica requested a round by creating a child of `lock`."""
-        ...
 
     def sync_end_seen(self, topic_id: bytes, index: int, end: int, epoch: int, round: int) -> None:
         """`syncEnd` has a new value."""
-        ...
 
 
 class FollowedPartition(Worker):
@@ -95,7 +91,7 @@ class FollowedPartition(Worker):
     def __init__(
         self,
         scope: SessionScope,
-        seer: Seer,
+        seer: PartitionListener,
         me: BrokerId,
         incarnation: str,
         topic: Topic,
@@ -114,24 +110,24 @@ class FollowedPartition(Worker):
         """Updates that lost a compare-and-set, or were already known to be stale."""
         self.dropped = 0
         """Effects dropped because the queue was full."""
-        self._seer = seer
+        self._listener = seer
         self._metadata = metadata
         self._me = me
         self._incarnation = incarnation
         self.index = index
         self._by_zookeeper = by_zookeeper
-        self._seen: Seen | None = None
+        self._state: Seen | None = None
         """The state last read or written in this session, with the versions for compare-and-set."""
-        self._lost: tuple[Znode | None, Znode | None] = (None, None)
+        self._losses: tuple[Znode | None, Znode | None] = (None, None)
         """The `isr` znode, and the `lost` znode that was read after it."""
-        self._gone = False
+        self._deleted = False
         """The znodes are missing, so the worker idles until `again`."""
         self._view_due = True
-        self._owed = False
+        self._must_report = False
         """Report the next view even if unchanged: the replica awaits the outcome of an update."""
         self._sync_due = self._lock_due = by_zookeeper
-        self._sync_told: SyncMark | None = None
-        self._locks_told: set[str] = set()
+        self._reported_sync_end: SyncMark | None = None
+        self._reported_locks: set[str] = set()
         self._effects: deque[Coordinated] = deque()
         self._sync_start = (-1, -1)
         """(epoch, `syncStart`). Valid throughout an epoch that we lead: only the leader writes."""
@@ -151,13 +147,13 @@ class FollowedPartition(Worker):
         if (
             before.replicas[index] != topic.replicas[index]
             or before.moves.get(index) != topic.moves.get(index)
-            or (self._seen is not None and self._seen.switched > before.revision)
+            or (self._state is not None and self._state.switched > before.revision)
         ):
             self.again()
 
     def again(self) -> None:
         """Read everything again, which also sets the watches again."""
-        self._gone = False
+        self._deleted = False
         self._view_due = True
         self._sync_due = self._lock_due = self._by_zookeeper
         self.kick()
@@ -166,24 +162,24 @@ class FollowedPartition(Worker):
         """Discard the effects and the state of a session that has ended."""
         super().abandon()
         self._effects.clear()
-        self._seen = self.view = self._sync_told = None
-        self._locks_told.clear()
+        self._state = self.view = self._reported_sync_end = None
+        self._reported_locks.clear()
         self.again()
 
     def close(self) -> None:
         """Stop, because the topic was deleted."""
         self.abandon()
-        self._gone = True
+        self._deleted = True
 
     def pending(self) -> bool:
         """Whether a read or an effect is pending."""
-        return not self._gone and bool(
+        return not self._deleted and bool(
             self._view_due or self._effects or self._lock_due or self._sync_due
         )
 
     def missed(self) -> None:
         """After a failed step, read again and report the view, so that the replica can retry."""
-        self._view_due = self._owed = True
+        self._view_due = self._must_report = True
         self._sync_due = self._lock_due = self._by_zookeeper
 
     async def step(self) -> None:
@@ -191,16 +187,16 @@ class FollowedPartition(Worker):
         try:
             await self._step()
         except NoZnode:
-            self._gone = True
+            self._deleted = True
 
     async def _step(self) -> None:
         if self._view_due:
             self._view_due = False
             await self._read_view()
-        elif self._effects and self._seen is not None:
+        elif self._effects and self._state is not None:
             effect = self._effects.popleft()
             try:
-                await self._do(effect, self._seen)
+                await self._apply(effect, self._state)
             except (ZookeeperUnavailable, ZookeeperRefused):
                 if isinstance(effect, SetSync | Unlock):  # The next view triggers the others again.
                     self._effects.appendleft(effect)
@@ -221,44 +217,43 @@ class FollowedPartition(Worker):
         for _ in range(_READS_MAX):
             epoch, original, isr = await asyncio.gather(
                 client.get(paths.epoch),
-                self._there(paths.original, self._view_hint),
-                client.get(paths.isr, self._view_hint),
+                self._try_get(paths.original, self._on_view_watch),
+                client.get(paths.isr, self._on_view_watch),
             )
-            now = seen(paths, epoch, original, isr)
-            if now is not None and now.epoch >= 0:
-                now = await self._with_history(now, epoch, original, isr)
+            state = seen(paths, epoch, original, isr)
+            if state is not None and state.epoch >= 0:
+                state = await self._with_history(state, epoch, original, isr)
             # A failed get sets no watch, so watch for a missing leader znode with `exists`.
-            if now is None or (
-                original is None and await client.exists(paths.original, self._view_hint)
+            if state is None or (
+                original is None and await client.exists(paths.original, self._on_view_watch)
             ):
                 continue
-            if now.original is not None and now.original.id == self._me and self._is_past(now):
-                await self._remove_past()
+            if state.original is not None and state.original.id == self._me and self._is_old(state):
+                await self._delete(paths.original)
                 continue
-            await self._take(now)
+            await self._update(state)
             return
         self.missed()
         await asyncio.sleep(self.scope.limits.retry_min_ns / NS_PER_S)
 
     async def _with_history(
-        self, now: Seen, epoch: Znode, original: Znode | None, isr: Znode
+        self, state: Seen, epoch: Znode, original: Znode | None, isr: Znode
     ) -> Seen | None:
         """Add `syncStart` and `lost`. Requests are the main cost of a failover, so few are sent:
         only a leader or a candidate uses the first, and the second changes with the ISR."""
-        if self._lost[0] != isr:
-            self._lost = isr, await self._there(self.paths.lost)
+        if self._losses[0] != isr:
+            self._losses = isr, await self._try_get(self.paths.lost)
         mark = None
-        if self._me in now.isr if now.original is None else now.original.id == self._me:
+        if self._me in state.isr if state.original is None else state.original.id == self._me:
             mark = await self.scope.client.get(self.paths.sync_start)
-        return seen(self.paths, epoch, original, isr, mark, self._lost[1])
+        return seen(self.paths, epoch, original, isr, mark, self._losses[1])
 
-    async def _there(self, path: str, watch: Callable[[], None] | None = None) -> Znode | None:
-        try:
+    async def _try_get(self, path: str, watch: Callable[[], None] | None = None) -> Znode | None:
+        with contextlib.suppress(NoZnode):
             return await self.scope.client.get(path, watch)
-        except NoZnode:
-            return None
+        return None
 
-    def _is_past(self, now: Seen) -> bool:
+    def _is_old(self, state: Seen) -> bool:
         """Whether a leader znode with our id belongs to an earlier session.
 
         We hold `brokers/<id>`, so that session's owner no longer leads, and its znode can go.
@@ -266,96 +261,94 @@ class FollowedPartition(Worker):
         key = self.scope.client.session_key
         if key is None:
             raise ZookeeperUnavailable("the connection was lost")
-        return now.owner != key[0]
+        return state.owner != key[0]
 
-    async def _remove_past(self) -> None:
-        with contextlib.suppress(NoZnode):
-            await self.scope.client.delete(self.paths.original)
-
-    async def _take(self, now: Seen) -> None:
-        self._seen = now
-        if now.switched > self.topic.revision:
+    async def _update(self, state: Seen) -> None:
+        self._state = state
+        if state.switched > self.topic.revision:
             return  # Our replica list is stale, and `topic_changed` will follow.
-        view = now.view(self.topic.replicas[self.index], self.topic.moves.get(self.index))
+        view = state.view(self.topic.replicas[self.index], self.topic.moves.get(self.index))
         if self._metadata is not None:
             await self._metadata.viewed(self.scope.client, self.topic, self.index, view)
-        if self._owed or view != self.view:
-            self.view, self._owed = view, False
-            self._seer.viewed(self.topic.topic_id, self.index, view)
+        if self._must_report or view != self.view:
+            self.view, self._must_report = view, False
+            self._listener.viewed(self.topic.topic_id, self.index, view)
 
-    def _view_hint(self) -> None:
+    def _on_view_watch(self) -> None:
         self._view_due = True
         self.kick()
 
     async def _read_locks(self) -> None:
-        self._tell_locks(await self.scope.client.children(self.paths.lock, self._lock_hint))
+        self._report_locks(await self.scope.client.children(self.paths.lock, self._on_lock_watch))
 
-    def _tell_locks(self, names: list[str]) -> None:
-        new = set(names) - self._locks_told
-        self._locks_told = set(names)
+    def _report_locks(self, names: list[str]) -> None:
+        new = set(names) - self._reported_locks
+        self._reported_locks = set(names)
         for name in names:
             decode_broker_id(self.paths.lock, name)
         if new:
-            self._seer.locked(self.topic.topic_id, self.index)
+            self._listener.locked(self.topic.topic_id, self.index)
 
-    def _lock_hint(self) -> None:
+    def _on_lock_watch(self) -> None:
         self._lock_due = True
         self.kick()
 
     async def _read_sync_end(self) -> None:
-        znode = await self.scope.client.get(self.paths.sync_end, self._sync_hint)
+        znode = await self.scope.client.get(self.paths.sync_end, self._on_sync_watch)
         mark = SyncMark.decode(self.paths.sync_end, znode.data)
-        if mark != self._sync_told and mark.epoch >= 0:
-            self._sync_told = mark
-            told = self._seer.sync_end_seen
-            told(self.topic.topic_id, self.index, mark.offset, mark.epoch, mark.round)
+        if mark != self._reported_sync_end and mark.epoch >= 0:
+            self._reported_sync_end = mark
+            report = self._listener.sync_end_seen
+            report(self.topic.topic_id, self.index, mark.offset, mark.epoch, mark.round)
 
-    def _sync_hint(self) -> None:
+    def _on_sync_watch(self) -> None:
         self._sync_due = True
         self.kick()
 
     # -- effects ----------------------------------------------------------------------------
 
-    async def _do(self, effect: Coordinated, now: Seen) -> None:
+    async def _apply(self, effect: Coordinated, state: Seen) -> None:
         client, paths = self.scope.client, self.paths
         match effect:
             case Elect(epoch):
-                self._owed = True
-                wish = elect(paths, now, self._me, self._incarnation, epoch)
-                done = await self._change(None if wish is None else wish[1])
+                self._must_report = True
+                election = elect(paths, state, self._me, self._incarnation, epoch)
+                done = await self._transact(None if election is None else election[1])
                 key = client.session_key
-                if done is not None and wish is not None and key is not None:
-                    await self._take(elected(now, wish[0], key[0]))
+                if done is not None and election is not None and key is not None:
+                    await self._update(elected(state, election[0], key[0]))
                 else:
                     self._view_due = True
             case ChangeIsr(isr):
-                self._owed = True
-                done = await self._change(change_isr(paths, now, self._me, effect))
+                self._must_report = True
+                done = await self._transact(change_isr(paths, state, self._me, effect))
                 if done is not None:
                     version = done[-1]
                     assert isinstance(version, int)
-                    members = tuple(sorted(isr))
-                    await self._take(msgspec.structs.replace(now, isr=members, isr_version=version))
+                    new = msgspec.structs.replace(
+                        state, isr=tuple(sorted(isr)), isr_version=version
+                    )
+                    await self._update(new)
                 else:
                     self._view_due = True
             case Switch():
-                self._owed = self._view_due = True
-                await self._change(switch(paths, now, self._me, effect))
+                self._must_report = self._view_due = True
+                await self._transact(switch(paths, state, self._me, effect))
             case Resign(epoch):
-                await self._change(resign(paths, now, self._me, epoch))
+                await self._transact(resign(paths, state, self._me, epoch))
                 self._view_due = True
             case Depose(broker, incarnation):
-                await self._change(depose(paths, now, broker, incarnation))
+                await self._transact(depose(paths, state, broker, incarnation))
                 self._view_due = True
             case Lose():
-                self._owed = self._view_due = True
+                self._must_report = self._view_due = True
                 self._sync_start = (-1, -1)
-                await self._change(lose(paths, now, self._me, effect))
+                await self._transact(lose(paths, state, self._me, effect))
             case Replace():
-                self._owed = self._view_due = True
-                await self._change(replace(paths, now, effect))
+                self._must_report = self._view_due = True
+                await self._transact(replace(paths, state, effect))
             case SetSync():
-                if not await self._set_sync(now, effect):
+                if not await self._set_sync(state, effect):
                     self._view_due = True
             case Lock():
                 with contextlib.suppress(ZnodeExists):  # The round is already requested.
@@ -365,7 +358,7 @@ class FollowedPartition(Worker):
             case _:
                 assert_never(effect)
 
-    async def _change(self, operations: tuple[Operation, ...] | None) -> list[Any] | None:
+    async def _transact(self, operations: tuple[Operation, ...] | None) -> list[Any] | None:
         """Run a transaction and return its results; None if it is stale or loses a race."""
         if operations is not None:
             with contextlib.suppress(MultiRefused):
@@ -376,23 +369,20 @@ class FollowedPartition(Worker):
     async def _unlock(self) -> None:
         client, paths = self.scope.client, self.paths
         names = await client.children(paths.lock)
-        deletions: list[Coroutine[Any, Any, None]] = [
-            self._delete(f"{paths.lock}/{name}") for name in names
-        ]
-        await asyncio.gather(*deletions)
-        self._tell_locks(names)  # A lock that we had not seen yet requests another round.
-        self._locks_told.clear()
+        await asyncio.gather(*[self._delete(f"{paths.lock}/{name}") for name in names])
+        self._report_locks(names)  # A lock that we had not seen yet requests another round.
+        self._reported_locks.clear()
 
     async def _delete(self, path: str) -> None:
         with contextlib.suppress(NoZnode):
             await self.scope.client.delete(path)
 
-    async def _set_sync(self, now: Seen, wish: SetSync) -> bool:
+    async def _set_sync(self, state: Seen, wish: SetSync) -> bool:
         """Write the sync marks without moving `syncStart` back; return whether that succeeded."""
         await self.learn_sync_start(wish.epoch)
-        done = await self._change(set_sync(self.paths, now, self._me, wish, self._least(wish)))
+        done = await self._transact(set_sync(self.paths, state, self._me, wish, self._floor(wish)))
         if done is not None:
-            self.marked(wish)
+            self.sync_written(wish)
         return done is not None
 
     async def learn_sync_start(self, epoch: int) -> None:
@@ -401,21 +391,26 @@ class FollowedPartition(Worker):
             znode = await self.scope.client.get(self.paths.sync_start)
             self._sync_start = epoch, SyncMark.decode(self.paths.sync_start, znode.data).offset
 
-    def marks(self, wish: SetSync) -> tuple[Operation, ...] | None:
+    def sync_operations(self, wish: SetSync) -> tuple[Operation, ...] | None:
         """Return the operations that write sync marks, or None if we no longer lead that epoch.
 
-        Call `learn_sync_start` before this, and `marked` once the transaction has committed.
+        Call `learn_sync_start` before this, and `sync_written` once the transaction has committed.
         """
-        if self._gone or self._seen is None or self._sync_start[0] != wish.epoch:
+        if self._deleted or self._state is None or self._sync_start[0] != wish.epoch:
             return None
-        return set_sync(self.paths, self._seen, self._me, wish, self._least(wish))
+        return set_sync(self.paths, self._state, self._me, wish, self._floor(wish))
 
-    def marked(self, wish: SetSync) -> None:
+    def sync_written(self, wish: SetSync) -> None:
         """Update the cached `syncStart` after a successful write."""
         if wish.start is not None:
-            self._sync_start = wish.epoch, max(self._least(wish), wish.start)
+            self._sync_start = wish.epoch, max(self._floor(wish), wish.start)
 
-    def _least(self, wish: SetSync) -> int:
+    def _floor(self, wish: SetSync) -> int:
         """Return the stored `syncStart`, or -1 if it was not read in the effect's epoch."""
-        epoch, least = self._sync_start
-        return least if epoch == wish.epoch else -1
+        epoch, offset = self._sync_start
+        return offset if epoch == wish.epoch else -1
+
+    marks, marked = sync_operations, sync_written  # Released names.
+
+
+Seer = PartitionListener  # A released name.

@@ -22,12 +22,7 @@ from orderwire.aio.zookeeper.errors import (
 from orderwire.aio.zookeeper.folder import ZnodeFolder
 from orderwire.aio.zookeeper.scope import SessionScope
 from orderwire.broker.coordination.commands import Failure, Operation
-from orderwire.broker.coordination.layout import (
-    TOPICS,
-    Malformed,
-    decode_topic,
-    topic_path,
-)
+from orderwire.broker.coordination.layout import TOPICS, Malformed, decode_topic, topic_path
 from orderwire.broker.coordination.partition import change_topic, create_topic
 from orderwire.broker.coordination.reassignment import merge_changes
 from orderwire.broker.metadata.topics import Topic
@@ -88,14 +83,14 @@ class FollowedTopics:
         change_ns: int,
         metadata: LocalMetadata | None = None,
     ) -> None:
-        """`change_ns` is how long a change is retried while ZooKeeper is unavailable."""
+        """`change_ns` limits retries. Each is idempotent: a failed attempt may have committed."""
         self.folder: ZnodeFolder = _TopicFolder(scope, self._changed)
         self._metadata = metadata
         self._deleting: dict[str, Topic] = {}
         """Deleted topics whose znodes still exist."""
         self._scope = scope
-        self._told = told
-        self._gone = gone
+        self._on_changed = told
+        self._on_deleted = gone
         self._change_ns = change_ns
         self._topics: dict[str, Topic] = {}
         """As last reported. For one topic id, the revision and partition count never decrease."""
@@ -114,7 +109,7 @@ class FollowedTopics:
         if znode is not None:
             try:
                 topic = decode_topic(name, znode.data)
-                self._check(topic)
+                self._check_monotonic(topic)
             except Malformed as error:  # Keep the last valid state.
                 self._scope.found_malformed(error)
                 return
@@ -133,12 +128,12 @@ class FollowedTopics:
                 if topic is None:
                     return
             del self._topics[name]
-            self._gone(known)
+            self._on_deleted(known)
         if topic is not None and topic != known:
             self._topics[name] = topic
             if self._metadata is not None:
                 self._metadata.topic_changed(topic)
-            self._told(topic)
+            self._on_changed(topic)
 
     async def _is_deleted(self, topic: Topic) -> bool:
         deleted = await is_deleted(self._scope.client, topic)
@@ -157,7 +152,7 @@ class FollowedTopics:
         """Whether every topic znode has been decoded; a malformed new topic makes this false."""
         return set(self.folder.znodes) <= {*self._topics, *self._deleting}
 
-    def _check(self, topic: Topic) -> None:
+    def _check_monotonic(self, topic: Topic) -> None:
         known = self._topics.get(topic.name)
         if known is None or known.topic_id != topic.topic_id:
             return
@@ -179,8 +174,6 @@ class FollowedTopics:
         await self._scope.client.sync(TOPICS)
         await self.folder.read_names(*names)
 
-    # -- changes ----------------------------------------------------------------------------
-
     async def create(self, topic: Topic) -> None:
         """Create a topic and its partitions atomically, and read it back before returning.
 
@@ -198,11 +191,11 @@ class FollowedTopics:
             try:
                 await self._scope.client.multi(*operations)
             except MultiRefused as refused:
-                if not await self._is(topic):
+                if not await self._exists_unchanged(topic):
                     message = f"topic {topic.name!r}: {refused}"
                     raise TopicRefused(refused.failure, message) from None
 
-        await self._patiently(attempt)
+        await self._scope.retry(attempt, self._change_ns)
         await self._read_back(topic)
 
     def change(self, topic: Topic) -> Coroutine[Any, Any, None]:
@@ -252,13 +245,13 @@ class FollowedTopics:
             message = f"topic {topic.name!r} was modified concurrently; try again"
             raise TopicRefused(Failure.BAD_VERSION, message)
 
-        await self._patiently(attempt)
+        await self._scope.retry(attempt, self._change_ns)
         await self._read_back(topic)
 
     async def delete(self, topic: Topic) -> None:
         """Delete the topic of this id with all its znodes.  Raises as `create`."""
-        await self._patiently(lambda: record_deletion(self._scope.client, topic))
-        await self._patiently(lambda: remove_znodes(self._scope.client, topic))
+        await self._scope.retry(lambda: record_deletion(self._scope.client, topic), self._change_ns)
+        await self._scope.retry(lambda: remove_znodes(self._scope.client, topic), self._change_ns)
         await self._read_back(topic)
 
     async def _read_back(self, topic: Topic) -> None:
@@ -268,17 +261,13 @@ class FollowedTopics:
             if self._metadata is not None:
                 await self._metadata.save(self._scope.client)
 
-    async def _is(self, topic: Topic) -> bool:
+    async def _exists_unchanged(self, topic: Topic) -> bool:
         """Whether exactly this topic exists, as after an attempt whose response was lost."""
         path = topic_path(topic.name)
         try:
             return decode_topic(topic.name, (await self._scope.client.get(path)).data) == topic
         except (NoZnode, Malformed):
             return False
-
-    async def _patiently(self, attempt: Callable[[], Awaitable[None]]) -> None:
-        """Retry while ZooKeeper is unavailable. An earlier attempt may have committed."""
-        await self._scope.retry(attempt, self._change_ns)
 
 
 def _check_size(name: str, operations: tuple[Operation, ...]) -> None:

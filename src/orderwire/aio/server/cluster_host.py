@@ -15,7 +15,7 @@ import msgspec
 
 from orderwire.aio.cluster.advertising import without_wildcard
 from orderwire.aio.cluster.dynamic_config import SharedConfig
-from orderwire.aio.cluster.frames import MESSAGE_KINDS, Ask, Codec, FrameKind, Told
+from orderwire.aio.cluster.frames import MESSAGE_KINDS, Codec, FrameKind, PeerRequest, PeerResponse
 from orderwire.aio.cluster.links import ClusterLinks, Peer
 from orderwire.aio.cluster.links import peer_of as peer_of
 from orderwire.aio.cluster.metadata import LocalMetadata
@@ -357,15 +357,15 @@ class ClusterHost:
             )
             return
         number = self._next_number()
-        asked = Ask(number, question, topic.topic_id, index, value, detail)
-        if self.links.ask(to, FrameKind.ASK, asked):
+        asked = PeerRequest(number, question, topic.topic_id, index, value, detail)
+        if self.links.send_control(to, FrameKind.REQUEST, asked):
             self._asked[number] = (to, done)
         else:
             done(_OUT_OF_REACH)
 
-    def _requested(self, source: BrokerId, message: Ask | Told) -> None:
+    def _requested(self, source: BrokerId, message: PeerRequest | PeerResponse) -> None:
         """Another broker asks, or answers; `settled` of its link follows."""
-        if isinstance(message, Told):
+        if isinstance(message, PeerResponse):
             waiting = self._asked.pop(message.number, None)
             if waiting is not None:
                 error = ErrorCode(message.error)
@@ -378,12 +378,12 @@ class ClusterHost:
 
         def answer(result: int | bytes | Refused) -> None:
             if isinstance(result, Refused):
-                told = Told(number, -1, result.error, result.message)
+                told = PeerResponse(number, -1, result.error, result.message)
             elif isinstance(result, bytes):
-                told = Told(number, 0, ErrorCode.NONE, "", result)
+                told = PeerResponse(number, 0, ErrorCode.NONE, "", result)
             else:
-                told = Told(number, result, ErrorCode.NONE, "")
-            self.links.ask(source, FrameKind.TOLD, told)
+                told = PeerResponse(number, result, ErrorCode.NONE, "")
+            self.links.send_control(source, FrameKind.RESPONSE, told)
 
         def serve(replicas: Any, now: Instant) -> None:
             question, place, value = (
@@ -418,7 +418,7 @@ class ClusterHost:
                 frame_kind = MESSAGE_KINDS[mode_of(self._server.broker.topics, topic)]
                 self._kinds[topic.topic_id] = frame_kind
             assert isinstance(effect, Tell)
-            self.links.tell(effect.to, frame_kind, topic.topic_id, index, effect.message)
+            self.links.send_message(effect.to, frame_kind, topic.topic_id, index, effect.message)
         elif kind is Note:
             assert isinstance(effect, Note)
             self._note(topic, index, effect.event)
@@ -497,7 +497,7 @@ class ClusterHost:
     def brokers_changed(self) -> None:
         """Brokers came or went."""
         peers = self.driver.peers()
-        self.links.know(peers)
+        self.links.set_peers(peers)
         if peers and self._server is not None:
             self._broker.replicas.has_seen_peers = True
         disks: Mapping[BrokerId, str | None] = getattr(self.driver, "disks", dict)()

@@ -11,7 +11,7 @@ from orderwire.aio.cluster.dynamic_config import SharedConfig
 from orderwire.aio.cluster.frames import Codec
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.replicas import MESSAGES, open_replica
-from orderwire.aio.cluster.session import KeptSession
+from orderwire.aio.cluster.session import SessionKeyFile
 from orderwire.aio.net.addresses import is_loopback
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.server.cluster_host import ClusterHost
@@ -78,7 +78,7 @@ class ClusterJoining:
             incarnation,
             client=ClientSettings(session_ns=options.session_ns, outlasts_outage=True),
             access=options.access,
-            kept=KeptSession(data, options.zookeeper),
+            kept=SessionKeyFile(data, options.zookeeper),
             metadata=metadata,
             dynamic=dynamic,
         )

@@ -47,7 +47,7 @@ async def exchange() -> list[bytes]:
     link.flush()
     link.greet(hello)
     link.hello = hello
-    link._look()
+    link._tick()
     link.connection_lost(None)
     return transport.written
 

@@ -43,15 +43,15 @@ def test_sending(size, read, congested):
         with peer:
             link.send(bytes(size << 20))
             link.flush()
-            link._look()
+            link._tick()
             reports.clear()
             left = read << 20
             while left > 0:
                 left -= len(await asyncio.get_running_loop().sock_recv(peer, 1 << 20))
-            link._look()
+            link._tick()
             while reports and not congested:  # until the socket's buffers are full
                 reports.clear()
-                link._look()
+                link._tick()
             link.close("done")
         return bool(reports)
 
@@ -66,7 +66,7 @@ def test_a_link_is_saturated_while_it_has_a_queue_at_consecutive_pings(monkeypat
         with peer:
             for step, queued in enumerate([20_000, 0, 20_000, 30_000, 20_000, 100]):  # noqa: B007
                 monkeypatch.setattr(link_module, "_queued_bytes", lambda _, queued=queued: queued)
-                link._look()
+                link._tick()
             link.close("done")
         return reports
 
@@ -79,11 +79,11 @@ def test_receiving_without_pings(kind, congested):
         reports = []
         link, peer = await connect(reports)
         with peer:
-            link._pinged -= 2
+            link._pinged_at -= 2
             frame = plain_frame(kind)
             link.get_buffer(-1)[: len(frame)] = frame
             link.buffer_updated(len(frame))
-            link._look()
+            link._tick()
             link.close("done")
         return bool(reports)
 

@@ -3,18 +3,18 @@
 import shutil
 from pathlib import Path
 
-from orderwire.aio.cluster.session import KeptSession
+from orderwire.aio.cluster.session import SessionKeyFile
 
 KEY = (2**63 - 1, bytes(range(16)))
 
 
 def test_a_key_is_kept_for_its_ensemble_and_owner_alone(tmp_path: Path) -> None:
-    kept = KeptSession(tmp_path, "zk:2181/a")
+    kept = SessionKeyFile(tmp_path, "zk:2181/a")
     assert kept.read() is None
     kept.keep((7, b"old"))
     kept.keep(KEY)
-    assert KeptSession(tmp_path, "zk:2181/a").read() == KEY
-    assert KeptSession(tmp_path, "zk:2181/b").read() is None
+    assert SessionKeyFile(tmp_path, "zk:2181/a").read() == KEY
+    assert SessionKeyFile(tmp_path, "zk:2181/b").read() is None
     (file,) = tmp_path.iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
     kept.forget()
@@ -23,7 +23,7 @@ def test_a_key_is_kept_for_its_ensemble_and_owner_alone(tmp_path: Path) -> None:
 
 
 def test_what_does_not_read_or_cannot_be_written_only_costs_time(tmp_path: Path) -> None:
-    kept = KeptSession(tmp_path, "zk:2181")
+    kept = SessionKeyFile(tmp_path, "zk:2181")
     kept.keep(KEY)
     (file,) = tmp_path.iterdir()
     file.write_bytes(file.read_bytes()[:20])
@@ -31,11 +31,11 @@ def test_what_does_not_read_or_cannot_be_written_only_costs_time(tmp_path: Path)
     (tmp_path / (file.name + ".new")).write_bytes(b"left by a crash")
     kept.keep(KEY)
     assert kept.read() == KEY
-    KeptSession(tmp_path / "missing", "zk:2181").keep(KEY)
+    SessionKeyFile(tmp_path / "missing", "zk:2181").keep(KEY)
 
 
 def test_a_copied_directory_cannot_end_the_session(tmp_path: Path) -> None:
     (tmp_path / "live").mkdir()
-    KeptSession(tmp_path / "live", "zk:2181").keep(KEY)
+    SessionKeyFile(tmp_path / "live", "zk:2181").keep(KEY)
     shutil.copytree(tmp_path / "live", tmp_path / "copy")
-    assert KeptSession(tmp_path / "copy", "zk:2181").read() is None
+    assert SessionKeyFile(tmp_path / "copy", "zk:2181").read() is None
