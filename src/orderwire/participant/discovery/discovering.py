@@ -10,7 +10,6 @@ import asyncio
 import hashlib
 import logging
 import time
-import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -18,7 +17,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from orderwire.aio.discovery.faults import Fault, Reason, Refusal
+from orderwire.aio.discovery.faults import Fault, Refusal
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.local import LocalRegistry, registry_path
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -48,48 +47,26 @@ from orderwire.discovery.commands import (
     Start,
     Unreachable,
 )
-from orderwire.discovery.domains import GATEWAY_PROPERTY
 from orderwire.discovery.entrance import ExternalIdSource, IdSource, SeedIdSource, ServerIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.gateway import ForeignChanged
 from orderwire.discovery.interest import InterestNode, Listed, Unreadable
-from orderwire.discovery.map_codec import CompactMaps, encode_map
-from orderwire.discovery.maps import EndpointData, Map, ParticipantData
-from orderwire.discovery.messages import MapRecord
-from orderwire.discovery.summaries import Summary
-from orderwire.kernel import (
-    GROUP_SIZE_MAX,
-    NS_PER_S,
-    LocalProtocolError,
-    ProcessId,
-    RemoteProtocolError,
-)
+from orderwire.discovery.map_codec import CompactMaps
+from orderwire.discovery.maps import EndpointData
+from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S, LocalProtocolError, ProcessId
+from orderwire.participant.discovery import announcer
 from orderwire.participant.discovery.backbone import Backbones
+from orderwire.participant.discovery.connector import Connector
 from orderwire.participant.discovery.domain_settings import DomainSettings
-from orderwire.participant.discovery.foreign import Foreigners
 from orderwire.participant.discovery.kinds import Kinds
 from orderwire.participant.discovery.locating import MDNS_GROUP
-from orderwire.participant.discovery.peers import (
-    DATA,
-    FOLLOWS,
-    OBSERVER,
-    AnnouncedReaders,
-    Concern,
-    Offers,
-    Peer,
-    entrance_text,
-    is_observer,
-    means,
-    orders_property,
-    read_peer,
-    read_summary,
-)
+from orderwire.participant.discovery.peer_table import PeerTable
+from orderwire.participant.discovery.peers import Offers, Peer, entrance_text, is_observer, means
+from orderwire.participant.discovery.refusals import AddressInUseError as AddressInUseError
+from orderwire.participant.discovery.refusals import JoinRefusedError as JoinRefusedError
+from orderwire.participant.discovery.refusals import Refusals
 from orderwire.participant.discovery.settling import await_announcements, settle_id
-from orderwire.participant.discovery.trace import (
-    DiscoveryJournal,
-    DiscoveryRecorder,
-    run_settings,
-)
+from orderwire.participant.discovery.trace import DiscoveryJournal, DiscoveryRecorder, run_settings
 from orderwire.participant.samples import DiscoveryCounters
 
 if TYPE_CHECKING:
@@ -99,23 +76,8 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger(__name__)
 
-LOOK_PAUSES = 4
-"""Announcing our changes and matching them with all MAPs takes at most a fifth of the time."""
-CHANGE_PAUSE_S = 0.005
-"""Shortest time between two announcements of our endpoints."""
-PART_S = 0.5
-"""How long a connection outlasts the last shared topic, since MAPs lag behind the matching."""
+LOOK_PAUSES, CHANGE_PAUSE_S = announcer.PAUSE_FACTOR, announcer.CHANGE_PAUSE_S  # Released names.
 UNFOLDED_BYTES_MAX = 16 << 10
-CONNECT_ALL = ("connect", "all")
-"""The MAP property of a member that connects to all others, whatever their topics."""
-
-
-class JoinRefusedError(ConnectionRefusedError, TimeoutError):
-    """The bootstrap server or all seeds refuse this member. Earlier releases timed out instead."""
-
-
-class AddressInUseError(JoinRefusedError):
-    """A member behind another NAT has the same private address and port."""
 
 
 class Discovering:
@@ -139,88 +101,73 @@ class Discovering:
         """`traced` keeps what happens until `trace` says where it is recorded."""
         self._name = name
         self._settings = settings
-        self._found = found
-        self._lost = lost
         self._failed = failed
         self._traced = traced
         self._recorder: DiscoveryRecorder | None = None
         self._journal: DiscoveryJournal | None = None
-        self._guid = uuid.uuid4().hex
         self._loop = asyncio.get_running_loop()
         self._host: DiscoveryHost[Command, Any] | None = None
         self._core: FdpNode | None = None
         self._registry: ZookeeperBootstrap | LocalRegistry | None = None
         self._mdns: MdnsSeeds | None = None
-        self._local = registry_path(settings.domain) if settings.is_local else None
+        self._registry_path = registry_path(settings.domain) if settings.is_local else None
         self.backbones: Backbones | None = None
-        """If we are ready to be a gateway."""
-        self.foreign = Foreigners()
+        """Set if this member is a gateway candidate."""
+        self._refusals = Refusals(name, settings.domain)
         self._joined: asyncio.Future[None] = self._loop.create_future()
         self._gone = asyncio.Event()
-        self._fell_out = False
-        """Our id is another's, and we have left."""
+        self._has_failed = False
+        """`failed` has been called and the member is leaving; it announces nothing more."""
         self._leaving: asyncio.Task[None] | None = None
-        self._refused = ""
-        self._refusals: dict[str, Refusal] = {}
-        self._contacts: tuple[str, ...] = ()
         self.id: ProcessId | None = None
+        """Never changes once set, because data streams and ordering state depend on it."""
         self.inc = 0
-        self.names: list[str] = []
-        """By id; those that are not there have a number."""
-        self.peers: dict[ProcessId, Peer] = {}
+        self._earlier: set[int] | None = None
+        """The members known when `await_announcements` was first called."""
+        self._news = asyncio.Event()
         self.follows: tuple[str, ...] = ()
         """The patterns that this observer follows. Call `offers_changed` when they change."""
-        self._followed: dict[tuple[ProcessId, int], list[str]] = {}
-        self._shared: set[ProcessId] = set()
-        """Members that we were told to share data with."""
-        self._connects_all = False
-        self._earlier: set[int] | None = None
         self.list_endpoints: Callable[[], Iterable[EndpointData]] = tuple
-        """Returns what we write and read. Call `offers_changed` when that changes."""
+        """Returns the local writers and readers. Call `offers_changed` when they change."""
         self.is_in_use: Callable[[ProcessId], bool] = lambda member: False
         """Whether a member's connection carries a matched topic."""
         self.on_goodbye: Callable[[ProcessId], None] = lambda member: None
         """Called before `lost` for a member that left cleanly."""
-        self._endpoints: tuple[EndpointData, ...] = ()
-        self._offers = Offers(())
-        self._concern = Concern(self._offers)
-        self._stale = False
-        """Whether the three above are out of date."""
-        self._announce_at = 0.0
-        self._summaries: dict[ProcessId, Summary] = {}
-        self._readers: dict[ProcessId, AnnouncedReaders] = {}
-        self._parting: dict[ProcessId, asyncio.TimerHandle] = {}
-        self._news = asyncio.Event()
-        self._address: str | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self.malformed = 0
-        """MAPs that could not be read."""
-        self._kinds = Kinds(
+        self.peers: dict[ProcessId, Peer] = {}
+        self._announcer = announcer.Announcer(self._announce)
+        self.connector = Connector(
+            self.peers, self._announcer, found, lost, lambda member: self.is_in_use(member)
+        )
+        kinds = Kinds(
             f"in domain {settings.domain!r} {name!r}",
             interest_only=settings.interest_only,
             incarnations=self._incarnations,
-            wrong=self._fall_out,
+            wrong=self._fail,
         )
+        self.table = PeerTable(settings.domain, self.peers, self._announcer, self.connector, kinds)
+        self.foreign = self.table.foreign
+        self.names = self.table.names
+        """Member names by id, `#id` if never seen. Shared with the table: modify it in place."""
 
     # -- life -------------------------------------------------------------------------------
 
     async def open(self, *, wait_for_peers: bool = False) -> None:
         """Join the domain; `id` is set then.  Raises TimeoutError, LocalProtocolError, OSError."""
         settings = self._settings
-        self._connects_all = wait_for_peers and not settings.interest_only
+        self._announcer.connects_all = wait_for_peers and not settings.interest_only
         bootstrap = None if settings.bootstrap is None else await resolved(settings.bootstrap)
         seeds = tuple([await resolved(each) for each in settings.seeds])
-        contacts = self._contacts = seeds if bootstrap is None else (bootstrap,)
+        contacts = self._refusals.contacts = seeds if bootstrap is None else (bootstrap,)
         transport = await DiscoveryTransport.open(
             settings.listen,
             # A reused port must not merge the local domains of different users or directories.
-            domain=settings.domain if self._local is None else self._local.name,
+            domain=settings.domain if self._registry_path is None else self._registry_path.name,
             credentials=settings.credentials,
             advertise=settings.advertise,
             insecure=settings.insecure,
-            named=self._own_host,
+            named=self._advertised_host,
         )
-        transport.on_refused = self._refused_by
+        transport.on_refused = self._on_refused
         try:
             if (
                 contacts
@@ -240,7 +187,7 @@ class Discovering:
                 self._mdns = MdnsSeeds(settings.domain, transport.address, transport.source)
                 await self._mdns.open()
                 seeds = self._mdns.seeds
-            host = self._begin(transport, bootstrap, seeds)
+            host = self._create_host(transport, bootstrap, seeds)
         except BaseException:
             await self._deregister()
             if self.backbones is not None:
@@ -258,33 +205,33 @@ class Discovering:
                 await transport.attach(contacts, members=bootstrap is None)
             if self._registry is not None:
                 await self._registry.open()
-            host.submit(Start(map=self._own_map()))
+            host.submit(Start(map=self._announcer.encode(self._name, settings, self.follows)))
             async with asyncio.timeout(settings.join_s):
                 await self._joined
                 assert self._core is not None
                 if seeds:
                     await settle_id(self._core)
-                    if error := self._refusal():  # it came after we had started alone
+                    if error := self._refusals.error():  # it came after we had started alone
                         raise error
             if not settings.observer:
                 await self.await_announcements()
         except JoinRefusedError:
-            await self._abandon()
+            await self._abort()
             raise
         except TimeoutError:
-            await self._abandon()
+            await self._abort()
             where = settings.bootstrap or settings.zookeeper or ", ".join(settings.seeds)
-            where = where or str(self._local or "mDNS")
+            where = where or str(self._registry_path or "mDNS")
             if self._registry is not None and self._registry.trouble is not None:
-                self._refused = self._registry.trouble
+                self._refusals.temporary = self._registry.trouble
             taken = [each.failure for each in transport.rendezvous if each.failure]
-            why = self._refused or next(iter(taken), transport.last_failure) or "no response"
+            why = self._refusals.temporary or next(iter(taken), transport.last_failure)
             raise TimeoutError(
                 f"{self._name!r} has not joined domain {settings.domain!r} through {where} within"
-                f" {settings.join_s} s: {why}"
+                f" {settings.join_s} s: {why or 'no response'}"
             ) from None
         except BaseException:
-            await self._abandon()
+            await self._abort()
             raise
         core = self._core
         assert core is not None
@@ -292,38 +239,28 @@ class Discovering:
         self.id = ProcessId(core.id)
         self.inc = core.roster.inc
 
-    async def _own_host(self) -> str:
+    async def _advertised_host(self) -> str:
         """Return the host by which a member on a wildcard is known: that towards its domain."""
         zookeepers = (self._settings.zookeeper or "").partition("/")[0]
-        servers = self._contacts or (zookeepers.split(",") if zookeepers else [MDNS_GROUP])
+        servers = self._refusals.contacts or (zookeepers.split(",") if zookeepers else [MDNS_GROUP])
         hosts = [await interface_to(each) for each in servers]
         return min(hosts, key=is_loopback)
 
-    def _refused_by(self, contact: str, refusal: Refusal) -> None:
+    def _on_refused(self, contact: str, refusal: Refusal) -> None:
         """End the wait to join if retrying is pointless. A seed may start the domain alone."""
-        is_free_port = not split_address(self._settings.listen)[1]
-        if refusal.reason is Reason.PERMANENT or (refusal.reason is Reason.IN_USE and is_free_port):
-            self._refusals[contact] = refusal
-        if not self._joined.done() and (error := self._refusal()):
+        any_port = not split_address(self._settings.listen)[1]
+        self._refusals.on_handshake(contact, refusal, any_port=any_port)
+        if not self._joined.done() and (error := self._refusals.error()):
             self._joined.set_exception(error)
 
-    def _refusal(self) -> JoinRefusedError | None:
-        problem = f"{self._name!r} cannot join domain {self._settings.domain!r}"
-        for contact, refusal in self._refusals.items():
-            if refusal.reason is Reason.IN_USE:
-                return AddressInUseError(f"{problem} through {contact}: {refusal}")
-            if self._refusals.keys() == set(self._contacts):
-                return JoinRefusedError(f"{problem} through {contact}: {refusal}")
-        return None
-
-    def _begin(
+    def _create_host(
         self, transport: DiscoveryTransport, bootstrap: str | None, seeds: tuple[str, ...]
     ) -> DiscoveryHost[Command, Any]:
         """Put a core on this transport.  Raises LocalProtocolError."""
         settings = self._settings
-        chance = Random(self._guid)
-        entrance = self._entrance(transport.address, bootstrap, seeds, chance)
-        member = transport.address, entrance, settings.discovery, chance
+        rng = Random(self._announcer.guid)
+        id_source = self._id_source(transport.address, bootstrap, seeds, rng)
+        member = transport.address, id_source, settings.discovery, rng
         node: FdpNode | InterestNode
         if settings.interest_only:
             node = InterestNode(*member, matches=means)
@@ -343,9 +280,9 @@ class Discovering:
                 wish=settings.wish,
                 access=settings.zookeeper_access,
             )
-        elif self._local is not None:
+        elif self._registry_path is not None:
             self._registry = LocalRegistry(
-                self._local,
+                self._registry_path,
                 transport.address,
                 self._submit,
                 id_space=settings.group_size,
@@ -353,14 +290,14 @@ class Discovering:
             )
         host: DiscoveryHost[Command, Any]
         if self.backbones is not None:
-            way = entrance_text(bootstrap, seeds, settings.zookeeper)
-            gateway = self.backbones.gateway(settings.domain, way, core, means)
-            host = self.backbones.host(gateway, transport, self._tell)
+            entrance = entrance_text(bootstrap, seeds, settings.zookeeper)
+            gateway = self.backbones.gateway(settings.domain, entrance, core, means)
+            host = self.backbones.host(gateway, transport, self._on_indication)
         else:
             host = DiscoveryHost(
                 node,
                 transport,
-                self._tell,
+                self._on_indication,
                 unreachable=lambda address: Unreachable(address=address),
             )
         self._host = host
@@ -368,52 +305,52 @@ class Discovering:
             host.record = self._recorder = DiscoveryRecorder(core, host.now)
         return host
 
-    def _entrance(
-        self, address: str, bootstrap: str | None, seeds: tuple[str, ...], chance: Random
+    def _id_source(
+        self, address: str, bootstrap: str | None, seeds: tuple[str, ...], rng: Random
     ) -> IdSource:
         settings = self._settings
         if bootstrap is not None:
             return ServerIdSource(
-                self._guid, address, bootstrap, settings.discovery, wish=settings.wish
+                self._announcer.guid, address, bootstrap, settings.discovery, wish=settings.wish
             )
         if settings.zookeeper is not None or settings.is_local:
             return ExternalIdSource()
-        entrance = SeedIdSource(
-            self._guid,
+        id_source = SeedIdSource(
+            self._announcer.guid,
             address,
             seeds,
             settings.discovery,
-            chance,
+            rng,
             started_ms=time.time_ns() // 1_000_000,
             id_space=settings.group_size,
         )
         if self._mdns is not None:
-            self._mdns.on_change = lambda found: setattr(entrance, "seeds", found)
-        return entrance
+            self._mdns.on_change = lambda found: setattr(id_source, "seeds", found)
+        return id_source
 
     async def _deregister(self) -> None:
         for service in (self._registry, self._mdns):
             if service is not None:
                 await service.close()
 
-    def _be_still(self) -> None:
+    def _stop_timers(self) -> None:
         """Do nothing more of our own accord."""
         self.foreign.close()
-        self._kinds.close()
-        for timer in (self._timer, *self._parting.values()):
+        self.table.kinds.close()
+        for timer in (self._announcer.timer, *self.connector.lingering.values()):
             if timer is not None:
                 timer.cancel()
 
-    async def _abandon(self) -> None:
+    async def _abort(self) -> None:
         """Close without a goodbye."""
-        self._be_still()
+        self._stop_timers()
         await self._deregister()
         assert self._host is not None
         await self._host.close()
 
     async def close(self) -> None:
         """Say goodbye and close."""
-        self._be_still()
+        self._stop_timers()
         host = self._host
         if host is None:
             return
@@ -488,6 +425,11 @@ class Discovering:
         )
 
     @property
+    def malformed(self) -> int:
+        """Count of the peers' announcements that could not be decoded."""
+        return self.table.malformed
+
+    @property
     def on_one_machine(self) -> bool:
         """Whether only members of this machine can be reached."""
         assert self._host is not None
@@ -497,26 +439,24 @@ class Discovering:
     @property
     def endpoints(self) -> tuple[EndpointData, ...]:
         """What we write and read."""
-        self._update_offers()
-        return self._endpoints
+        return self._refreshed().endpoints
 
     @property
     def offers(self) -> Offers:
         """The topics that we write and read."""
-        self._update_offers()
-        return self._offers
+        return self._refreshed().offers
 
     @property
     def present(self) -> dict[ProcessId, str]:
         """Names of the members that are there, by id."""
         assert self.id is not None
-        there = {self.id: self._name} | {at: peer.name for at, peer in self.peers.items()}
-        return dict(sorted(there.items()))
+        members = {self.id: self._name} | {at: peer.name for at, peer in self.peers.items()}
+        return dict(sorted(members.items()))
 
     @property
     def followed(self) -> list[str]:
         """The patterns that observers follow."""
-        return [pattern for patterns in self._followed.values() for pattern in patterns]
+        return [pattern for patterns in self.table.followed.values() for pattern in patterns]
 
     @property
     def group(self) -> str:
@@ -533,8 +473,8 @@ class Discovering:
 
     def tell_address(self, address: Address) -> None:
         """Say at which port our data sockets are: the others may connect from now on."""
-        self._address = join_address(split_address(self.listens)[0], address[1])
-        self._consider_all()
+        self._announcer.address = join_address(split_address(self.listens)[0], address[1])
+        self._update_connections()
 
     def offer_tunnels(self, endpoint: Endpoint) -> None:
         """Let the data connections that fail directly pass through a rendezvous server."""
@@ -549,18 +489,18 @@ class Discovering:
 
     def ticket_for(self, peer: Peer) -> bytes:
         """Return what both members present in their data handshake, from whichever address."""
-        guids = " ".join(sorted((self._guid, peer.known.participant.guid)))
+        guids = " ".join(sorted((self._announcer.guid, peer.known.participant.guid)))
         return hashlib.sha256(guids.encode()).digest()[:TOKEN_BYTES]
 
     def connect_to_all(self) -> None:
         """Connect to every member from now on, also to those that share no topic."""
-        self._connects_all = True
-        self._consider_all()
+        self._announcer.connects_all = True
+        self._update_connections()
 
-    def _consider_all(self) -> None:
+    def _update_connections(self) -> None:
         self.offers_changed()
         for peer in list(self.peers.values()):
-            self._consider(peer)
+            self.connector.update(peer)
 
     async def await_announcements(self) -> None:
         """Wait, the first time, until the members that are already running are known."""
@@ -576,7 +516,7 @@ class Discovering:
     def awaited(self) -> set[ProcessId]:
         """Return the members that were running when this one joined, and that it connects to."""
         assert self._core is not None
-        return self._shared.intersection(self._earlier or (), self._core.roster.ring)
+        return self.connector.connected.intersection(self._earlier or (), self._core.roster.ring)
 
     def offer(self, endpoints: Iterable[EndpointData]) -> None:
         """Announce this fixed list of endpoints, in place of `list_endpoints`."""
@@ -585,73 +525,50 @@ class Discovering:
 
     def offers_changed(self) -> None:
         """Announce our endpoints soon, together with the changes that follow until then."""
-        self._stale = True
-        if self._timer is None:
-            self._timer = self._loop.call_at(self._announce_at, self._announce)
+        self._announcer.changed()
 
-    def _update_offers(self) -> None:
-        if self._stale:
-            self._stale = False
-            self._endpoints = tuple(self.list_endpoints())
-            self._offers = Offers(self._endpoints)
-            self._concern = Concern(self._offers)
-            self.foreign.offer(self._offers)
+    def _refreshed(self) -> announcer.Announcer:
+        if self._announcer.stale:
+            self._announcer.update(self.list_endpoints)
+            self.foreign.offer(self._announcer.offers)
+        return self._announcer
 
-    def _own_map(self) -> bytes:
-        addresses = () if self._address is None else ((DATA, self._address),)
-        properties = ((GATEWAY_PROPERTY, "willing"),) if self._settings.gateway else ()
-        connect = (CONNECT_ALL,) if self._connects_all else ()
-        follows = ((FOLLOWS, pattern) for pattern in self.follows)
-        role = (OBSERVER, *follows) if self._settings.observer else ()
-        orders = (orders_property(self._endpoints),) if self._settings.interest_only else ()
-        data = ParticipantData(
-            self._guid, self._name, addresses, connect + properties + role + orders
-        )
-        return encode_map(Map.of(data, self._endpoints))
-
-    def _announce(self) -> None:
-        """Broadcast our MAP, and read again what matters to it in those of the others."""
-        self._timer = None
-        if self._host is None or self._gone.is_set() or self._fell_out:
-            return
-        began = time.thread_time()
-        self._update_offers()
-        self._host.submit(Change(map=self._own_map()))
+    def _announce(self) -> bool:
+        """Broadcast the MAP and match it against the peers', unless outside the domain."""
+        if self._host is None or self._gone.is_set() or self._has_failed:
+            return False
+        data = self._refreshed().encode(self._name, self._settings, self.follows)
+        self._host.submit(Change(map=data))
         if self._recorder is not None:
             self._recorder.changed(self._host.now)
-        for peer in list(self.peers.values()):
-            if peer.record is not None and peer.address is not None and self._endpoints:
-                self._learn(peer.id, peer.inc, peer.listens, peer.record)
-            else:
-                self._consider(peer)
-        pause_s = max(CHANGE_PAUSE_S, LOOK_PAUSES * (time.thread_time() - began))
-        self._announce_at = self._loop.time() + pause_s
+        self.table.rematch()
+        return True
 
     # -- what the others offer --------------------------------------------------------------
 
-    def _tell(self, indication: object) -> None:
+    def _on_indication(self, indication: object) -> None:
         self._news.set()
         if self._recorder is not None:
             assert self._host is not None
             self._record(self._recorder, indication, self._host.now)
         if isinstance(indication, Joined):
-            self._adopted(indication)
+            self._on_joined(indication)
         elif isinstance(indication, Learnt):
-            self._learn(indication.id, indication.inc, indication.addr, indication.map)
+            self.table.on_map(indication.id, indication.inc, indication.addr, indication.map)
         elif isinstance(indication, Listed):
-            self._list(indication)
+            self.table.on_summary(indication)
         elif isinstance(indication, Unreadable):
-            self._unreadable(indication.id, indication.inc, indication.map)
+            self.table.on_unreadable(indication.id, indication.inc, indication.map)
         elif isinstance(indication, Ended):
             peer = self.peers.get(ProcessId(indication.id))
             if indication.left and peer is not None and peer.inc == indication.inc:
                 self.on_goodbye(peer.id)
-            self._forget(ProcessId(indication.id), indication.inc)
+            self.table.remove(ProcessId(indication.id), indication.inc)
         elif isinstance(indication, IdWanted):
             assert self._registry is not None
             self._registry.wanted(indication)
         elif isinstance(indication, Refused):
-            self._was_refused(indication)
+            self._refusals.on_id_request(indication)
         elif isinstance(indication, Gone):
             self._gone.set()
         elif isinstance(indication, ForeignChanged):
@@ -673,32 +590,14 @@ class Discovering:
         elif not (self._settings.interest_only and isinstance(indication, Learnt)):
             recorder.told(now, indication)  # details are no MAP's version
 
-    def _was_refused(self, refused: Refused) -> None:
-        """Keep why, and say it when joining takes long for that."""
-        before = self._refused
-        self._refused = (
-            "the bootstrap server is checking which ids are in use "
-            "(--first skips this for a new domain)"
-            if refused.recovering
-            else f"the domain is full: all {refused.limit} ids are in use"
-        )
-        if self._refused != before:
-            _LOG.warning(
-                "%s is waiting for an id in domain %r: %s; retrying in %.1f s",
-                self._name,
-                self._settings.domain,
-                self._refused,
-                refused.retry_ms / 1_000,
-            )
-
     def _submit(self, command: Granted | Meet) -> None:
         assert self._host is not None
         self._host.submit(command)
 
-    def _adopted(self, joined: Joined) -> None:
+    def _on_joined(self, joined: Joined) -> None:
         assert self._core is not None
         if self.id is not None:  # our data streams are known by an id that is another's
-            self._fall_out(
+            self._fail(
                 f"another participant has taken the id {self.id} of {self._name!r} in domain "
                 f"{self._settings.domain!r}; create a new participant"
             )
@@ -713,133 +612,26 @@ class Discovering:
                     )
                 )
             return
-        self.names = [f"#{each}" for each in range(size)]
+        self.names[:] = [f"#{each}" for each in range(size)]
         for identity, peer in self.peers.items():  # Known before we lost an id that was drawn.
             self.names[identity] = peer.name
         self.names[joined.id] = self._name
         if not self._joined.done():
             self._joined.set_result(None)
 
-    def _fall_out(self, why: str) -> None:
+    def _fail(self, why: str) -> None:
         """Leave, since we cannot take part any more."""
-        if self._fell_out:
+        if self._has_failed:
             return
-        self._fell_out = True
+        self._has_failed = True
         self._failed(why)
         assert self._host is not None
         self._host.submit(End())
         if self._registry is not None:
             self._leaving = self._loop.create_task(self._registry.close())
 
-    def _learn(self, identity: int, inc: int, listens: str, record: MapRecord) -> None:
-        try:
-            self._take(
-                read_peer(
-                    ProcessId(identity), inc, record, listens, self._settings.domain, self._concern
-                )
-            )
-        except (RemoteProtocolError, LocalProtocolError) as error:
-            _LOG.debug("invalid announcement (MAP) from %s at %s: %s", identity, listens, error)
-            self._unreadable(identity, inc, record)
-
-    def _list(self, listed: Listed) -> None:
-        """Take a summary: its endpoints are told when some match."""
-        before = self.peers.get(ProcessId(listed.id))
-        self._summaries[ProcessId(listed.id)] = listed.summary
-        known = before.map.endpoints if before is not None and before.inc == listed.inc else ()
-        try:
-            self._take(read_summary(listed, known, self._settings.domain))
-        except RemoteProtocolError as error:
-            self.malformed += 1
-            _LOG.warning("invalid summary from %s at %s: %s", listed.id, listed.addr, error)
-
-    def _take(self, peer: Peer) -> None:
-        """Know this member."""
-        before = self.peers.get(peer.id)
-        if OBSERVER in (properties := peer.known.participant.properties):
-            if before is not None:
-                self._forget(peer.id, before.inc)
-            self._followed[peer.id, peer.inc] = [v for name, v in properties if name == FOLLOWS]
-            return
-        if before is not None and (
-            before.name != peer.name or (before.inc, before.address) != (peer.inc, peer.address)
-        ):
-            self._part(peer.id)
-        self.peers[peer.id] = peer
-        self.names[peer.id] = peer.name
-        self.foreign.tell(peer.id, peer.known.foreign)
-        self._consider(peer)
-
-    def readers_of(self, peer: Peer) -> AnnouncedReaders:
-        """Return a member's readers, also those of topics that we have only just begun to write."""
-        announced = self._summaries.get(peer.id) or peer.record
-        assert announced is not None
-        readers = self._readers.get(peer.id)
-        if readers is None or readers.announced is not announced:
-            readers = self._readers[peer.id] = AnnouncedReaders(announced)
-        return readers
-
-    def share(self, peer: Peer) -> None:
-        """Connect to a member that has a data address."""
-        if peer.id not in self._shared:
-            self._shared.add(peer.id)
-            self._found(peer)
-
-    def reconnect(self, member: ProcessId) -> None:
-        """Drop the messages queued for a member and start connecting again."""
-        self._part(member)
-        if member in self.peers:
-            self._consider(self.peers[member])
-
-    def _unreadable(self, identity: int, inc: int, record: MapRecord) -> None:
-        """Count a MAP that could not be read."""
-        if is_observer(record):  # it adopts the domain's kind
-            return
-        self.malformed += 1
-        if not self._kinds.met(identity, inc, record):
-            _LOG.warning("the announcement (MAP) of %s is malformed", identity)
-
     def _incarnations(self) -> list[int]:
         """Return ours and those of the members that we can read."""
         assert self._core is not None
         own = 1 << 64 if self._settings.observer else self._core.roster.inc  # never the oldest
         return [own, *(peer.inc for peer in self.peers.values())]
-
-    def _consider(self, peer: Peer) -> None:
-        """Share data with this member, or no longer."""
-        if peer.address is None or self._address is None:
-            self._part(peer.id)
-        elif self._is_wanted(peer):
-            self.share(peer)
-        elif peer.id in self._shared and peer.id not in self._parting:
-            self._parting[peer.id] = self._loop.call_later(PART_S, self._part_if_unused, peer.id)
-
-    def _is_wanted(self, peer: Peer) -> bool:
-        always = self._connects_all or CONNECT_ALL in peer.known.participant.properties
-        return always or peer.offers.meets(self._offers)
-
-    def _part_if_unused(self, member: ProcessId) -> None:
-        del self._parting[member]
-        peer = self.peers[member]
-        if self._timer is not None or self._is_wanted(peer) or self.is_in_use(member):
-            self._consider(peer)
-        else:
-            self._part(member)
-
-    def _forget(self, identity: ProcessId, inc: int) -> None:
-        self._kinds.gone(identity, inc)
-        self._followed.pop((identity, inc), None)
-        peer = self.peers.get(identity)
-        if peer is not None and peer.inc == inc:
-            del self.peers[identity]
-            self._summaries.pop(identity, None)
-            self._readers.pop(identity, None)
-            self.foreign.tell(identity, ())
-            self._part(identity)
-
-    def _part(self, identity: ProcessId) -> None:
-        if (timer := self._parting.pop(identity, None)) is not None:
-            timer.cancel()
-        if identity in self._shared:
-            self._shared.discard(identity)
-            self._lost(identity)

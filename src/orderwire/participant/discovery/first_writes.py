@@ -77,9 +77,9 @@ class FirstWrites:
             if (
                 not self._matching.is_known(member)
                 and peer.address is not None
-                and discovering.readers_of(peer).may_match(outlet.name, outlet.domain)
+                and discovering.table.readers_of(peer).may_match(outlet.name, outlet.domain)
             ):
-                discovering.share(peer)
+                discovering.connector.connect(peer)
                 if self._await(peer):
                     outlet.expect(member)
 
@@ -101,7 +101,7 @@ class FirstWrites:
     async def _time_out(self, member: ProcessId, awaited: tuple[str, float]) -> None:
         await asyncio.sleep(HANDSHAKE_S)
         if self._awaited.get(member) is awaited:
-            self._discovering.reconnect(member)
+            self._discovering.connector.reconnect(member)
 
     def _withdrawn(self, outlet: Outlet) -> None:
         if outlet.written and outlet.destinations & ~(1 << self._endpoint.me):

@@ -24,9 +24,10 @@ from orderwire.aio.net.deployment import Deployment, interface_to_any
 from orderwire.aio.pubsub.endpoint import Address, Endpoint
 from orderwire.discovery.commands import Joined
 from orderwire.kernel import LocalProtocolError, ProcessId
-from orderwire.participant.discovery.discovering import Discovering, JoinRefusedError
+from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.discovery.locating import locate
+from orderwire.participant.discovery.refusals import JoinRefusedError
 from orderwire.participant.samples import DiscoveryCounters
 
 _LOG = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ class LateJoin(Discovering):
         super().__init__(name, settings, **callbacks)
         size, wish = settings.group_size, settings.wish
         self.id = ProcessId(secrets.randbelow(size) if wish is None else wish % size)
-        self.names = [name if each == self.id else f"#{each}" for each in range(size)]
+        self.names[:] = [name if each == self.id else f"#{each}" for each in range(size)]
         self.problem = f"has not joined discovery domain {settings.domain!r} yet"
         """Empty once it has joined."""
         self._on_located, self._on_excluded = located, excluded
@@ -91,7 +92,7 @@ class LateJoin(Discovering):
                 self._settings = replace(settings, join_s=math.inf, wish=self.id)
                 if deployment is not None:
                     self._on_located(deployment)
-                await self.open(wait_for_peers=connects_all or self._connects_all)
+                await self.open(wait_for_peers=connects_all or self._announcer.connects_all)
                 break
             except (OSError, LocalProtocolError) as error:
                 if self._host is not None or isinstance(error, LocalProtocolError):
@@ -105,10 +106,10 @@ class LateJoin(Discovering):
         super().offer_tunnels(endpoint)
         super().tell_address(endpoint.address)
 
-    def _adopted(self, joined: Joined) -> None:
+    def _on_joined(self, joined: Joined) -> None:
         assert self._core is not None
         if not self.problem or self._joined.done():
-            super()._adopted(joined)
+            super()._on_joined(joined)
         elif (joined.id, self._core.roster.id_space) == (self.id, len(self.names)):
             self._joined.set_result(None)
         else:
@@ -137,7 +138,7 @@ class LateJoin(Discovering):
 
     def offers_changed(self) -> None:
         """See `Discovering.offers_changed`."""
-        self._stale = True
+        self._announcer.stale = True
         if not self.problem:
             super().offers_changed()
 

@@ -1,0 +1,77 @@
+"""Builds a participant's announcement (MAP), and limits how often it is broadcast."""
+
+import asyncio
+import time
+import uuid
+from collections.abc import Callable, Iterable
+
+from orderwire.discovery.domains import GATEWAY_PROPERTY
+from orderwire.discovery.map_codec import encode_map
+from orderwire.discovery.maps import EndpointData, Map, ParticipantData
+from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.participant.discovery.peers import (
+    DATA,
+    FOLLOWS,
+    OBSERVER,
+    Concern,
+    Offers,
+    orders_property,
+)
+
+PAUSE_FACTOR = 4
+"""Pause after an announcement, as a multiple of its CPU time: announcing takes at most a fifth."""
+CHANGE_PAUSE_S = 0.005
+"""Shortest time between two announcements."""
+CONNECT_ALL = ("connect", "all")
+"""The MAP property of a member that connects to all others, whatever their topics."""
+
+
+class Announcer:
+    """The local participant's data and endpoints. Changes are announced in batches."""
+
+    def __init__(self, announce: Callable[[], bool]) -> None:
+        """`announce()` broadcasts the MAP; it returns False if the member is not in a domain."""
+        self._announce = announce
+        self._loop = asyncio.get_running_loop()
+        self.guid = uuid.uuid4().hex
+        self.address: str | None = None
+        """The data address. No data connections are opened until it is set."""
+        self.connects_all = False
+        self.endpoints: tuple[EndpointData, ...] = ()
+        self.offers = Offers(())
+        self.concern = Concern(self.offers)
+        self.stale = False
+        """Whether `endpoints`, and the two indexes derived from it, need `update`."""
+        self.timer: asyncio.TimerHandle | None = None
+        """Set while an announcement is scheduled. Once cancelled, it prevents further ones."""
+        self._not_before = 0.0
+
+    def changed(self) -> None:
+        """Schedule an announcement, which also covers the changes made until then."""
+        self.stale = True
+        if self.timer is None:
+            self.timer = self._loop.call_at(self._not_before, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self.timer = None
+        began = time.thread_time()
+        if self._announce():
+            pause_s = max(CHANGE_PAUSE_S, PAUSE_FACTOR * (time.thread_time() - began))
+            self._not_before = self._loop.time() + pause_s
+
+    def update(self, list_endpoints: Callable[[], Iterable[EndpointData]]) -> None:
+        """Reload the endpoints and rebuild their indexes."""
+        self.stale = False
+        self.endpoints = tuple(list_endpoints())
+        self.offers = Offers(self.endpoints)
+        self.concern = Concern(self.offers)
+
+    def encode(self, name: str, settings: DomainSettings, follows: Iterable[str]) -> bytes:
+        """Return the MAP. `follows` are an observer's patterns."""
+        addresses = () if self.address is None else ((DATA, self.address),)
+        gateway = ((GATEWAY_PROPERTY, "willing"),) if settings.gateway else ()
+        connect = (CONNECT_ALL,) if self.connects_all else ()
+        role = (OBSERVER, *((FOLLOWS, each) for each in follows)) if settings.observer else ()
+        orders = (orders_property(self.endpoints),) if settings.interest_only else ()
+        data = ParticipantData(self.guid, name, addresses, connect + gateway + role + orders)
+        return encode_map(Map.of(data, self.endpoints))
