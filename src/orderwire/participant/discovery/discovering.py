@@ -1,9 +1,8 @@
-"""A group whose members find each other: ids, addresses and endpoints come from discovery.
+"""Dynamic membership: a participant's id, peers and their endpoints come from discovery.
 
-A member's id in the group is its id in the discovery domain, so the group is as large as the
-domain's id space.  Its MAP names the address of its data sockets and lists its writers and readers;
-two members connect when one of them reads what the other writes.  Which topic has which number is
-agreed on the data streams, as in a group by address list.  Decision 0018.
+A member's id in the group is its id in the discovery domain, so the id space bounds the group. Its
+MAP lists its data address, writers and readers. Two members connect when one reads what the other
+writes, and agree on topic numbers over that connection. Decision 0018.
 """
 
 import asyncio
@@ -78,14 +77,15 @@ _LOG = logging.getLogger(__name__)
 
 LOOK_PAUSES, CHANGE_PAUSE_S = announcer.PAUSE_FACTOR, announcer.CHANGE_PAUSE_S  # Released names.
 UNFOLDED_BYTES_MAX = 16 << 10
+"""Peers' MAPs below this size keep their deltas, which saves re-encoding them."""
 
 
 class Discovering:
-    """One member's part in its domain.
+    """Joins a discovery domain, runs its protocol and leaves it.
 
-    `found(peer)` is called when a member is there whose data we share, or has moved; `lost(id)`
-    when it has gone or shares nothing with us any more; `failed(why)` when our id was taken, or the
-    domain is another kind than ours.
+    `found(peer)` is called when a peer needs a data connection, and `lost(id)` when it has gone or
+    no longer needs one; a peer that moves causes both. `failed(why)` is called if another
+    participant takes our id, or if the domain differs in `interest_only`.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class Discovering:
         failed: Callable[[str], None],
         traced: bool = False,
     ) -> None:
-        """`traced` keeps what happens until `trace` says where it is recorded."""
+        """With `traced`, events are buffered until `trace` supplies a sink."""
         self._name = name
         self._settings = settings
         self._failed = failed
@@ -149,10 +149,10 @@ class Discovering:
         self.names = self.table.names
         """Member names by id, `#id` if never seen. Shared with the table: modify it in place."""
 
-    # -- life -------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------
 
     async def open(self, *, wait_for_peers: bool = False) -> None:
-        """Join the domain; `id` is set then.  Raises TimeoutError, LocalProtocolError, OSError."""
+        """Join the domain and set `id`. Raises TimeoutError, LocalProtocolError or OSError."""
         settings = self._settings
         self._announcer.connects_all = wait_for_peers and not settings.interest_only
         bootstrap = None if settings.bootstrap is None else await resolved(settings.bootstrap)
@@ -211,7 +211,7 @@ class Discovering:
                 assert self._core is not None
                 if seeds:
                     await settle_id(self._core)
-                    if error := self._refusals.error():  # it came after we had started alone
+                    if error := self._refusals.error():  # it arrived after we had started alone
                         raise error
             if not settings.observer:
                 await self.await_announcements()
@@ -240,7 +240,7 @@ class Discovering:
         self.inc = core.roster.inc
 
     async def _advertised_host(self) -> str:
-        """Return the host by which a member on a wildcard is known: that towards its domain."""
+        """Return the host to advertise when listening on a wildcard: that facing the domain."""
         zookeepers = (self._settings.zookeeper or "").partition("/")[0]
         servers = self._refusals.contacts or (zookeepers.split(",") if zookeepers else [MDNS_GROUP])
         hosts = [await interface_to(each) for each in servers]
@@ -256,7 +256,7 @@ class Discovering:
     def _create_host(
         self, transport: DiscoveryTransport, bootstrap: str | None, seeds: tuple[str, ...]
     ) -> DiscoveryHost[Command, Any]:
-        """Put a core on this transport.  Raises LocalProtocolError."""
+        """Create the protocol core and its driver. Raises LocalProtocolError."""
         settings = self._settings
         rng = Random(self._announcer.guid)
         id_source = self._id_source(transport.address, bootstrap, seeds, rng)
@@ -269,7 +269,7 @@ class Discovering:
             node = core = self._core = FdpNode(*member, CompactMaps(UNFOLDED_BYTES_MAX))
         self.foreign.call_from(transport.source)
         if settings.zookeeper is not None:
-            from orderwire.aio.discovery.zookeeper import ZookeeperBootstrap  # kazoo takes a while
+            from orderwire.aio.discovery.zookeeper import ZookeeperBootstrap  # kazoo loads slowly
 
             self._registry = ZookeeperBootstrap(
                 settings.zookeeper,
@@ -334,7 +334,6 @@ class Discovering:
                 await service.close()
 
     def _stop_timers(self) -> None:
-        """Do nothing more of our own accord."""
         self.foreign.close()
         self.table.kinds.close()
         for timer in (self._announcer.timer, *self.connector.lingering.values()):
@@ -342,19 +341,19 @@ class Discovering:
                 timer.cancel()
 
     async def _abort(self) -> None:
-        """Close without a goodbye."""
+        """Close without sending LEAVE."""
         self._stop_timers()
         await self._deregister()
         assert self._host is not None
         await self._host.close()
 
     async def close(self) -> None:
-        """Say goodbye and close."""
+        """Send LEAVE, wait for its acknowledgements and close."""
         self._stop_timers()
         host = self._host
         if host is None:
             return
-        await self._deregister()  # first, so that newcomers do not hear of us
+        await self._deregister()  # first, so that joiners do not find us
         if self._recorder is not None:
             self._recorder.leaving(host.now)
         try:
@@ -368,7 +367,7 @@ class Discovering:
             self._journal.close(host.now)
 
     def trace(self, run: str, sink: "Sink", clock: GroupClock, *, timer_slack_ns: int) -> None:
-        """Record in this sink what has happened and will happen, as the run `RUN/discovery`."""
+        """Write buffered and future events to this sink, as the run `RUN/discovery`."""
         host, core, recorder = self._host, self._core, self._recorder
         assert host is not None
         assert core is not None
@@ -386,24 +385,24 @@ class Discovering:
         self._journal.flush()
 
     def trace_gone(self, member: ProcessId) -> None:
-        """Record that this member was killed: it cannot say so itself."""
+        """Record that a member was killed, which it cannot record itself."""
         if self._journal is not None:
             assert self._host is not None
             self._journal.gone(self._host.now, member)
 
     def flush_trace(self) -> None:
-        """Hand the events that wait to the sink."""
+        """Write pending events to the sink."""
         if self._journal is not None:
             self._journal.flush()
 
     @property
     def listens(self) -> str:
-        """Where others reach this member's discovery."""
+        """The advertised discovery address."""
         assert self._host is not None
         return self._host.address
 
     def counters(self, data_strangers: int) -> DiscoveryCounters:
-        """Return what was counted so far."""
+        """Return the traffic and error counters, including those of backbones."""
         assert self._host is not None
         hosts = self._host.hosts
         faults, refusals = Counter[Fault](), Counter[str]()
@@ -431,24 +430,24 @@ class Discovering:
 
     @property
     def on_one_machine(self) -> bool:
-        """Whether only members of this machine can be reached."""
+        """Whether only members on this host are reachable."""
         assert self._host is not None
         is_shared = any(each.is_alias for each in self._host.transport.rendezvous)
         return is_loopback(split_address(self.listens)[0]) and not is_shared
 
     @property
     def endpoints(self) -> tuple[EndpointData, ...]:
-        """What we write and read."""
+        """The local writers and readers."""
         return self._refreshed().endpoints
 
     @property
     def offers(self) -> Offers:
-        """The topics that we write and read."""
+        """The topics of the local writers and readers."""
         return self._refreshed().offers
 
     @property
     def present(self) -> dict[ProcessId, str]:
-        """Names of the members that are there, by id."""
+        """Names of the current members, including this one, by id."""
         assert self.id is not None
         members = {self.id: self._name} | {at: peer.name for at, peer in self.peers.items()}
         return dict(sorted(members.items()))
@@ -460,19 +459,19 @@ class Discovering:
 
     @property
     def group(self) -> str:
-        """What must be the same at all members."""
+        """The domain's name, which all members must have in common."""
         return self._settings.domain
 
     def address_of(self, member: ProcessId) -> Address:
-        """Return where our data sockets are to be: on the host that discovery calls from."""
+        """Return the address to bind for data, on the host that discovery connects from."""
         assert member == self.id, f"{member} is another member"
         assert self._host is not None
         return self._host.transport.source, self._settings.data_port
 
-    # -- what we offer ----------------------------------------------------------------------
+    # -- local announcement and connections ------------------------------------------------
 
     def tell_address(self, address: Address) -> None:
-        """Say at which port our data sockets are: the others may connect from now on."""
+        """Announce the data sockets' port, which enables data connections."""
         self._announcer.address = join_address(split_address(self.listens)[0], address[1])
         self._update_connections()
 
@@ -488,7 +487,7 @@ class Discovering:
             )
 
     def ticket_for(self, peer: Peer) -> bytes:
-        """Return what both members present in their data handshake, from whichever address."""
+        """Return the token that both members present in their data handshake, from any address."""
         guids = " ".join(sorted((self._announcer.guid, peer.known.participant.guid)))
         return hashlib.sha256(guids.encode()).digest()[:TOKEN_BYTES]
 
@@ -544,7 +543,7 @@ class Discovering:
         self.table.rematch()
         return True
 
-    # -- what the others offer --------------------------------------------------------------
+    # -- indications of the core -----------------------------------------------------------
 
     def _on_indication(self, indication: object) -> None:
         self._news.set()
@@ -582,13 +581,13 @@ class Discovering:
         ):
             return  # it has no trace, which would leave the audit incomplete
         if isinstance(indication, Joined) and self._journal is not None:
-            self._journal.begin(indication.id, now)  # it has lost its id: another participant
+            self._journal.begin(indication.id, now)  # a new id starts a new timeline
         if isinstance(indication, ForeignChanged):
-            recorder.changed(now)  # they are a part of our MAP
+            recorder.changed(now)  # foreign entries are part of our MAP
         elif isinstance(indication, Listed):
             recorder.learnt(now, indication.id, indication.inc, indication.ver)
         elif not (self._settings.interest_only and isinstance(indication, Learnt)):
-            recorder.told(now, indication)  # details are no MAP's version
+            recorder.told(now, indication)  # details do not count as a MAP version
 
     def _submit(self, command: Granted | Meet) -> None:
         assert self._host is not None
@@ -596,7 +595,7 @@ class Discovering:
 
     def _on_joined(self, joined: Joined) -> None:
         assert self._core is not None
-        if self.id is not None:  # our data streams are known by an id that is another's
+        if self.id is not None:  # we lost the id that our data streams use
             self._fail(
                 f"another participant has taken the id {self.id} of {self._name!r} in domain "
                 f"{self._settings.domain!r}; create a new participant"
@@ -613,14 +612,14 @@ class Discovering:
                 )
             return
         self.names[:] = [f"#{each}" for each in range(size)]
-        for identity, peer in self.peers.items():  # Known before we lost an id that was drawn.
+        for identity, peer in self.peers.items():  # peers found before an id conflict
             self.names[identity] = peer.name
         self.names[joined.id] = self._name
         if not self._joined.done():
             self._joined.set_result(None)
 
     def _fail(self, why: str) -> None:
-        """Leave, since we cannot take part any more."""
+        """Report a fatal condition once, and leave the domain."""
         if self._has_failed:
             return
         self._has_failed = True
@@ -631,7 +630,7 @@ class Discovering:
             self._leaving = self._loop.create_task(self._registry.close())
 
     def _incarnations(self) -> list[int]:
-        """Return ours and those of the members that we can read."""
+        """Return our incarnation and those of the peers whose MAPs we can decode."""
         assert self._core is not None
         own = 1 << 64 if self._settings.observer else self._core.roster.inc  # never the oldest
         return [own, *(peer.inc for peer in self.peers.values())]
