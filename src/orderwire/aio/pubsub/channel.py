@@ -490,15 +490,12 @@ class Channel:
         deadline = expires if out.deadline is None else min(expires, out.deadline)
         # The header has `expires`, because a gap inherits it and earlier PDUs may live longer.
         way, body, samples = lane.way, b"", len(pdus) + out.open_extra_samples
+        before = out.packed_extra_samples
         if len(pdus) == 1:
             body = pdus[0]
-            data = frames.single_header(
-                way, first, expires, len(body), out.packed_extra_samples, samples
-            )
+            data = frames.single_header(way, first, expires, len(body), before, samples)
         else:
-            data = frames.data_datagram(
-                way, first, expires, pdus, out.packed_extra_samples, out.open_extra_samples
-            )
+            data = frames.data_datagram(way, first, expires, pdus, before, out.open_extra_samples)
         out.next_number = first + len(pdus)
         out.open = []
         out.open_bytes = 0
@@ -609,11 +606,10 @@ class Channel:
             if self.lifetime_ns is None:
                 return
             if packet.large:
-                lane.link.send_drop_notices(
-                    lane, out.drop_large(WAITING_BYTES_MAX + 2 * packet.size)
-                )
+                dropped = out.drop_large(WAITING_BYTES_MAX + 2 * packet.size)
             else:
-                lane.link.send_drop_notices(lane, out.drop_oldest(WAITING_BYTES_MAX))
+                dropped = out.drop_oldest(WAITING_BYTES_MAX)
+            lane.link.send_drop_notices(lane, dropped)
 
     def _check_backlog(self, lane: Lane) -> None:
         if (
@@ -648,10 +644,8 @@ class Channel:
         first = out.next_number
         expires = self._deadline(self._now())
         until = expires if deadline is None else min(expires, self._checked_deadline(deadline))
-        flags = frames.LONG | frames.COUNTED
-        head = frames.data_head(
-            lane.way, first, expires, 1, flags, out.packed_extra_samples, samples - 1
-        )
+        flags, before = frames.LONG | frames.COUNTED, out.packed_extra_samples
+        head = frames.data_head(lane.way, first, expires, 1, flags, before, samples - 1)
         out.next_number = first + 1
         out.packed_extra_samples += samples - 1
         self._counted |= samples > 1

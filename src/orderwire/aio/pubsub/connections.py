@@ -126,9 +126,8 @@ class Connections:
 
     def _connect(self, peer: ProcessId) -> None:
         if self._is_wanted(peer):
-            self.dialler.start(
-                peer, reverses=peer in self.handshakes.tickets or bool(self._lost_host)
-            )
+            reverses = peer in self.handshakes.tickets or bool(self._lost_host)
+            self.dialler.start(peer, reverses=reverses)
 
     def _is_wanted(self, peer: ProcessId) -> bool:
         return peer in self._addresses and peer not in self._streams and not self._closing
@@ -140,8 +139,7 @@ class Connections:
         del self._addresses[peer]
         self._queued_control.pop(peer, None)
         self.handshakes.remove(peer)
-        stream = self._streams.get(peer)
-        if stream is not None:
+        if (stream := self._streams.get(peer)) is not None:
             stream.close()
 
     def is_from(self, peer: ProcessId, token: bytes, host: str) -> bool:
@@ -193,8 +191,7 @@ class Connections:
                 f"control message of {len(data)} bytes is larger than "
                 f"CONTROL_BYTES_MAX = {CONTROL_BYTES_MAX}"
             )
-        stream = self._streams.get(to)
-        if stream is not None:
+        if (stream := self._streams.get(to)) is not None:
             stream.send(FrameKind.CONTROL, data)
             return
         waiting = self._queued_control.setdefault(to, deque())
@@ -429,6 +426,5 @@ class Connections:
 
     def cut(self, peer: ProcessId) -> None:
         """Abort a member's stream. It reconnects as after any other failure."""
-        stream = self._streams.get(peer)
-        if stream is not None:
+        if (stream := self._streams.get(peer)) is not None:
             stream.abort()

@@ -206,10 +206,8 @@ class Endpoint:
     def _encrypt(self, credentials: Credentials) -> None:
         from orderwire.aio.security.keyring import Keyring  # imports cryptography
 
-        group = self.settings.multicast
-        keyring = Keyring(
-            credentials.identity, self._received, self._end_batch, self.rejected, group
-        )
+        identity, group = credentials.identity, self.settings.multicast
+        keyring = Keyring(identity, self._received, self._end_batch, self.rejected, group)
         self.connections.credentials, self.connections.keys.keyring = credentials, keyring
         self.overhead_bytes = keyring.overhead_bytes
         keyring.on_plaintext = self._take_plaintext
@@ -298,9 +296,8 @@ class Endpoint:
 
     def _send_keepalive(self, peer: ProcessId) -> None:
         if peer in self._dialled and self.is_connected(peer) and self._addresses[peer][1]:
-            keepalive = _KEEPALIVE.pack(
-                _KEEPALIVE_MAGIC, self.me, self.connections.handshakes.tokens[peer]
-            )
+            token = self.connections.handshakes.tokens[peer]
+            keepalive = _KEEPALIVE.pack(_KEEPALIVE_MAGIC, self.me, token)
             self._udp.send_unprotected([keepalive], self._addresses[peer])
 
     def _on_keepalive_timer(self) -> None:

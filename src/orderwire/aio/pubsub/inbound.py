@@ -86,12 +86,8 @@ class Gap:
     def part(self, first: int, last: int) -> "Gap":
         """Return a subrange with the same timers."""
         rest = Gap(first, last, self.deadline, self.opened_at, self.nack_at)
-        rest.nacks, rest.first_nack_at, rest.repair_due_at = (
-            self.nacks,
-            self.first_nack_at,
-            self.repair_due_at,
-        )
-        rest.remainder = self.remainder
+        rest.nacks, rest.first_nack_at = self.nacks, self.first_nack_at
+        rest.repair_due_at, rest.remainder = self.repair_due_at, self.remainder
         return rest
 
 
@@ -302,9 +298,8 @@ class Inbound:
         """
         if not gap.deadline or self._reorders(gap.opened_at):
             return None
-        return max(
-            gap.deadline - fastest_ns + 1, gap.opened_at + REORDER_WINDOW_NS, gap.repair_due_at
-        )
+        too_late_at = gap.deadline - fastest_ns + 1
+        return max(too_late_at, gap.opened_at + REORDER_WINDOW_NS, gap.repair_due_at)
 
     def _gap_of(self, number: int) -> Gap | None:
         at = bisect_right(self.gaps, number, key=_first_of) - 1
@@ -338,10 +333,8 @@ class Inbound:
                 gap.nacks += 1
                 gap.repair_due_at = now + rtt_ns + max(REORDER_WINDOW_NS, rtt_ns // 8)
                 # Back off only after QUICK_NACKS, so that short lifetimes get every attempt.
-                gap.nack_at = now + min(
-                    max(NACK_INTERVAL_MAX_NS, pause),
-                    pause << min(max(0, gap.nacks - QUICK_NACKS), 16),
-                )
+                backoff = pause << min(max(0, gap.nacks - QUICK_NACKS), 16)
+                gap.nack_at = now + min(backoff, max(NACK_INTERVAL_MAX_NS, pause))
                 asked += gap.last - gap.first + 1
             first = gap.first
             if nack and incomplete:

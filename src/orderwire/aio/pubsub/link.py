@@ -6,6 +6,7 @@ no I/O: it sends through a `Wire`, and the caller passes input and the time.
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import KW_ONLY, InitVar, dataclass, field
 from functools import partial
 from itertools import groupby
 from typing import Protocol
@@ -113,59 +114,42 @@ class Wire(Protocol):
         """Send a datagram over the TCP stream; return False if there is none."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Lane:
     """One channel to and from one peer."""
 
-    __slots__ = (
-        "backlog",
-        "counters",
-        "delayed",
-        "flags",
-        "header_only",
-        "inbound",
-        "lead_max",
-        "link",
-        "notice_credit",
-        "on_missed",
-        "outbound",
-        "paused",
-        "peer_flags",
-        "reassembly",
-        "receiver",
-        "repairing_until",
-        "report_now",
-        "sent_before",
-        "way",
-    )
+    link: "Link"
+    way: Way
+    lifetime_ns: InitVar[int | None]
+    receiver: Receiver
+    _: KW_ONLY
+    outbound: Outbound = field(init=False)
+    inbound: Inbound = field(default_factory=Inbound)
+    reassembly: Reassembly = field(default_factory=Reassembly)
+    counters: Counters = field(default_factory=Counters)
+    report_now: bool = False
+    header_only: Callable[[memoryview], bytes] | None = None
+    """Makes a PDU's loss notice; None if the ordering protocol does not use notices."""
+    on_missed: Callable[[ProcessId, int], None] | None = None
+    """Receives the number of lost samples, before their successors are delivered."""
+    notice_credit: int = NOTICE_BYTES_MAX
+    repairing_until: int = 0
+    """After a retransmission, the lane probes for tail loss and keeps bursts short until then."""
+    lead_max: int = NEVER
+    """How many PDUs the sender may run ahead of the oldest unacknowledged one."""
+    sent_before: int = 0
+    """PDUs that were numbered for earlier incarnations of the peer."""
+    paused: bool = False
+    """Whether input goes to `backlog`. Gaps are not NACKed meanwhile."""
+    backlog: Backlog = field(default_factory=Backlog)
+    delayed: bool = False
+    """Whether the next report has the flag DELAYED."""
+    flags: int = 0
+    peer_flags: int = 0
+    """The other flags of this side's reports, and all those of the peer's last one."""
 
-    def __init__(self, link: "Link", way: Way, lifetime_ns: int | None, receiver: Receiver) -> None:
-        self.link = link
-        self.way = way
-        self.receiver = receiver
+    def __post_init__(self, lifetime_ns: int | None) -> None:
         self.outbound = Outbound(lifetime_ns)
-        self.inbound = Inbound()
-        self.counters = Counters()
-        self.report_now = False
-        self.header_only: Callable[[memoryview], bytes] | None = None
-        """Makes a PDU's loss notice; None if the ordering protocol does not use notices."""
-        self.on_missed: Callable[[ProcessId, int], None] | None = None
-        """Receives the number of lost samples, before their successors are delivered."""
-        self.reassembly = Reassembly()
-        self.notice_credit = NOTICE_BYTES_MAX
-        self.repairing_until = 0
-        """Until then, after a retransmission, the lane probes for tail loss and keeps bursts short.
-        """
-        self.lead_max = NEVER
-        """How many PDUs the sender may run ahead of the oldest unacknowledged one."""
-        self.sent_before = 0
-        """PDUs that were numbered for earlier incarnations of the peer."""
-        self.paused = False
-        """Whether input goes to `backlog`. Gaps are not NACKed meanwhile."""
-        self.backlog = Backlog()
-        self.delayed = False
-        """Whether the next report has the flag DELAYED."""
-        self.flags = self.peer_flags = 0
-        """The other flags of this side's reports, and all those of the peer's last one."""
 
     @property
     def channel(self) -> int:
@@ -251,8 +235,6 @@ class Link:
         self._wire = wire
         self._write = partial(wire.over_stream, peer)
         self._monotonic_ns = monotonic_ns
-        self.stream_since = 0
-        """When the present stream was opened."""
         self._receive_window = receive_window
         self._peer_window = WINDOW_BYTES_MAX
         self._ssthresh = WINDOW_BYTES_MAX
@@ -528,10 +510,8 @@ class Link:
         if pdu is not None:
             if flags & frames.POLL:
                 lane.report_now = True
-            pdus = [memoryview(pdu)]
-            self._accept(
-                lane, number, deadline, pdus, run.before, run.extra_samples, run.size, arrived
-            )
+            pdus, extra = [memoryview(pdu)], run.extra_samples
+            self._accept(lane, number, deadline, pdus, run.before, extra, run.size, arrived)
         elif run.is_last and number == inbound.expected:
             self._open_gap(lane, number + 1, deadline, run.before + run.extra_samples, arrived)
 
@@ -581,9 +561,7 @@ class Link:
                 )
                 counters.late += late
                 if late and arrived <= deadline:
-                    inbound.reordered_at = (
-                        arrived  # it was only reordered, so the loss was spurious
-                    )
+                    inbound.reordered_at = arrived  # the loss was spurious
                 counters.duplicate += count - len(offsets) - late
                 pdus = [pdus[index] for index in offsets]
                 if not pdus:
@@ -879,10 +857,8 @@ class Link:
         self._wire.datagrams(self.peer, [self._heartbeat_datagram(lane, 0)])
 
     def _heartbeat_datagram(self, lane: Lane, flags: int) -> bytes:
-        out = lane.outbound
-        return frames.data_head(
-            lane.way, out.next_to_send, out.last_deadline, 0, flags, out.sent_extra_samples
-        )
+        out, extra = lane.outbound, lane.outbound.sent_extra_samples
+        return frames.data_head(lane.way, out.next_to_send, out.last_deadline, 0, flags, extra)
 
     def _waits_for_peer(self) -> bool:
         return any(

@@ -88,9 +88,7 @@ class LocalLink:
         cost = packet.cost = packet.size + OVERHEAD_BYTES * (packet.last - packet.first + 1)
         out.on_packet_sent(packet, now)
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
-        if not self._send_shared(
-            packet.data, packet.body
-        ):  # the peer acknowledges those unprompted
+        if not self._send_shared(packet.data, packet.body):  # those are acknowledged unprompted
             out.unpolled_cost += cost
             if poll := packet.large or out.unpolled_cost > _POLL_COST or now > out.poll_at:
                 out.unpolled_cost, out.poll_at = 0, now + HEARTBEAT_PAUSE_NS

@@ -356,9 +356,8 @@ class Outbound:
         """
         self.settled = max(self.settled, min(report.settled, self.next_to_send))
         seen = min(report.seen, self.next_to_send)
-        self._samples_acked = max(
-            self._samples_acked, min(report.received, self.next_to_send + self.sent_extra_samples)
-        )
+        acked = min(report.received, self.next_to_send + self.sent_extra_samples)
+        self._samples_acked = max(self._samples_acked, acked)
         self.flow.acknowledged(seen, now)
         missing = report.missing
         # A retransmission needs as long as other datagrams to pass the bottleneck's queue.
@@ -441,10 +440,8 @@ class Outbound:
     @property
     def needs_heartbeat(self) -> bool:
         """Whether some PDUs are not settled, and heartbeats for them have not run out."""
-        return (
-            self.settled < self.next_to_send
-            and self.expired_heartbeats <= HEARTBEATS_AFTER_EXPIRY_MAX
-        )
+        unsettled = self.settled < self.next_to_send
+        return unsettled and self.expired_heartbeats <= HEARTBEATS_AFTER_EXPIRY_MAX
 
     def heartbeat_due(self, rtt_ns: int) -> int | None:
         """Return when the next heartbeat is due. It backs off while packets are unacknowledged."""

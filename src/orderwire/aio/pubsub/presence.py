@@ -62,11 +62,9 @@ class Presence:
             if self.on_restarted is not None:
                 self.on_restarted(peer)
         now = self._clock.now()
-        link.stream_since = now
         link.trip.unanswered = 0  # the handshake proves that the peer is alive
         link.ping(now)
-        timer = self._timers.pop(peer, None)
-        if timer is not None:
+        if (timer := self._timers.pop(peer, None)) is not None:
             timer.cancel()
         for lane in link.lanes.values():
             lane.outbound.stream.reconnected()

@@ -1,6 +1,7 @@
 """RTT estimation and failure detection for one peer, from PING and PONG."""
 
 from collections import deque
+from dataclasses import KW_ONLY, dataclass, field
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Instant
 
@@ -23,35 +24,23 @@ RTT_MAX_NS = 2 * NS_PER_S
 RTT_SAMPLES = 8
 
 
+@dataclass(slots=True, eq=False)
 class RoundTrip:
     """One peer's estimator. The caller passes the time."""
 
-    __slots__ = (
-        "_interval_ns",
-        "_pinged_at",
-        "_samples",
-        "_timeout_ns",
-        "_unanswered_since",
-        "due_at",
-        "fastest_ns",
-        "rtt_ns",
-        "unanswered",
-    )
-
-    def __init__(self, silence_ns: int) -> None:
-        self.rtt_ns = RTT_START_NS
-        """RFC 9002's `smoothed_rtt`. It sets the NACK and heartbeat timers."""
-        self.fastest_ns = RTT_MIN_NS
-        """`min_rtt`, over the last RTT_SAMPLES. It decides whether a repair can be in time."""
-        self.unanswered = 0
-        """Pings sent since the peer last responded. The receive path resets it."""
-        self.due_at = FIRST_PING_PAUSE_NS
-        """When the next ping is due, if there is traffic."""
-        self._timeout_ns = silence_ns
-        self._interval_ns = min(PING_PAUSE_NS, silence_ns // SILENT_PINGS)
-        self._pinged_at = 0
-        self._unanswered_since = 0
-        self._samples: deque[int] = deque(maxlen=RTT_SAMPLES)
+    silence_ns: int
+    _: KW_ONLY
+    rtt_ns: int = RTT_START_NS
+    """RFC 9002's `smoothed_rtt`. It sets the NACK and heartbeat timers."""
+    fastest_ns: int = RTT_MIN_NS
+    """`min_rtt`, over the last RTT_SAMPLES. It decides whether a repair can be in time."""
+    unanswered: int = 0
+    """Pings sent since the peer last responded. The receive path resets it."""
+    due_at: int = FIRST_PING_PAUSE_NS
+    """When the next ping is due, if there is traffic."""
+    _pinged_at: int = 0
+    _unanswered_since: int = 0
+    _samples: deque[int] = field(default_factory=lambda: deque(maxlen=RTT_SAMPLES))
 
     @property
     def is_measured(self) -> bool:
@@ -59,8 +48,9 @@ class RoundTrip:
         return bool(self._samples)
 
     def _schedule(self) -> None:
+        interval_ns = min(PING_PAUSE_NS, self.silence_ns // SILENT_PINGS)
         is_known = len(self._samples) >= FIRST_SAMPLES
-        self.due_at = self._pinged_at + (self._interval_ns if is_known else FIRST_PING_PAUSE_NS)
+        self.due_at = self._pinged_at + (interval_ns if is_known else FIRST_PING_PAUSE_NS)
 
     def on_ping_sent(self, now: Instant) -> None:
         """Record a ping, and schedule the next."""
@@ -85,6 +75,6 @@ class RoundTrip:
 
     def is_unresponsive(self, now: Instant) -> bool:
         """Whether SILENT_PINGS pings have gone unanswered, the first for the whole timeout."""
-        return self.unanswered >= SILENT_PINGS and now - self._unanswered_since >= self._timeout_ns
+        return self.unanswered >= SILENT_PINGS and now - self._unanswered_since >= self.silence_ns
 
     pinged, measured, is_silent = on_ping_sent, add_sample, is_unresponsive  # released names
