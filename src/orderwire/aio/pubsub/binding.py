@@ -67,8 +67,7 @@ async def bind(
 ) -> tuple[asyncio.Server, socket.socket, bool]:
     """Return a listener and a UDP socket at the same port, and whether UDP offload is on.
 
-    `stream` makes the protocol of an accepted connection. It is not called before the caller
-    yields.
+    `stream` makes the protocol of an accepted connection. It runs only after the caller yields.
     """
     loop = asyncio.get_running_loop()
     _, address = await looked_up(join_address(*address))

@@ -82,8 +82,7 @@ class Channel:
 
     With a lifetime, a PDU is retransmitted while it can arrive in time. Without one, it is kept
     until the peer acknowledges it or fails. PDUs are numbered per peer from 0, in the order of
-    `send`. Numbering restarts with the peer, which gets nothing written for its previous
-    incarnation.
+    `send`. A restarted peer starts from 0 again, and gets nothing that was written before.
     """
 
     def __init__(self, endpoint: ChannelOwner, number: int, lifetime_ns: int | None) -> None:
@@ -146,8 +145,7 @@ class Channel:
     def notice_with(self, header_only: Callable[[memoryview], bytes]) -> None:
         """Enable loss notices, which `header_only` makes from a PDU. Decision 0013.
 
-        The peer's `on_pdu` gets the notice in place of a PDU that cannot arrive in time. The PDU
-        counts as lost.
+        A PDU that cannot arrive in time counts as lost, and the peer's `on_pdu` gets its notice.
         """
         self._header_only = header_only
         for lane in self._lanes.values():

@@ -76,7 +76,6 @@ class Flow:
 
     def __init__(self, lifetime_ns: int | None) -> None:
         self.window = WINDOW_START_BYTES
-        """The congestion window."""
         self.rtt_ns = 0
         """The latest measurement, which includes queueing."""
         self.base_ns = 0

@@ -49,8 +49,7 @@ class Dialler:
         self.failures: dict[ProcessId, str] = {}
         """Why the last attempt did not reach a member's address."""
         self.refused: dict[ProcessId, int] = {}
-        """Consecutive connections that ended in the handshake. The member may not know this one
-        yet."""
+        """Consecutive failed handshakes. The member may not have discovered this one yet."""
         self._me, self._own_host, self._addresses = me, own_host, addresses
         self._wanted, self._protocol = wanted, protocol
         self._loop = asyncio.get_running_loop()

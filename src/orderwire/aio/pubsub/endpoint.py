@@ -70,8 +70,7 @@ class Endpoint:
         self.me = me
         self.clock = clock
         self.session = time.time_ns()
-        """This incarnation's id. It exceeds those of earlier ones, unless the clock was set back.
-        """
+        """This incarnation: larger than earlier ones, unless the clock was set back."""
         self.started: Instant = clock.now()
         """When this incarnation began."""
         self.settings = settings
@@ -124,8 +123,7 @@ class Endpoint:
         """Where each member's datagrams come from and go to. Port 0 if that is unknown."""
         self._listed: dict[ProcessId, Address] = {}
         self._dialled: set[ProcessId] = set()
-        """Members on other hosts that this one dialled. A NAT may lie between, so they get
-        keepalives."""
+        """Remote members that this one dialled. They get keepalives, as a NAT may lie between."""
         self._keepalive: asyncio.TimerHandle | None = None
         self.connections.locate = self._choose_address
         self._paths: dict[ProcessId, Path] = {}
@@ -387,8 +385,7 @@ class Endpoint:
     def channel(self, number: int, lifetime_ns: int | None = None) -> Channel:
         """Open a channel. All members that use it must give the same number.
 
-        See `Channel` for the lifetime. Raises LocalProtocolError if the number is invalid or in
-        use.
+        See `Channel` for the lifetime. Raises LocalProtocolError for an invalid or used number.
         """
         if not 0 <= number <= CHANNELS_MAX:
             raise LocalProtocolError(f"channel {number}, expected 0 to {CHANNELS_MAX}")

@@ -25,8 +25,7 @@ _SINGLE_HEAD = struct.Struct("<BBxxHH16xQQQI")
 class LocalLinks:
     """A local link lasts no longer than the stream that has authenticated its member.
 
-    `dispatch` processes a datagram, `drained` ends a batch of them, and `watch` arms a link's
-    timer.
+    `dispatch` processes a datagram, `drained` ends a batch, and `watch` arms a link's timer.
     """
 
     def __init__(

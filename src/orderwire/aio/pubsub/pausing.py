@@ -13,8 +13,7 @@ from orderwire.kernel import Instant
 class Pausing:
     """One endpoint's part of `Channel.pause`.
 
-    `dispatch` processes an input, `touched` adds a lane to the current batch, and `drained` ends
-    it.
+    `dispatch` processes an input, `touched` adds a lane to the batch, and `drained` ends it.
     """
 
     def __init__(

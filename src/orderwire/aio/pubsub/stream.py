@@ -44,7 +44,7 @@ _TOKENS = struct.Struct("<" + 3 * f"{TOKEN_BYTES}s")
 
 
 class FrameKind(IntEnum):
-    """What a frame of a stream carries."""
+    """The content type of a frame."""
 
     HELLO = 0
     """The first frame of either side: a `Hello`."""

@@ -30,7 +30,7 @@ _PREFIX = struct.Struct("<3scH")
 
 
 class Agreement(NamedTuple):
-    """What two members may send to each other."""
+    """The wire version and features that two members share."""
 
     version: int
     features: int
