@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 from loopback import free_members
+from polling import Poller
 from simulated_network import Link, simulate
 
 from orderwire import DeltaCausal, Fifo, Participant, Published, Topic, Trace, Unordered
@@ -33,9 +34,7 @@ def run(test):
     asyncio.run(asyncio.wait_for(test(), 40))
 
 
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.01)
+until = Poller(seconds=300).until
 
 
 class Member:

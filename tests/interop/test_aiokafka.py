@@ -1,7 +1,7 @@
 """aiokafka against a real broker."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -9,6 +9,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from broker_harness.sealed_topic import TOPIC, VALUES
+from polling import Poller
 
 from orderwire.aio.launch.broker import BrokerProcess
 
@@ -55,11 +56,8 @@ async def create(admin: AIOKafkaAdminClient, topic: str, partitions: int) -> Non
     assert [error[1] for error in answer.topic_errors] == [0], answer
 
 
-async def soon(holds: Callable[[], Awaitable[bool]]) -> None:
-    """What one broker of a cluster did the others learn a moment later."""
-    async with asyncio.timeout(SECONDS_MAX):
-        while not await holds():
-            await asyncio.sleep(0.05)
+soon = Poller(seconds=SECONDS_MAX, interval_s=0.05).until
+"""Waits for a change to reach the other brokers of a cluster."""
 
 
 async def write(broker: BrokerProcess, topic: str, count: int, **settings: Any) -> list[bytes]:

@@ -26,6 +26,7 @@ from confluent_kafka.admin import (
     OffsetSpec,
     ResourceType,
 )
+from polling import Poller
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.apis import ApiKey
@@ -220,12 +221,8 @@ def test_static_member_returns_without_a_rebalance(broker: BrokerProcess) -> Non
             wait_until(lambda member=member: len(member.assignment()) == 1, member)
 
 
-def wait_for(holds: Callable[[], bool]) -> None:
-    """What one broker of a cluster did the others learn a moment later."""
-    end = time.monotonic() + SECONDS_MAX
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.05)
+wait_for = Poller(seconds=SECONDS_MAX, interval_s=0.05).blocking
+"""Waits for a change to reach the other brokers of a cluster."""
 
 
 def test_administration(broker: BrokerProcess) -> None:

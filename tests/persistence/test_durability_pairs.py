@@ -14,6 +14,7 @@ from collections import Counter
 
 import pytest
 from loopback import free_members
+from polling import Poller
 from simulated_network import Link, simulate
 
 from orderwire import (
@@ -74,9 +75,7 @@ async def with_log(awaitable):
     return task.result()
 
 
-async def until(holds):
-    while not holds():
-        await asyncio.sleep(0.01)
+until = Poller(seconds=300).until
 
 
 class Sink:

@@ -9,7 +9,6 @@ import sys
 import time
 import venv
 from collections import Counter
-from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -18,6 +17,7 @@ import pyarrow.parquet as pq
 import pyspark
 import pytest
 from click.testing import CliRunner
+from polling import Poller
 from process_state import is_running
 from pyspark.sql import SparkSession
 
@@ -173,12 +173,7 @@ def test_a_sweep_that_was_stopped_goes_on_and_leaves_nobody_behind(
     assert set(Counter(keys).values()) == {1}
 
 
-def _until(true: Callable[[], bool]) -> None:
-    for _ in range(1_200):
-        if true():
-            return
-        time.sleep(0.1)
-    raise AssertionError("waited two minutes for nothing")
+_until = Poller(seconds=120, interval_s=0.1).blocking
 
 
 def _descendants(pid: int) -> list[int]:

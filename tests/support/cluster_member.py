@@ -2,8 +2,9 @@
 
 import asyncio
 import sys
-import time
 from collections.abc import Callable
+
+from polling import Poller
 
 from orderwire.aio.cluster.zookeeper import ClusterTimes, ClusterZookeeper
 from orderwire.aio.zookeeper.client import ClientSettings, SessionKey
@@ -92,13 +93,7 @@ def topic_of(name: str, partitions: int, brokers: tuple[int, ...], mark: int = 1
     )
 
 
-async def until(holds: Callable[[], object], what: str = "", seconds: float = 40.0) -> float:
-    """Wait until it holds; return how many ms that took."""
-    start = time.monotonic()
-    while not holds():
-        assert time.monotonic() - start < seconds, what
-        await asyncio.sleep(0.001)
-    return (time.monotonic() - start) * 1_000
+until = Poller(seconds=40, interval_s=0.001).until
 
 
 async def _live_until_killed(address: str) -> None:

@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
+from polling import Poller
+
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.discovery.bootstrap import BootstrapServer
@@ -36,11 +38,7 @@ async def domain(name: str, id_space: int = 16, credentials: Any = None) -> Asyn
         await host.close()
 
 
-async def until(holds: Callable[[], bool], seconds: float = 60.0) -> None:
-    """Wait for this.  Raises TimeoutError."""
-    async with asyncio.timeout(seconds):
-        while not holds():
-            await asyncio.sleep(0.01)
+until = Poller(seconds=60).until
 
 
 async def first(reader: Any) -> bytes:

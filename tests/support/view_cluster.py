@@ -4,10 +4,12 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
+
+from polling import Poller
 
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay
@@ -155,11 +157,7 @@ def rest(*members: Process) -> None:
         assert member.popen.wait(30) == 0
 
 
-def until(holds: Callable[[], bool], seconds: float = 60.0) -> None:
-    end = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < end, "it did not come to that"
-        time.sleep(0.05)
+until = Poller(seconds=60, interval_s=0.05).blocking
 
 
 @contextmanager

@@ -99,7 +99,7 @@ def test_brokers_find_each_other_and_topics(place: str) -> None:
                 assert told.topics == {again.topic_id: again}
                 await one.topics.delete(grown)  # Of another id.
                 assert one.topics.get("orders") == again
-            assert await until(lambda: list(one.brokers) == [1]) < 2_000
+            await until(lambda: list(one.brokers) == [1], seconds=2)
 
     asyncio.run(work())
 
@@ -378,7 +378,9 @@ def test_by_our_own_clock_a_silent_zookeeper_leaves_us_in_doubt_and_nothing_is_g
                 session = one.client.session_key
                 os.kill(server.pid, signal.SIGSTOP)
                 try:
-                    silence_ms = await until(lambda: told.doubts == [True])
+                    stopped = time.monotonic()
+                    await until(lambda: told.doubts == [True])
+                    silence_ms = (time.monotonic() - stopped) * 1_000
                     assert not one.is_sure()
                     assert 1_200 < silence_ms < 2_000, silence_ms
                 finally:

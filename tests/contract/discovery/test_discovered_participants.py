@@ -193,7 +193,7 @@ async def test_a_member_whose_id_is_taken_falls_silent_and_says_so() -> None:
                           f"--discovery-domain={DOMAIN}")  # fmt: skip
             try:
                 await writer.wait_matched(1, timeout_s=60)
-                await until(lambda: len(carl.members) == 3, 120)
+                await until(lambda: len(carl.members) == 3, seconds=120)
                 losing = asyncio.create_task(ana.lost())
                 lost = {"ana": ana.id}
                 lost |= {peer.name: peer.id for peer in carl.peers() if peer.name == "eye"}

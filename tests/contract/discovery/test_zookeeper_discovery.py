@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from discovery_member import DOMAIN, Member
 from kazoo.client import KazooClient
+from polling import Poller
 
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -99,13 +100,7 @@ class Through(Member):
         await super().crash()
 
 
-async def until(holds: Callable[[], bool], what: str, seconds: float = 20.0) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            while not holds():
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        raise AssertionError(what) from None
+until = Poller(seconds=20).until
 
 
 async def all_know(members: list[Through]) -> None:

@@ -8,12 +8,12 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import psutil
 import pytest
 from certificates import Authority
+from polling import Poller
 from process_state import is_running
 
 from orderwire.aio.zookeeper.access import ZookeeperAccess
@@ -37,11 +37,7 @@ pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 MAIN = "from orderwire.cli.main import main; main()"
 
 
-def until(holds: Callable[[], bool], what: str, seconds: float = 20.0) -> None:
-    end = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < end, what
-        time.sleep(0.02)
+until = Poller(seconds=20, interval_s=0.02).blocking
 
 
 class Command:

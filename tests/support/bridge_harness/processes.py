@@ -43,7 +43,9 @@ class Bridge:
         return self._log.read_text()
 
     def wait_for(self, text, count=1):
-        until(lambda: self.log.count(text) >= count or self.process.poll() is not None, WAIT_S)
+        until(
+            lambda: self.log.count(text) >= count or self.process.poll() is not None, seconds=WAIT_S
+        )
         assert self.log.count(text) >= count, self.log
         return self
 
@@ -93,7 +95,7 @@ class Mosquitto:
 
     def start(self):
         self.process = subprocess.Popen([program("mosquitto"), "-c", self._config])
-        until(self._listens, WAIT_S)
+        until(self._listens, seconds=WAIT_S)
 
     def _listens(self):
         assert self.process.poll() is None

@@ -1,7 +1,6 @@
 """Clients of a cluster that remember what was acknowledged, and find it again."""
 
 import time
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -9,6 +8,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import Poller
 
 from orderwire.broker.replication.settings import Mode
 
@@ -55,11 +55,7 @@ def in_sync(bootstrap: str, topic: str, partition: int = 0) -> list[int]:
     return sorted(found.isrs)
 
 
-def until(holds: Callable[[], bool], what: str, seconds: float = SECONDS_MAX) -> None:
-    end = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < end, what
-        time.sleep(0.1)
+until = Poller(seconds=SECONDS_MAX, interval_s=0.1).blocking
 
 
 class Acked:

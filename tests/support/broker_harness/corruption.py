@@ -7,6 +7,7 @@ from typing import Any
 
 from broker_harness.kafka_raw import RawClient
 from broker_harness.logs import batch
+from polling import Poller
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.partitions import Partition
@@ -76,10 +77,7 @@ def flip(path: Path, at: int) -> None:
         file.write(bytes([byte ^ 0x10]))
 
 
-async def until(what: object, seconds: float = 20.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not what():  # type: ignore[operator]
-            await asyncio.sleep(0.01)
+until = Poller(seconds=20).until
 
 
 def original_of(servers: list[BrokerServer]) -> BrokerServer | None:

@@ -1,10 +1,10 @@
 """Probe and scrape a server's --http endpoint."""
 
-import time
 import urllib.error
 import urllib.request
 
 from loopback import free_members
+from polling import Poller
 from prometheus_client.parser import text_string_to_metric_families
 
 TIMEOUT_S = 90
@@ -49,9 +49,4 @@ class Scrape:
         return sum(values) if values else None
 
 
-def until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
-    return result
+until = Poller(seconds=TIMEOUT_S, interval_s=0.05).blocking

@@ -5,6 +5,7 @@ import struct
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from polling import Poller
 from virtual_loop import VirtualLoop
 
 from orderwire.aio.discovery.frames import VERSION, FrameKind, FrameReader, Hello, frame
@@ -22,13 +23,7 @@ def in_virtual_time(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         runner.run(work())
 
 
-async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    """Let the loop turn until this holds.  Raises TimeoutError, in the loop's time."""
-    wait = 0.001
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(wait)
-            wait = min(2 * wait, 0.25)
+until = Poller(seconds=60, interval_s=0.001, interval_max_s=0.25).until
 
 
 class Place:

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
+from polling import Poller
 
 from orderwire.aio.net.impairment import Fates, Impairment
 from orderwire.aio.pubsub.channel import Channel
@@ -36,14 +37,7 @@ def run(test: Coroutine[Any, Any, ResultT], loop: str = "asyncio") -> ResultT:
     return result
 
 
-async def until(condition: Callable[[], bool], what: str = "the condition") -> None:
-    """Wait until this holds."""
-    try:
-        async with asyncio.timeout(WAIT_S):
-            while not condition():
-                await asyncio.sleep(0.001)
-    except TimeoutError:
-        raise AssertionError(f"{what} did not come true within {WAIT_S} s") from None
+until = Poller(seconds=WAIT_S, interval_s=0.001).until
 
 
 class Log:

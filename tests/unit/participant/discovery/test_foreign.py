@@ -5,6 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
+from polling import Poller
 
 from orderwire.discovery.domains import with_entrance
 from orderwire.discovery.map_codec import encode_map
@@ -109,9 +110,7 @@ def in_a_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Non
     return lambda: asyncio.run(asyncio.wait_for(test(), 60))
 
 
-async def until(holds: Callable[[], bool]) -> None:
-    while not holds():
-        await asyncio.sleep(0.002)
+until = Poller(seconds=300, interval_s=0.002).until
 
 
 async def _asked_who_is_reachable() -> None:
