@@ -328,6 +328,8 @@ def test_order_benchmark_fails_if_the_audit_disagrees(monkeypatch):
         ('[{"process": "a"},\n 7]', "log, line 2: expected a JSON object"),
         ('[{"process": "a"},\n', "log is not one complete JSON array"),
         ('[{"process": "a"}]\n[{"process": "b"}]', "log is not one complete JSON array"),
+        ('[{"process": "a"},\n {"time": NaN}]', "invalid character at 'NaN}]'"),
+        (JSONL + '{"time": NaN}', "invalid character at 'NaN}'"),
         (JSONL + '{"process": "a"} # comment', "log, line 6: expected one JSON object per line"),
     ],
 )

@@ -276,7 +276,8 @@ class _Reader:
         try:
             items = [bytes(it).decode() for it in msgspec.json.decode(text, type=list[msgspec.Raw])]
         except UNREADABLE as error:
-            raise TraceError(f"{self._origin} is not one complete JSON array: {error}") from None
+            why = _json_fault(text, error)
+            raise TraceError(f"{self._origin} is not one complete JSON array: {why}") from None
         numbers, start, end, line = [], 0, text.index("[") + 1, 1
         for item in items:
             found = text.index(item, end)
@@ -300,15 +301,26 @@ class _Reader:
         for number, line in texts:
             if not _is_blank(line):
                 try:
-                    record = decode(line.removeprefix("\ufeff"))
+                    record = decode(line := line.removeprefix("\ufeff"))
                 except UNREADABLE as error:
                     raise TraceError(
-                        f"{self._origin}, line {number}: expected {form}: {error}"
+                        f"{self._origin}, line {number}: expected {form}: "
+                        + _json_fault(line, error)
                     ) from None
                 yield [*[_text(record.get(*key)) for key in keys_of(tuple(record))], number]
         for name in REQUIRED:
             if name not in self._part.columns.values():
                 raise missing_column(self._origin, name, self._columns, self._part.columns)
+
+
+def _json_fault(text: str, error: Exception) -> str:
+    """Return a decoder's error with the text at fault, such as NaN, in place of its byte offset."""
+    reason, _, offset = str(error).removesuffix(")").rpartition(" (byte ")
+    if not (reason and offset.isdecimal()):
+        return str(error)
+    data, at = text.encode(), int(offset)
+    found = data[at : at + 20].decode(errors="ignore").partition("\n")[0]
+    return f"{reason} at {found!r}"
 
 
 def _is_blank(line: str) -> bool:
