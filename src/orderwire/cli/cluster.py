@@ -15,13 +15,14 @@ import click
 from orderwire.aio.cluster.health import bad_disks, summary, unhealthy
 from orderwire.aio.cluster.status import STATUS_WAIT_S, ask_status, find_brokers
 from orderwire.aio.launch.broker import BrokerDidNotStart
-from orderwire.aio.launch.cluster import REPLICAS_MAX, ClusterProcess
+from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
 from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.addresses import is_bindable, split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import HEAP_MIB
+from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster_recover import command as recover
 from orderwire.cli.options.address import address_option

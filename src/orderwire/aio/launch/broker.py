@@ -1,4 +1,4 @@
-"""A broker as a child process: for the demo, tests and benchmarks.
+"""A broker as a child process with a blocking API and no restarts: for tests and tools.
 
 with BrokerProcess.start(folder) as broker:
     Producer({"bootstrap.servers": broker.address})
@@ -7,38 +7,36 @@ with BrokerProcess.start(folder) as broker:
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 from threading import Event
-from types import TracebackType
 from typing import IO
 
 import msgspec
 
-from orderwire.aio.child_process import log_tail, reap, spawn
+from orderwire.aio.child_process import reap, spawn
+from orderwire.aio.launch.service import STOP_SECONDS_MAX, Launch
 from orderwire.kernel.errors import OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.pipes import wait_readable
 
 START_SECONDS_MAX = 75.0
-"""Longer than a broker seeks its cluster: then it says itself why it does not start."""
-STOP_SECONDS_MAX = 15.0
+"""Longer than a broker waits for its cluster, so that the error has the broker's own reason."""
 _END_S = 5.0
-_LOOK_S = 0.2
+_POLL_S = 0.2
 
 
 class BrokerDidNotStart(OrderwireError):
-    """The process ended, or did not listen in time; the message carries what it wrote."""
+    """The process exited, or did not listen in time. The message includes the end of its log."""
 
     def __init__(self, message: str, status: int | None = None) -> None:
-        """`status` is what the process ended with by itself."""
+        """`status` is the exit status, or None if the process had to be killed."""
         super().__init__(message)
         self.status = status
 
 
 class _Ended(TimeoutError):
-    """Its output has."""
+    """The process closed its standard output."""
 
 
 class _Listening(msgspec.Struct):
@@ -63,7 +61,7 @@ class BrokerProcess:
         self.address = address
         """HOST:PORT it listens on."""
         self.internal = internal
-        """Where the other brokers of its cluster find it; empty when it is alone."""
+        """Its address for the other brokers of its cluster; empty if it is standalone."""
         self.http = http
         """Where it serves metrics, if it was given `--http`."""
         self.log = log
@@ -82,18 +80,15 @@ class BrokerProcess:
     ) -> "BrokerProcess":
         """Start a broker over this data directory and wait until it listens.
 
-        `options` are further ones of `orderwire broker`; one that is `tied` ends with this process,
-        however that ends.  Who sets `given_up` does not wait any longer.  Raises BrokerDidNotStart.
+        `options` go to `orderwire broker`. A `tied` broker exits with this process, even if that is
+        killed. Setting `given_up` cancels the start. Raises BrokerDidNotStart.
         """
         data.mkdir(parents=True, exist_ok=True)
         log = log if log is not None else data.with_name(data.name + ".log")
-        order = [sys.executable, "-c", "from orderwire.cli.main import main; main()", "broker"]
-        order += ["--data", str(data), "--listen", listen, "--json", *options]
-        if tied:
-            order.append("--end-with-input")
-        before = log.stat().st_size if log.exists() else 0
-        stdin = subprocess.PIPE if tied else subprocess.DEVNULL
-        process = spawn(order, log, stdin=stdin, stdout=subprocess.PIPE)
+        launch = Launch(
+            ["broker", "--data", str(data), "--listen", listen, *options], log, tied=tied
+        )
+        process = spawn(launch.command, log, **launch.streams)
         assert process.stdout is not None
         try:
             line = _first_line(process.stdout, seconds, given_up)
@@ -101,7 +96,7 @@ class BrokerProcess:
         except (TimeoutError, *UNREADABLE) as error:
             status = reap(process, _END_S if isinstance(error, _Ended) else 0)
             raise BrokerDidNotStart(
-                f"the broker did not start ({error}; see {log}): {log_tail(log, start=before)}",
+                launch.failure("the broker", str(error)),
                 None if status == -signal.SIGKILL else status,
             ) from error
         except BaseException:
@@ -133,13 +128,13 @@ class BrokerProcess:
         return psutil.Process(self.pid).memory_info().rss
 
     def ask_to_end(self) -> None:
-        """Have it begin to end properly; `stop` waits for that."""
+        """Begin a clean shutdown; `stop` waits for it."""
         if self.is_running and not self._asked:
-            self._asked = True  # a second signal would end it at once, at the very end
+            self._asked = True  # a second SIGTERM would kill it
             self._process.send_signal(signal.SIGTERM)
 
     def stop(self, seconds: float = STOP_SECONDS_MAX) -> int:
-        """Let it end properly; after `seconds` kill it.  Returns its exit status."""
+        """Shut it down, and kill it after `seconds`. Returns its exit status."""
         self.ask_to_end()
         return reap(self._process, seconds)
 
@@ -150,12 +145,7 @@ class BrokerProcess:
     def __enter__(self) -> "BrokerProcess":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
         self.stop()
 
 
@@ -169,7 +159,7 @@ def _first_line(pipe: IO[bytes], seconds: float, given_up: Event | None) -> byte
             raise TimeoutError("startup was cancelled")
         if left <= 0:
             raise TimeoutError(f"not listening after {seconds} s")
-        if not wait_readable(pipe.fileno(), min(left, _LOOK_S)):
+        if not wait_readable(pipe.fileno(), min(left, _POLL_S)):
             continue
         piece = os.read(pipe.fileno(), 4_096)
         if not piece:

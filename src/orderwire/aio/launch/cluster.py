@@ -8,15 +8,13 @@ with ClusterProcess.start(folder, mode=Mode.ACTIVE_ACTIVE) as cluster:
 import asyncio
 import os
 import signal
-import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
-from types import TracebackType
 
-from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
+from orderwire.aio.launch.supervisor import await_peers
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.zookeeper.server import (
     HEAP_MIB,
@@ -24,13 +22,9 @@ from orderwire.aio.zookeeper.server import (
     ZookeeperServerSettings,
     managed_zookeeper,
 )
+from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import LocalProtocolError
-
-REPLICAS_MAX = 16
-_MEET_S = 60.0
-"""How long brokers that listen may take to find each other."""
-_LOOK_S = 0.02
 
 
 class ClusterProcess:
@@ -71,10 +65,10 @@ class ClusterProcess:
     ) -> "ClusterProcess":
         """Start it in this folder and wait until every broker listens, and knows the others.
 
-        `options` are further ones of `orderwire broker`; `listen` has an address for each broker,
-        by default a free port; `each` has options of one broker alone.  Who sets `given_up`, from
-        another thread, ends the start.  Raises BrokerDidNotStart, LocalProtocolError, and OSError
-        where ZooKeeper does not start.
+        `options` go to every `orderwire broker`, and `each` has further options per broker.
+        `listen` has an address per broker, by default a free port. Setting `given_up` from another
+        thread cancels the start. Raises BrokerDidNotStart, LocalProtocolError, and OSError if
+        ZooKeeper does not start.
         """
         if not 1 <= replicas <= REPLICAS_MAX or len(listen) not in (0, replicas):
             raise LocalProtocolError(
@@ -94,25 +88,22 @@ class ClusterProcess:
         try:
             with ThreadPoolExecutor(replicas) as starters:
                 addresses = listen or ["127.0.0.1:0"] * replicas
-                # Existing members go first: an empty broker would found a new cluster in a
-                # ZooKeeper that they refuse.
-                existing = {
-                    index: starters.submit(cluster._start, index, address)
-                    for index, address in enumerate(addresses)
-                    if any((folder / f"broker-{index}").glob("topics/*"))
-                }
-                begun = list(existing.values())
-                if not any(each.exception() for each in begun):
-                    begun = [
-                        existing.get(index) or starters.submit(cluster._start, index, address)
-                        for index, address in enumerate(addresses)
-                    ]
-                errors = [each.exception() for each in begun]
-                cluster.brokers = [each.result() for each in begun if each.exception() is None]
-                for error in errors:
-                    if error is not None:
-                        raise error
-                starters.submit(cluster._wait_until_met).result()
+                # If ZooKeeper has lost its data, an empty broker must not found a cluster in it.
+                existing = [n for n in range(replicas) if any(folder.glob(f"broker-{n}/topics/*"))]
+                started: dict[int, Future[BrokerProcess]] = {}
+                for group in existing, [n for n in range(replicas) if n not in existing]:
+                    started |= {n: starters.submit(cluster._start, n, addresses[n]) for n in group}
+                    results = [started[n] for n in sorted(started)]
+                    cluster.brokers = [one.result() for one in results if not one.exception()]
+                    for one in results:
+                        one.result()  # raises the first error
+                tls = [cluster._internal_tls(n) for n in range(replicas)]
+                meeting = await_peers(cluster.brokers, tls, given_up=given_up)
+                # In a thread, because the caller may be running an event loop.
+                if missing := starters.submit(asyncio.run, meeting).result():
+                    index, known = missing
+                    log = cluster.brokers[index].log
+                    raise BrokerDidNotStart(f"broker {index} discovered only {known}; see {log}")
         except BaseException:
             cluster.stop()
             raise
@@ -130,28 +121,8 @@ class ClusterProcess:
             given_up=self._given_up,
         )
 
-    def _wait_until_met(self) -> None:
-        """A topic can have a replica at each of them from now on.  Raises BrokerDidNotStart."""
-        everybody = set(range(len(self.brokers)))
-        end = time.monotonic() + _MEET_S
-        for index, broker in enumerate(self.brokers):
-            tls = self._internal_tls(index)
-            while True:
-                try:
-                    known = asyncio.run(ask_status(broker.internal, tls))["connected"]
-                except (OSError, TimeoutError) as error:
-                    known = [str(error)]
-                if everybody - {index} <= set(known):
-                    break
-                given_up = self._given_up is not None and self._given_up.is_set()
-                if given_up or time.monotonic() > end:
-                    raise BrokerDidNotStart(
-                        f"broker {index} discovered only {known}; see {broker.log}"
-                    )
-                time.sleep(_LOOK_S)
-
     def _internal_tls(self, index: int) -> Credentials | None:
-        """What this broker was told to show to others, if anything."""
+        """Return the credentials of this broker's internal listener, if it has any."""
         told = dict(
             option.partition("=")[::2]
             for option in (*self._options, *(self._each[index] if self._each else ()))
@@ -168,26 +139,26 @@ class ClusterProcess:
 
     @property
     def address(self) -> str:
-        """The same, under the name that a broker alone has it."""
+        """The same as `bootstrap`, so that a cluster can replace a `BrokerProcess`."""
         return self.bootstrap
 
     def restart(self, index: int) -> None:
-        """Start a broker again that has ended, over its data and at its address."""
+        """Restart a broker that has exited, with the same data and address."""
         before = self.brokers[index]
         if before.is_running:
             raise LocalProtocolError(f"broker {index} is running")
         self.brokers[index] = self._start(index, before.address)
 
     def freeze(self, index: int) -> None:
-        """Stop a broker's process where it is, as SIGSTOP does."""
+        """Suspend a broker with SIGSTOP."""
         os.kill(self.brokers[index].pid, signal.SIGSTOP)
 
     def thaw(self, index: int) -> None:
-        """Let it go on."""
+        """Resume a suspended broker."""
         os.kill(self.brokers[index].pid, signal.SIGCONT)
 
     def stop(self) -> list[int]:
-        """End all brokers properly, then ZooKeeper; returns the brokers' exit statuses."""
+        """Shut down all brokers, then ZooKeeper; returns the brokers' exit statuses."""
         for broker in self.brokers:
             if broker.is_running:
                 os.kill(broker.pid, signal.SIGCONT)
@@ -200,10 +171,5 @@ class ClusterProcess:
     def __enter__(self) -> "ClusterProcess":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
         self.stop()

@@ -10,10 +10,14 @@ from contextlib import AsyncExitStack, suppress
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.host_exchange import ENSEMBLE_DIRECTORY, EXCHANGE_OFFSET, HostExchange
 from orderwire.aio.launch.service import Service
-from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings, can_run_zookeeper
+from orderwire.aio.launch.supervisor import (
+    Supervisor,
+    SupervisorSettings,
+    await_peers,
+    can_run_zookeeper,
+)
 from orderwire.aio.net.addresses import (
     PORT_MAX,
     is_bindable,
@@ -250,17 +254,8 @@ class HostSupervisor(Supervisor):
         cert, key, ca = (options[f"internal-{name}"] for name in ("cert", "key", "ca"))
         tls, count = Credentials.load(cert=cert, key=key, ca=ca), len(self._hosts)
 
-        async def has_met(broker: Service) -> bool:
-            with suppress(OSError, KeyError):  # it is restarting
-                status = await ask_status(broker.listening["internal"], tls)
-                met = {node % count for node in status["connected"]}
-                return met >= {peer.index for peer in self._exchange.peers}
-            return False
+        def suffice(nodes: set[int]) -> bool:
+            return {node % count for node in nodes} >= {peer.index for peer in self._exchange.peers}
 
-        try:
-            async with asyncio.timeout(_MEET_S):
-                for broker in brokers:
-                    while not await has_met(broker):
-                        await asyncio.sleep(_POLL_S)
-        except TimeoutError:
+        if await await_peers(brokers, [tls] * len(brokers), seconds=_MEET_S, suffice=suffice):
             _LOG.warning("continuing without some hosts' brokers; see %s/broker-*.log", self._data)

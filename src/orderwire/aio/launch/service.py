@@ -1,4 +1,4 @@
-"""An `orderwire` server as a child process that is restarted whenever it exits."""
+"""An `orderwire` server as a child process: one launch, and a service that is restarted."""
 
 import asyncio
 import logging
@@ -9,13 +9,12 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from subprocess import PIPE
+from subprocess import DEVNULL, PIPE
 from typing import Any
 
 import msgspec
 
 from orderwire.aio.child_process import log_tail, reap_async, spawn_async
-from orderwire.aio.launch.broker import STOP_SECONDS_MAX
 from orderwire.kernel.backoff import Backoff
 
 _LOG = logging.getLogger(__name__)
@@ -23,6 +22,7 @@ _LOG = logging.getLogger(__name__)
 ORDERWIRE = (sys.executable, "-P", "-m", "orderwire")
 START_S = 600.0
 """Long enough for a broker to recover large logs."""
+STOP_SECONDS_MAX = 15.0
 BACKOFF_MIN_S = 0.25
 BACKOFF_MAX_S = 30.0
 """The longest pause before a restart. A service that ran for this long resets the backoff."""
@@ -40,6 +40,22 @@ def rotate(log: Path) -> None:
                 os.truncate(log, 0)
 
 
+class Launch:
+    """One start of a server, which prints a JSON line once it listens and appends to `log`."""
+
+    def __init__(self, arguments: Sequence[str], log: Path, *, tied: bool = True) -> None:
+        """A `tied` server exits when its standard input closes, as it does if this process dies."""
+        self.command = [*ORDERWIRE, *arguments, "--json", *["--end-with-input"] * tied]
+        self.streams: dict[str, Any] = {"stdin": PIPE if tied else DEVNULL, "stdout": PIPE}
+        self._log = log
+        self._offset = log.stat().st_size if log.exists() else 0
+
+    def failure(self, name: str, reason: str = "") -> str:
+        """Return the message for a failed start, with what this launch logged."""
+        tail = log_tail(self._log, start=self._offset)
+        return f"{name} did not start ({reason and f'{reason}; '}see {self._log}): {tail}"
+
+
 class Service:
     """A supervised server. It also exits if this process is killed."""
 
@@ -49,7 +65,7 @@ class Service:
         self.listening: dict[str, Any] = {}
         """The JSON line that it printed at its latest start."""
         self.starts = 0
-        self._command = [*ORDERWIRE, *arguments, "--json", "--end-with-input"]
+        self._arguments = [*arguments]
         self._log = directory / f"{name}.log"
         self._lock = lock
         self._process: asyncio.subprocess.Process | None = None
@@ -59,6 +75,11 @@ class Service:
     def is_supervised(self) -> bool:
         """Whether it should be running."""
         return self._supervising is not None and not self._supervising.done()
+
+    @property
+    def internal(self) -> str:
+        """A broker's address for its peers; empty while it restarts."""
+        return str(self.listening.get("internal", ""))
 
     async def start(self) -> None:
         """Wait until it listens, then supervise it. Raises OSError; call `stop` in any case."""
@@ -78,20 +99,18 @@ class Service:
 
     async def _launch(self) -> None:
         rotate(self._log)
-        before = self._log.stat().st_size if self._log.exists() else 0
+        launch = Launch(self._arguments, self._log)
         self.listening = {}
         self.starts += 1
         self._process = process = await spawn_async(
-            self._command, self._log, stdin=PIPE, stdout=PIPE, pass_fds=(self._lock,)
+            launch.command, self._log, pass_fds=(self._lock,), **launch.streams
         )
         assert process.stdout is not None
         try:
             async with asyncio.timeout(START_S):
                 self.listening = msgspec.json.decode(await process.stdout.readline())
         except (TimeoutError, ValueError):
-            raise OSError(
-                f"{self.name} did not start (see {self._log}): {log_tail(self._log, start=before)}"
-            ) from None
+            raise OSError(launch.failure(self.name)) from None
         _LOG.info("%s listens on %s (pid %d)", self.name, self.listening["listen"], process.pid)
 
     async def _keep_running(self) -> None:

@@ -6,8 +6,11 @@ import logging
 import os
 import socket
 import sys
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from threading import Event
+from typing import Protocol
 from urllib.parse import quote
 
 import msgspec
@@ -22,6 +25,7 @@ from orderwire.aio.monitoring.children import CHILD_OPTION, Children
 from orderwire.aio.monitoring.families import Family, Source, by, counter
 from orderwire.aio.net.addresses import family_of, is_wildcard, join_address
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, LOOPBACK, PortResponder, Ports
+from orderwire.aio.net.tls import Credentials
 from orderwire.aio.storage.files import (
     DataDirectoryInUse,
     is_standalone,
@@ -301,13 +305,8 @@ class Supervisor:
         existing = [brokers[index] for index in self._cluster_members()]
         await self._start_all(existing)
         await self._start_all([broker for broker in brokers if broker not in existing])
-        try:
-            async with asyncio.timeout(_MEET_S):
-                for broker in brokers:
-                    while await _peer_count(broker) < count - 1:
-                        await asyncio.sleep(_POLL_S)
-        except TimeoutError:
-            raise OSError(f"the brokers did not connect; see {self._data}/broker-*.log") from None
+        if await await_peers(brokers, [None] * count):
+            raise OSError(f"the brokers did not connect; see {self._data}/broker-*.log")
 
     async def _start_relays(self, zookeeper: str) -> None:
         def relay_for(group: str) -> Service:
@@ -337,12 +336,42 @@ class Supervisor:
         await client.exists("/")
 
 
-async def _peer_count(broker: Service) -> int:
-    if broker.listening:
-        with suppress(OSError):
-            status = await ask_status(broker.listening["internal"], None)
-            return len(set(status["connected"]) - {status["broker"]})
-    return 0
+class _Broker(Protocol):
+    @property
+    def internal(self) -> str: ...
+
+
+async def await_peers(
+    brokers: Sequence[_Broker],
+    tls: Sequence[Credentials | None],
+    *,
+    seconds: float = _MEET_S,
+    suffice: Callable[[set[int]], bool] | None = None,
+    given_up: Event | None = None,
+) -> tuple[int, object] | None:
+    """Wait until brokers 0 … n − 1 are connected to each other, or each one's peers `suffice`.
+
+    Until then, a new topic would not get all its replicas. After `seconds`, or once `given_up` is
+    set, return the index of a broker that is not ready, and its peers or the error in asking it.
+    """
+    is_ready = suffice or (lambda peers: {*range(len(brokers))} <= {index, *peers})
+    index = 0
+    seen: object = []
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            while index < len(brokers):
+                try:
+                    if address := brokers[index].internal:
+                        seen = peers = (await ask_status(address, tls[index]))["connected"]
+                        if is_ready({*peers}):
+                            index, seen = index + 1, []
+                            continue
+                except OSError as error:
+                    seen = [str(error)]
+                if given_up is not None and given_up.is_set():
+                    break
+                await asyncio.sleep(_POLL_S)
+    return (index, seen) if index < len(brokers) else None
 
 
 def can_run_zookeeper(*, required: bool) -> bool:

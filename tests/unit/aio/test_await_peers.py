@@ -1,0 +1,50 @@
+"""The wait for brokers to connect, which all launchers share."""
+
+import asyncio
+from threading import Event
+from types import SimpleNamespace
+
+from click.testing import CliRunner
+
+from orderwire.aio.launch import supervisor
+from orderwire.cli.main import main
+
+
+def waited(monkeypatch, replies, **options):
+    """Broker N gives `replies[N]` in order. The wait is cancelled when one has no more."""
+    given_up = Event()
+
+    async def ask_status(address, tls):
+        left = replies[int(address)]
+        if isinstance(reply := left.pop(0), OSError):
+            raise reply
+        if not left and int(address) == len(replies) - 1:
+            given_up.set()
+        return {"connected": reply}
+
+    monkeypatch.setattr(supervisor, "ask_status", ask_status)
+    monkeypatch.setattr(supervisor, "_POLL_S", 0)
+    brokers = [SimpleNamespace(internal=str(index)) for index in range(len(replies))]
+    tls = [None] * len(brokers)
+    return asyncio.run(supervisor.await_peers(brokers, tls, given_up=given_up, **options))
+
+
+def test_it_retries_until_each_broker_is_connected_to_all_others(monkeypatch):
+    replies = [[TimeoutError(), ConnectionError(), [], [1]], [[7], [0]]]
+    assert waited(monkeypatch, replies) is None
+    assert replies == [[], []]
+
+
+def test_it_names_the_broker_that_lacks_a_peer(monkeypatch):
+    assert waited(monkeypatch, [[[1, 2]], [[0, 2]], [[0]]]) == (2, [0])
+    assert waited(monkeypatch, [[[1, 2]], [[0, 2]], [[0]]], suffice=bool) is None
+
+
+def test_a_restarting_broker_is_awaited_until_the_timeout():
+    waiting = supervisor.await_peers([SimpleNamespace(internal="")], [None], seconds=0)
+    assert asyncio.run(waiting) == (0, [])
+
+
+def test_both_commands_have_one_replica_limit():
+    for command in ["up"], ["cluster", "up"]:
+        assert "1<=x<=128" in CliRunner().invoke(main, [*command, "--replicas=129"]).stderr
