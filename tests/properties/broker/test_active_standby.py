@@ -15,7 +15,7 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogConfig, Storage
 from orderwire.broker.replication.effects import Answer, Effects
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
-from orderwire.broker.replication.standby.following import Following, Own
+from orderwire.broker.replication.standby.following import Following, LocalLog
 from orderwire.broker.replication.standby.messages import Follow
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.standby.term import Term
@@ -105,7 +105,7 @@ class Hasty(ActiveStandby):
 
 
 class FirstIsEnough(Term):
-    def everybody_has(self, members: Any, mine: int) -> int:
+    def lowest_ack(self, members: Any, mine: int) -> int:
         ends = [f.acked for f in self.followers.values() if f.broker in members]
         return min(mine, max(ends, default=mine))
 
@@ -122,8 +122,8 @@ class ReadyForAny(ActiveStandby):
 
 class FollowsFromItsEnd(Following):
     def begin(self, source: BrokerId, message: Follow, now: Instant) -> Effects:
-        if not message.anew and message.offset < self._own.log.end_offset:
-            message = msgspec.structs.replace(message, offset=self._own.log.end_offset)
+        if not message.anew and message.offset < self._local.log.end_offset:
+            message = msgspec.structs.replace(message, offset=self._local.log.end_offset)
         return super().begin(source, message, now)
 
 
@@ -132,7 +132,7 @@ class KeepsItsEnd(ActiveStandby):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._following = FollowsFromItsEnd(self._own)
+        self._following = FollowsFromItsEnd(self._local)
 
 
 class EagerToAdmit(Term):
@@ -151,7 +151,7 @@ class Admits(ActiveStandby):
         return effects
 
 
-class TrustsThePageCache(Own):
+class TrustsThePageCache(LocalLog):
     @property
     def durable_end(self) -> int:
         return self.log.end_offset
@@ -162,29 +162,31 @@ class Forgetful(ActiveStandby):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._own.__class__ = TrustsThePageCache
+        self._local.__class__ = TrustsThePageCache
 
 
 class Shrinks(ActiveStandby):
     """Leaves whom it asked ZooKeeper to remove out of account before it has heard of it.  [R5]"""
 
-    def _move(self, now: Instant) -> Effects:
-        view = self._office.view
-        if self._office.changing and self._asked_isr and view is not None:
-            self._office.view = msgspec.structs.replace(view, isr=self._asked_isr)
-            effects = super()._move(now)
-            self._office.view = view
+    def _advance_commit(self, now: Instant) -> Effects:
+        view = self._leadership.view
+        if self._leadership.changing and self._requested_isr and view is not None:
+            self._leadership.view = msgspec.structs.replace(view, isr=self._requested_isr)
+            effects = super()._advance_commit(now)
+            self._leadership.view = view
             return effects
-        return super()._move(now)
+        return super()._advance_commit(now)
 
 
 class ReadsAhead(ActiveStandby):
     """Lets consumers read what it has.  [R6]"""
 
-    def _move(self, now: Instant) -> Effects:
-        effects = super()._move(now)
+    def _advance_commit(self, now: Instant) -> Effects:
+        effects = super()._advance_commit(now)
         return (
-            effects if self._term is None else effects + self._own.advance(self.log.end_offset, now)
+            effects
+            if self._term is None
+            else effects + self._local.advance(self.log.end_offset, now)
         )
 
 

@@ -7,7 +7,7 @@ import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import drawn_run, judged
 
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import Mode
 from orderwire.sim.replication.run import Faults, RunSettings, run_replication
 from orderwire.verify.replicated.invariants import Batch, Committed, Lost, judge
@@ -54,7 +54,7 @@ def test_many_unclean_elections(mode: Mode, first: int) -> None:
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 def test_a_loss_that_is_not_told_is_found(mode: Mode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Office, "tell_loss", lambda *_: (True, []))
+    monkeypatch.setattr(Leadership, "record_loss", lambda *_: (True, []))
     found: set[str] = set()
     for seed in range(10):
         outcome = run_replication(CORES[mode], ruins(seed, mode), seed)

@@ -11,9 +11,9 @@ from broker_harness.replication_shapes import aimed_run
 from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 
 from orderwire.broker.replication.effects import Effects
+from orderwire.broker.replication.lanes.leader import LaneLeader
 from orderwire.broker.replication.lanes.member import LaneMember
 from orderwire.broker.replication.lanes.order import SequenceJudge
-from orderwire.broker.replication.lanes.original import LaneOriginal
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.lanes.store import LaneStore, LaneSync
 from orderwire.broker.replication.lanes.waiting import Waiting, WaitingRequests
@@ -22,13 +22,13 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.sim.replication.run import Outcome, RunSettings, run_replication
 
-_take_over = LaneOriginal._take_over
+_take_over = LaneLeader._take_over
 _open_lane = ActiveActiveLanes.open_lane
 _add = WaitingRequests.add
 
 
 def _follow_anybody(self: LaneMember, source: BrokerId, epoch: int, now: Instant) -> Effects | None:
-    if self._replica.original is not None:
+    if self._replica.leader is not None:
         return None
     self._following = source
     self._followed_epoch = epoch
@@ -40,7 +40,7 @@ def _add_hastily(self: WaitingRequests, request: Waiting) -> None:
     _add(self, request)
 
 
-def _order_anew(self: LaneOriginal, now: Instant) -> Effects:
+def _order_anew(self: LaneLeader, now: Instant) -> Effects:
     replica = self._replica
     last = self._store.back_to(replica.high_watermark, now // NS_PER_MS)
     replica.waiting.reverted(last.end_of(self._me))
@@ -56,7 +56,7 @@ def _open_anew(self: ActiveActiveLanes) -> None:
 
 
 def _nothing_to_sync(self: LaneStore) -> LaneSync:
-    return LaneSync(None, None, self.last, changes=0, undone=self._undone_times)
+    return LaneSync(None, None, self.last, changes=0, undone=self._undo_count)
 
 
 def _all_of_the_log(self: ActiveActiveLanes) -> int:
@@ -76,7 +76,7 @@ MUTANTS: dict[str, list[tuple[type, str, Any]]] = {
     "reads-ahead": [(ActiveActiveLanes, "high_watermark", property(_all_of_the_log, _nowhere))],
     # [R7] Whom it asks matters little: what is committed every member has, and so the new original.
     # But it has to keep to that.  A new original orders anew what it does not know to be committed.
-    "cut-ignored": [(LaneOriginal, "_take_over", _order_anew)],
+    "cut-ignored": [(LaneLeader, "_take_over", _order_anew)],
     # [R5] Done is answered before anything is on disk.
     "done-before-sync": [
         (LaneStore, "begin_sync", _nothing_to_sync),

@@ -13,8 +13,8 @@ from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 from orderwire.broker.log import Appended
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.active.assigned import Assigned
+from orderwire.broker.replication.active.leader import Leader
 from orderwire.broker.replication.active.member import Member
-from orderwire.broker.replication.active.original import Original
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.active.rounds import Rounds
 from orderwire.broker.replication.settings import (
@@ -51,7 +51,7 @@ class Undrained(ActiveActiveReplica):
     """A watch may overtake what the original has sent: only the promise keeps it out.  No rule is
     broken."""
 
-    def make_rounds(self, original: Original, now: Instant) -> Rounds:
+    def make_rounds(self, original: Leader, now: Instant) -> Rounds:
         return _HurriedRounds(original, now)
 
 
@@ -59,7 +59,7 @@ class Faithless(Undrained):
     """R3: stores what a round has closed."""
 
     def make_member(self) -> Member:
-        return _FaithlessMember(self.files, self.office, self.links, self.settings, self.out)
+        return _FaithlessMember(self.files, self.leadership, self.links, self.settings, self.out)
 
 
 class ReadsAhead(ActiveActiveReplica):
@@ -70,7 +70,7 @@ class ReadsAhead(ActiveActiveReplica):
         return self.log.end_offset
 
 
-class _EarlyOriginal(Original):
+class _EarlyLeader(Leader):
     def _stored(self, entry: Assigned) -> None:
         super()._stored(entry)
         self._answer(entry, (1, -1), Appended(entry.base, entry.end - 1))
@@ -79,19 +79,21 @@ class _EarlyOriginal(Original):
 class Early(ActiveActiveReplica):
     """Ack levels: acks=all is answered as soon as one replica has it."""
 
-    def make_original(self, epoch: int) -> Original:
-        return _EarlyOriginal(epoch, self.member, self.office, self.links, self.settings, self.out)
+    def make_original(self, epoch: int) -> Leader:
+        return _EarlyLeader(
+            epoch, self.member, self.leadership, self.links, self.settings, self.out
+        )
 
 
 class _LonelyRounds(Rounds):
     def closers(self) -> tuple[BrokerId, ...]:
-        return self.office.isr if self.original.active else (self.office.me,)
+        return self.leadership.isr if self.leader.active else (self.leadership.me,)
 
 
 class Lonely(ActiveActiveReplica):
     """R7: recovers from what it has itself."""
 
-    def make_rounds(self, original: Original, now: Instant) -> Rounds:
+    def make_rounds(self, original: Leader, now: Instant) -> Rounds:
         return _LonelyRounds(original, now)
 
 
@@ -104,7 +106,7 @@ class NotSynced(ActiveActiveReplica):
     """R5: is done before it is on disk."""
 
     def make_member(self) -> Member:
-        return _HastyMember(self.files, self.office, self.links, self.settings, self.out)
+        return _HastyMember(self.files, self.leadership, self.links, self.settings, self.out)
 
 
 class Wasteful(ActiveActiveReplica):

@@ -16,7 +16,7 @@ from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.replication.standby.following import Following, Own
+from orderwire.broker.replication.standby.following import Following, LocalLog
 from orderwire.broker.replication.standby.messages import Follow, Here, Records
 from orderwire.broker.replication.standby.replica import ActiveStandby, ToFollower
 from orderwire.broker.replication.standby.term import Term
@@ -27,7 +27,7 @@ from orderwire.sim.replication.run import Outcome, RunSettings, run_replication
 _produce = ActiveStandby.produce
 _receive = ActiveStandby.receive
 _begin = Following.begin
-_take = Following._take
+_take = Following._append
 
 
 def _answer_at_once(
@@ -37,7 +37,7 @@ def _answer_at_once(
 
 
 def _keep_the_tail(self: Following, source: BrokerId, message: Follow, now: Instant) -> Effects:
-    offset = max(message.offset, self._own.log.end_offset)
+    offset = max(message.offset, self._local.log.end_offset)
     kept = msgspec.structs.replace(message, offset=offset, anew=False)
     return _begin(self, source, kept, now)
 
@@ -50,9 +50,9 @@ def _led_by_anybody(
     self: ActiveStandby, source: BrokerId, message: ToFollower, now: Instant
 ) -> Effects:
     effects: Effects = []
-    if message.epoch > self._kept.known_epoch:
+    if message.epoch > self._state.known_epoch:
         effects += self._depose(message.epoch)
-        self._kept.raise_epoch(message.epoch)
+        self._state.raise_epoch(message.epoch)
         self._following.end()
     elif self._term is not None:
         return []
@@ -79,7 +79,7 @@ class Twin(NamedTuple):
 TWINS = {
     "fencing": Twin(
         "R2",
-        [(ActiveStandby, "_led", _led_by_anybody), (ActiveStandby, "receive", _deaf)],
+        [(ActiveStandby, "_on_leader_message", _led_by_anybody), (ActiveStandby, "receive", _deaf)],
         frozenset({"I1", "I2", "I3", "I7", "I8"}),
         Draws({"splits": 6}, ("produce",)),
     ),
@@ -94,7 +94,7 @@ TWINS = {
     ),
     "every member has it": Twin(
         "R6",
-        [(Term, "everybody_has", lambda self, members, mine: mine)],
+        [(Term, "lowest_ack", lambda self, members, mine: mine)],
         frozenset({"I1", "I2", "I3"}),
         Draws({"crashes": 3, "expiries": 3, "splits": 2}, ("copy", "round"), 3),
     ),
@@ -107,8 +107,8 @@ TWINS = {
     "disk": Twin(
         "R5",
         [
-            (Own, "durable_end", property(lambda self: self.log.end_offset)),
-            (Following, "_take", _take_hastily),
+            (LocalLog, "durable_end", property(lambda self: self.log.end_offset)),
+            (Following, "_append", _take_hastily),
         ],
         frozenset({"I1", "I2"}),
         Draws({"power_failures": 4, "torn_crashes": 2}),

@@ -25,7 +25,7 @@ from orderwire.broker.repair.quarantine import (
     quarantined_end,
 )
 from orderwire.broker.repair.salvage import Survey, salvage, unreadable_state
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.kernel import NS_PER_MS
 
 
@@ -149,9 +149,9 @@ class _Log:
         restore_log(storage, LogConfig(), self._now_ms)
         report.notes.append(f"restored the quarantined offsets below {end}")
         if self._only_copy:
-            kept = Kept(storage)
-            kept.lose(lost_epoch, Survey(storage, "").end)
-            kept.settle()
+            state = DurableState(storage)
+            state.apply_loss(lost_epoch, Survey(storage, "").end)
+            state.clear_blank()
         for name in storage.names() if reused else ():  # their offsets are no longer valid
             if name.endswith(REPLACED):
                 storage.remove(name)

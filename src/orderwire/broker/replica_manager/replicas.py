@@ -316,7 +316,7 @@ class Replicas:
         """Clients write to every in-sync replica of a lanes partition, so even an idle leader must
         remove one that is offline or hung."""
         replica = partition.replica
-        if not isinstance(replica, ActiveActiveLanes) or (leader := replica.original) is None:
+        if not isinstance(replica, ActiveActiveLanes) or (leader := replica.leader) is None:
             return
         if any(
             self._is_closed_at(each, partition) or self.disks.states.get(each) == DiskState.HUNG

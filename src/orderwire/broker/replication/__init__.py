@@ -4,7 +4,7 @@
 are state machines that return `effects` instead of using the network, ZooKeeper or a clock.
 
 Znodes, JSON keys and released names keep the terms of Seo, Yeo and Oh [S004]:
-- original: the partition's leader.
+- original: the partition's leader. Arguments named `office` take its `Leadership`.
 - S, `syncStart`: the last committed offset. The high watermark is S + 1.
 - E, `syncEnd`: the last offset of the open round.
 - round: one exchange in which the ISR replicates and commits the offsets (S, E].

@@ -10,16 +10,16 @@ from collections.abc import Callable
 
 from orderwire.broker.log import LogDamaged, Storage
 from orderwire.broker.log.model import DAMAGED
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.replica import Replica
 
 ASIDE = "aside-"
-_STAYS = (ASIDE, "pending-", "orphans-", "lane-0")
+_NOT_QUARANTINED = (ASIDE, "pending-", "orphans-", "lane-0")
 
 
 def is_log_file(name: str) -> bool:
     """Whether a file is quarantined with the log."""
-    return not name.startswith(_STAYS) and name not in (DAMAGED, Kept.NAME)
+    return not name.startswith(_NOT_QUARANTINED) and name not in (DAMAGED, DurableState.NAME)
 
 
 def open_or_set_aside(
@@ -34,8 +34,8 @@ def open_or_set_aside(
     has already detected. Raises StorageError, and LogDamaged if a file that cannot be quarantined
     is corrupt.
     """
-    told = storage.read_file(DAMAGED)
-    reason = None if told is None else told.decode(errors="replace")
+    marker = storage.read_file(DAMAGED)
+    reason = None if marker is None else marker.decode(errors="replace")
     if reason is None and found is not None:
         reason = found
         storage.replace_file(DAMAGED, reason.encode())
@@ -48,19 +48,19 @@ def open_or_set_aside(
             storage.replace_file(DAMAGED, reason.encode())
         else:
             return replica, None
-    _set_aside(storage)
+    _quarantine(storage)
     return open_replica(), reason
 
 
-def _set_aside(storage: Storage) -> None:
+def _quarantine(storage: Storage) -> None:
     """Durably quarantine the log. The marker goes last, so a restart resumes after a crash."""
     names = storage.names()
     with contextlib.suppress(LogDamaged):
-        if not Kept(storage).is_blank:  # Otherwise they may be from an interrupted attempt.
+        if not DurableState(storage).is_blank:  # Otherwise they may be from an interrupted attempt.
             for name in names:
                 if name.startswith(ASIDE):
                     storage.remove(name)
-    Kept.make_blank(storage)
+    DurableState.make_blank(storage)
     for name in filter(is_log_file, names):
         storage.rename(name, f"{ASIDE}{name}.kept")
     storage.sync_directory()

@@ -4,12 +4,13 @@ import msgspec
 
 from orderwire.broker.log import LogDamaged, PartitionLog, Storage
 from orderwire.broker.log.sealed import seal, unseal
+from orderwire.broker.replication.aliases import released_names
 
 REPLICA = "replica"
-_NOTES = "replica-notes"
+_CHECKPOINT = "replica-notes"
 
 
-def behind_batch(log: PartitionLog, offset: int) -> int:
+def batch_boundary(log: PartitionLog, offset: int) -> int:
     """Round an offset up to a batch boundary.
 
     A log may start inside a batch, but the high watermark never lies inside one.
@@ -23,13 +24,14 @@ class _ReplicaFile(msgspec.Struct, array_like=True):
     is_blank: bool = False
 
 
-class _NotedFile(msgspec.Struct, array_like=True):
+class _CheckpointFile(msgspec.Struct, array_like=True):
     high_watermark: int
     known_epoch: int = -1
     lost_epoch: int = -1
 
 
-class Kept:
+@released_names(lose="apply_loss", lose_log="become_blank")
+class DurableState:
     """The checkpoint and the blank flag: two small files in a partition's directory.
 
     The checkpoint (epoch and high watermark) is written without fsync, so it may be stale. The
@@ -44,11 +46,11 @@ class Kept:
     def make_blank(storage: Storage) -> None:
         """Durably mark a closed replica as blank, keeping its epoch if that is readable."""
         file = unseal(storage.read_file(REPLICA), _ReplicaFile) or _ReplicaFile(-1)
-        notes = unseal(storage.read_file(_NOTES), _NotedFile) or _NotedFile(0)
-        epoch = max(file.known_epoch, notes.known_epoch)  # ZooKeeper has it, too.
+        checkpoint = unseal(storage.read_file(_CHECKPOINT), _CheckpointFile) or _CheckpointFile(0)
+        epoch = max(file.known_epoch, checkpoint.known_epoch)  # ZooKeeper has it, too.
         storage.replace_file(REPLICA, seal(_ReplicaFile(epoch, True)))
 
-    def lose_log(self) -> None:
+    def become_blank(self) -> None:
         """Durably mark this replica as blank. Raises StorageError."""
         self._storage.replace_file(REPLICA, seal(_ReplicaFile(self.known_epoch, True)))
         self.is_blank = True
@@ -60,15 +62,15 @@ class Kept:
         file = unseal(data, _ReplicaFile)
         if data is not None and file is None:
             raise LogDamaged(f"{REPLICA} fails its checksum: restore the partition from a backup")
-        hint = unseal(storage.read_file(_NOTES), _NotedFile) or _NotedFile(0)
-        self.known_epoch = max(-1 if file is None else file.known_epoch, hint.known_epoch)
+        checkpoint = unseal(storage.read_file(_CHECKPOINT), _CheckpointFile) or _CheckpointFile(0)
+        self.known_epoch = max(-1 if file is None else file.known_epoch, checkpoint.known_epoch)
         """The highest epoch that this replica has acted in. Messages of lower ones are fenced."""
         self.is_blank = file is None or file.is_blank
         """Whether the log may lack committed records, because the replica is new or has lost data.
         A blank replica does not stand for election, even if the ISR lists it."""
-        self.high_watermark = hint.high_watermark
+        self.high_watermark = checkpoint.high_watermark
         """The checkpointed high watermark."""
-        self.lost_epoch = hint.lost_epoch
+        self.lost_epoch = checkpoint.lost_epoch
         """The epoch of the newest loss that `high_watermark` reflects."""
         self.moved_epoch = -1
         """The epoch in which the high watermark last advanced. Not persisted."""
@@ -77,9 +79,9 @@ class Kept:
         """Checkpoint a higher epoch, which fences all lower ones. Raises StorageError."""
         assert epoch > self.known_epoch, f"epoch {epoch} is not above {self.known_epoch}"
         self.known_epoch = epoch
-        self._note()
+        self._checkpoint()
 
-    def settle(self) -> None:
+    def clear_blank(self) -> None:
         """Durably clear the blank flag: the log has all committed records, or need not have them.
 
         Raises StorageError.
@@ -88,22 +90,28 @@ class Kept:
             self._storage.replace_file(REPLICA, seal(_ReplicaFile(self.known_epoch)))
             self.is_blank = False
 
+    settle = clear_blank  # a released name
+
     def note_high_watermark(self, offset: int) -> None:
         """Checkpoint the high watermark, without fsync. Raises StorageError."""
         if offset == self.high_watermark:
             return
         self.high_watermark = offset
-        self._note()
+        self._checkpoint()
 
     def moved(self) -> None:
         """Record that the high watermark advanced, so losses up to `known_epoch` are obsolete."""
         self.moved_epoch = self.known_epoch
 
-    def lose(self, epoch: int, high_watermark: int) -> None:
+    def apply_loss(self, epoch: int, high_watermark: int) -> None:
         """Checkpoint the high watermark after the losses up to `epoch`. Raises StorageError."""
         self.lost_epoch, self.high_watermark = epoch, high_watermark
-        self._note()
+        self._checkpoint()
 
-    def _note(self) -> None:
-        noted = _NotedFile(self.high_watermark, self.known_epoch, self.lost_epoch)
-        self._storage.write_file(_NOTES, seal(noted))
+    def _checkpoint(self) -> None:
+        checkpoint = _CheckpointFile(self.high_watermark, self.known_epoch, self.lost_epoch)
+        self._storage.write_file(_CHECKPOINT, seal(checkpoint))
+
+
+Kept = DurableState  # released names
+behind_batch = batch_boundary

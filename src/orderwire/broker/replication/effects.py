@@ -92,7 +92,7 @@ class SetSync(msgspec.Struct, frozen=True, gc=False):
     round: int
 
 
-class Lose(msgspec.Struct, frozen=True, gc=False):
+class RecordLoss(msgspec.Struct, frozen=True, gc=False):
     """As leader of `epoch`, record that no ISR member has the committed offsets [start, end).
 
     `syncStart` becomes `start`, and `viewed` follows. [S004:4.8]
@@ -254,10 +254,11 @@ Effect: TypeAlias = (
     | ChangeIsr
     | Switch
     | SetSync
-    | Lose
+    | RecordLoss
     | Replace
     | Lock
     | Unlock
     | Note
 )
 Effects: TypeAlias = list[Effect]
+Lose = RecordLoss  # a released name

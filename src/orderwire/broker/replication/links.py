@@ -26,14 +26,14 @@ class Links:
 
     def __init__(self) -> None:
         self._connected: set[BrokerId] = set()
-        self._heard: set[BrokerId] = set()
-        self._silent_since: dict[BrokerId, Instant] = {}
+        self._up: set[BrokerId] = set()
+        self._down_since: dict[BrokerId, Instant] = {}
         self._ended: set[BrokerId] = set()
         """Peers whose process is known to have exited. None of them is connected."""
 
     def up(self, broker: BrokerId) -> bool:
         """Return whether the peer's replica is reachable."""
-        return broker in self._heard
+        return broker in self._up
 
     def is_connected(self, broker: BrokerId) -> bool:
         """Return whether the peer's broker is connected, even if its replica is not up."""
@@ -46,18 +46,18 @@ class Links:
 
     def heard(self, broker: BrokerId) -> bool:
         """Record a message from the peer; return whether it brought the peer up."""
-        if broker in self._heard or broker not in self._connected:
+        if broker in self._up or broker not in self._connected:
             return False
-        self._heard.add(broker)
-        self._silent_since.pop(broker, None)
+        self._up.add(broker)
+        self._down_since.pop(broker, None)
         return True
 
     def disconnected(self, broker: BrokerId, now: Instant) -> bool:
         """Record a closed connection; return whether the peer was up."""
         self._connected.discard(broker)
-        up = broker in self._heard
-        self._heard.discard(broker)
-        self._silent_since.setdefault(broker, now)
+        up = broker in self._up
+        self._up.discard(broker)
+        self._down_since.setdefault(broker, now)
         return up
 
     def ended(self, broker: BrokerId) -> None:
@@ -67,7 +67,7 @@ class Links:
 
     def silent_since(self, broker: BrokerId, now: Instant) -> Instant:
         """Return since when a peer has been down. If that is unknown, start counting now."""
-        return self._silent_since.setdefault(broker, now)
+        return self._down_since.setdefault(broker, now)
 
     def silent_until(
         self, broker: BrokerId, now: Instant, settings: ReplicationSettings
@@ -76,11 +76,11 @@ class Links:
 
         A connected broker gets a round timeout, because it opens its replicas one by one.
         """
-        patience = 0 if broker in self._ended else settings.link_grace_ns
+        grace = 0 if broker in self._ended else settings.link_grace_ns
         if broker in self._connected:
-            patience = max(patience, settings.round_timeout_ns)
-        return Instant(self.silent_since(broker, now) + patience)
+            grace = max(grace, settings.round_timeout_ns)
+        return Instant(self.silent_since(broker, now) + grace)
 
     def look_anew(self) -> None:
         """Restart the grace period of every peer that is down."""
-        self._silent_since.clear()
+        self._down_since.clear()

@@ -58,7 +58,7 @@ class PartitionView(msgspec.Struct, frozen=True, gc=False):
     epoch: int
     """The leader epoch: −1 before the first election, and one higher after each."""
     original: BrokerId | None
-    """The leader, which owns the ephemeral znode `original`; None if there is none."""
+    """The owner of the ephemeral znode `original`, if there is one. Read it as `leader`."""
     isr: tuple[BrokerId, ...]
     """The in-sync replicas, ascending; never empty."""
     version: int
@@ -78,3 +78,8 @@ class PartitionView(msgspec.Struct, frozen=True, gc=False):
     """The reassignment whose target the ISR has yet to switch to."""
     switched: int = 0
     """Id of the last reassignment that the ISR has switched to."""
+
+    @property
+    def leader(self) -> BrokerId | None:
+        """The partition's leader, if any."""
+        return self.original

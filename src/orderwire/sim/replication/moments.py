@@ -71,7 +71,7 @@ WORK: dict[str, str] = {
     # What ZooKeeper is asked, and what a replica notes.
     "Elect": ELECTION,
     "Resign": ELECTION,
-    "Lose": ELECTION,
+    "RecordLoss": ELECTION,
     "ChangeIsr": MEMBERSHIP,
     "Elected": ELECTION,
     "Recovered": ELECTION,

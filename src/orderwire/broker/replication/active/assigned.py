@@ -60,36 +60,36 @@ class AssignedProducers:
 
     def __init__(self, log: PartitionLog) -> None:
         self._log = log
-        self._ahead = ProducerTable()
+        self._overlay = ProducerTable()
 
     def knows(self, producer_id: int) -> bool:
         """Return whether any batch of this producer is known."""
-        return producer_id in self._ahead or producer_id in self._log.producers
+        return producer_id in self._overlay or producer_id in self._log.producers
 
     def check(
         self, producer_id: int, epoch: int, first: int, last: int
     ) -> Appended | Refused | None:
         """Check a batch's sequence numbers, as `ProducerTable.check` does."""
-        table = self._ahead if producer_id in self._ahead else self._log.producers
+        table = self._overlay if producer_id in self._overlay else self._log.producers
         return table.check(producer_id, epoch, first, last)
 
     def note(self, producer_id: int, epoch: int, batch: ProducerBatch, now_ms: int) -> None:
         """Add a batch to the overlay."""
-        if producer_id not in self._ahead:
-            self._ahead.adopt(producer_id, self._log.producers)
-        self._ahead.note(producer_id, epoch, batch, now_ms)
+        if producer_id not in self._overlay:
+            self._overlay.adopt(producer_id, self._log.producers)
+        self._overlay.note(producer_id, epoch, batch, now_ms)
 
     def go_back(
         self, producer_id: int, stay: list[tuple[int, int, ProducerBatch]], now_ms: int
     ) -> None:
         """Rewind a producer after a seal, keeping only the batches in `stay`."""
-        self._ahead.forget(producer_id)
+        self._overlay.forget(producer_id)
         for _, epoch, batch in stay:
             self.note(producer_id, epoch, batch, now_ms)
 
     def settle(self, producer_id: int) -> None:
         """Drop a producer's overlay, now that all its batches are in the log."""
-        self._ahead.forget(producer_id)
+        self._overlay.forget(producer_id)
 
 
 class AssignedList:
@@ -208,7 +208,7 @@ def sequenced(header: BatchHeader, base: int) -> tuple[int, int, ProducerBatch] 
     """Return the producer state for a batch placed at `base`; None if it is not idempotent."""
     if header.producer_id < 0 or header.base_sequence < 0:
         return None
-    noted = ProducerBatch(
+    batch = ProducerBatch(
         header.base_sequence, header.last_sequence, base, base + header.last_offset_delta
     )
-    return header.producer_id, header.producer_epoch, noted
+    return header.producer_id, header.producer_epoch, batch

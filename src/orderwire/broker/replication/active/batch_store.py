@@ -110,7 +110,7 @@ class BatchStore:
             cut += self._scan(file, damaged)
         self.recovery = StoreRecovery(cut, tuple(damaged))
         for file in list(self._files.values()):
-            self._tidy(file)
+            self._reclaim(file)
 
     @property
     def kept_bytes(self) -> int:
@@ -215,7 +215,7 @@ class BatchStore:
         """Remove a batch without a tombstone. The caller must expect it back after a restart."""
         file = self._files[place.file]
         self._kept_bytes -= file.kept.pop(place.position).size_bytes
-        self._tidy(file)
+        self._reclaim(file)
 
     def begin_sync(self) -> StoreSync | None:
         """Return the pending fsync, or None. Run it, then call `end_sync`."""
@@ -283,7 +283,7 @@ class BatchStore:
         self._changes += 1
         to.changed = self._changes
 
-    def _tidy(self, file: _File) -> None:
+    def _reclaim(self, file: _File) -> None:
         """Remove a file without live batches. The newest is truncated instead, once it is full."""
         if file.kept:
             return

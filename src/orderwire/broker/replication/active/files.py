@@ -19,18 +19,19 @@ from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.active.pending_journal import PendingJournal
 from orderwire.broker.replication.active.seal import Seal, make_seal, may_be_seal, read_seal
 from orderwire.broker.replication.active.spans import Span
-from orderwire.broker.replication.durable_state import Kept, behind_batch
+from orderwire.broker.replication.aliases import released_names
+from orderwire.broker.replication.durable_state import DurableState, batch_boundary
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, place, read_header, walk
 from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 
-_NOTE_BYTES = 16 << 20
-_NOTE_NS = 5_000 * NS_PER_MS
+_CHECKPOINT_BYTES = 16 << 20
+_CHECKPOINT_NS = 5_000 * NS_PER_MS
 """The high watermark is checkpointed after this many bytes or this long. That bounds how much a
 restarted replica compares with the leader."""
 
-_AGAIN = "published again"
+_REPUBLISHED = "published again"
 Identity = tuple[int, int]
 """An orphan's old offset and epoch, which identify it."""
 
@@ -50,6 +51,7 @@ class FilesSync:
             self.log.run()
 
 
+@released_names(kept="state")
 class ReplicaFiles:
     """One partition's files at one replica."""
 
@@ -57,25 +59,25 @@ class ReplicaFiles:
         """Open the checkpoint, the journal and the orphans. Raises StorageError."""
         self.log = log
         self._waits_for_disk = settings.flush is not Flush.NONE
-        self._follows_at_once = settings.flush is not Flush.MESSAGE
+        self._bypasses_journal = settings.flush is not Flush.MESSAGE
         """Whether eager copies may bypass the journal; not if it is synced (`flush=message`)."""
-        self.kept = Kept(storage)
+        self.state = DurableState(storage)
         # Twice the leader's limit, so that members have space for everything that it assigns.
         self.pending = PendingJournal(storage, 2 * settings.pending_bytes_max, log.end_offset)
         self.orphans = Orphans(storage)
-        noted = min(self.kept.high_watermark, log.end_offset)
-        self.committed = behind_batch(log, max(noted, log.start_offset))
+        checkpointed = min(self.state.high_watermark, log.end_offset)
+        self.committed = batch_boundary(log, max(checkpointed, log.start_offset))
         """The high watermark; never above the log end. [S004:R6]"""
         self.doubtful = not self._waits_for_disk and not log.recovery.clean
         """Whether the log may have lost committed records: it is not synced and was not closed
         cleanly. [S004:4.8]"""
-        self._noted_size = log.size_bytes
-        self._noted_at: Instant = Instant(0)
+        self._checkpoint_size = log.size_bytes
+        self._checkpoint_at: Instant = Instant(0)
 
     @property
     def known_epoch(self) -> int:
         """The highest epoch that this replica has acted in. [S004:R2]"""
-        return self.kept.known_epoch
+        return self.state.known_epoch
 
     @property
     def durable_end(self) -> int:
@@ -96,17 +98,17 @@ class ReplicaFiles:
         limit = log.end_offset if end is None else min(log.end_offset, end)
         at = max(start, log.start_offset)
         while at < limit:
-            behind = min(log.epochs.next_change(at), limit)
-            runs.append((at, behind, log.epochs.at(at)))
-            at = behind
+            run_end = min(log.epochs.next_change(at), limit)
+            runs.append((at, run_end, log.epochs.at(at)))
+            at = run_end
         for header in self.pending.held(max(start, log.end_offset) - 1):
-            behind = header.last_offset + 1
-            if end is not None and behind > end:
+            run_end = header.last_offset + 1
+            if end is not None and run_end > end:
                 break
             if runs and runs[-1][1] == header.base_offset and runs[-1][2] == header.leader_epoch:
-                runs[-1] = (runs[-1][0], behind, header.leader_epoch)
+                runs[-1] = (runs[-1][0], run_end, header.leader_epoch)
             else:
-                runs.append((header.base_offset, behind, header.leader_epoch))
+                runs.append((header.base_offset, run_end, header.leader_epoch))
         return runs
 
     def has(self, header: BatchHeader) -> bool:
@@ -129,7 +131,7 @@ class ReplicaFiles:
         because uncommitted batches in the log can be orphaned just like those in the journal.
         """
         log = self.log
-        if self._follows_at_once and not len(self.pending):
+        if self._bypasses_journal and not len(self.pending):
             with memoryview(records) as view:
                 first = read_header(view).base_offset
             if first == log.end_offset:
@@ -154,7 +156,7 @@ class ReplicaFiles:
         done = self.log.append_placed(records, now // NS_PER_MS)
         return done if isinstance(done, Refused) else None
 
-    def _settle_ours(self, records: Buffer, now: Instant) -> None:
+    def _append_or_raise(self, records: Buffer, now: Instant) -> None:
         refused = self.settle(records, now)
         if refused is not None:
             raise LogDamaged(f"cannot settle at offset {self.log.end_offset}: {refused.message}")
@@ -166,7 +168,7 @@ class ReplicaFiles:
         """
         first = start = self.log.end_offset
         while start < end and (data := self.read((start, end), 1 << 20)):
-            self._settle_ours(data, now)
+            self._append_or_raise(data, now)
             start = self.log.end_offset
         if start == first < end:
             raise LogDamaged(f"the log ends at {start}, inside a batch of the journal")
@@ -181,7 +183,7 @@ class ReplicaFiles:
         header = read_header(batch)
         assert header.last_offset + 1 == end
         place(batch, 0, header.batch_length, header.base_offset, epoch)
-        self._settle_ours(batch, now)
+        self._append_or_raise(batch, now)
 
     def begin_sync(self) -> FilesSync | None:
         """Return the writes that are not durable yet, or None."""
@@ -205,10 +207,10 @@ class ReplicaFiles:
         if reached <= self.committed:
             return False
         self.committed = reached
-        self.kept.moved()
+        self.state.moved()
         if (
-            self.log.size_bytes - self._noted_size >= _NOTE_BYTES
-            or now - self._noted_at >= _NOTE_NS
+            self.log.size_bytes - self._checkpoint_size >= _CHECKPOINT_BYTES
+            or now - self._checkpoint_at >= _CHECKPOINT_NS
         ):
             self.note(now)
         return True
@@ -226,8 +228,8 @@ class ReplicaFiles:
 
     def note(self, now: Instant) -> None:
         """Checkpoint the high watermark. Raises StorageError."""
-        self._noted_at, self._noted_size = now, self.log.size_bytes
-        self.kept.note_high_watermark(self.committed)
+        self._checkpoint_at, self._checkpoint_size = now, self.log.size_bytes
+        self.state.note_high_watermark(self.committed)
 
     def follow_start(self, log_start: int, now: Instant) -> None:
         """Adopt the leader's log start offset, at most up to the high watermark."""
@@ -250,7 +252,7 @@ class ReplicaFiles:
                     continue
                 batch = log.copy(header.base_offset, header.size_bytes, header.last_offset + 1)
                 assert isinstance(batch, bytes)
-                if not self._is_again(header) and self.orphans.set_aside(batch):
+                if not self._is_republished(header) and self.orphans.set_aside(batch):
                     found.append(header)
         found += self.set_aside(self.pending.held(offset - 1))
         log.truncate(offset, now // NS_PER_MS)
@@ -267,10 +269,10 @@ class ReplicaFiles:
             header
             for header in pending
             if not header.attributes & CONTROL
-            and not self._is_again(header)
+            and not self._is_republished(header)
             and self.orphans.set_aside(self.pending.read(header.base_offset))
         ]
-        waits = not (self._follows_at_once and self._waits_for_disk)
+        waits = not (self._bypasses_journal and self._waits_for_disk)
         if waits and found:
             self.orphans.sync()
         for header in pending:
@@ -283,7 +285,7 @@ class ReplicaFiles:
 
     def name_of(self, orphan: BatchHeader, base: int, epoch: int, now: Instant) -> bytearray:
         """Build the control batch that precedes a republished orphan and identifies it."""
-        name = Seal(base, base, orphan.leader_epoch, orphan.base_offset, _AGAIN)
+        name = Seal(base, base, orphan.leader_epoch, orphan.base_offset, _REPUBLISHED)
         batch = make_seal(name, now // NS_PER_MS)
         place(batch, 0, read_header(batch).batch_length, base, epoch)
         return batch
@@ -298,11 +300,11 @@ class ReplicaFiles:
         else:
             batch = self.pending.read(header.base_offset)
         seal = read_seal(batch)
-        if seal is None or seal.reason != _AGAIN:
+        if seal is None or seal.reason != _REPUBLISHED:
             return None
         return seal.round, seal.epoch
 
-    def _is_again(self, header: BatchHeader) -> bool:
+    def _is_republished(self, header: BatchHeader) -> bool:
         """Return whether a batch is a republished orphan, which its first holder still keeps."""
         before = header.base_offset - 1
         name: BatchHeader | None = None

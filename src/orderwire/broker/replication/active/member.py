@@ -27,8 +27,9 @@ from orderwire.broker.replication.active.messages import (
 )
 from orderwire.broker.replication.active.seal import Seal
 from orderwire.broker.replication.active.spans import Span
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Advance, Orphaned, Sync
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Links
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
@@ -53,29 +54,30 @@ class _Source:
 class _Copying:
     """A member's progress in executing one attempt's copy plan."""
 
-    def __init__(self, original: BrokerId, plan: SyncCopy) -> None:
-        self.original = original
+    def __init__(self, leader: BrokerId, plan: SyncCopy) -> None:
+        self.leader = leader
         self.plan = plan
         self.seals = {first: (end, epoch) for first, end, epoch in plan.seals}
         self.sources: dict[BrokerId, _Source] = {}
         for source, first, end in sorted(plan.pulls, key=lambda pull: pull[1]):
             self.sources.setdefault(source, _Source()).left.append((first, end))
-        self.told = False
+        self.done_sent = False
 
 
+@released_names(office="leadership")
 class Member:
     """A replica's side of storing batches and of rounds."""
 
     def __init__(
         self,
         files: ReplicaFiles,
-        office: Office,
+        office: Leadership,
         links: Links,
         settings: ReplicationSettings,
         out: Outbox,
     ) -> None:
         self.files = files
-        self.office = office
+        self.leadership = office
         self.links = links
         self.settings = settings
         self.out = out
@@ -104,7 +106,7 @@ class Member:
 
     def disconnected(self, broker: BrokerId) -> None:
         """Handle a closed connection: reset the leader's stream, and fail a fetch from the peer."""
-        if broker == self.office.original:
+        if broker == self.leadership.leader:
             self._refused_stream = -1
         copying = self._copying
         if copying is not None and broker in copying.sources and copying.sources[broker].left:
@@ -150,30 +152,30 @@ class Member:
             self._refused_stream = max(self._refused_stream, message.stream)
             self.out.tell(source, RelayRefused(message.epoch, base, message.stream, reason))
             return
-        noted = sequenced(header, base)
-        if noted is not None:
-            self._copied.note(*noted, 0)
+        sequence = sequenced(header, base)
+        if sequence is not None:
+            self._copied.note(*sequence, 0)
         self.put_on_disk()
         if message.tells:
             self.out.tell(source, RelayStored(message.epoch, base))
 
     def copied(self, message: Copied, now: Instant) -> None:
         """Store an eager copy, but only after a promise has tied this log to the current epoch."""
-        if self.closed is None or not self.office.in_sync:
+        if self.closed is None or not self.leadership.in_sync:
             return
         header = read_header(message.records)
-        noted = sequenced(header, header.base_offset)
-        if noted is not None and not self._follows(noted):
+        sequence = sequenced(header, header.base_offset)
+        if sequence is not None and not self._has_predecessor(sequence):
             return
-        if self.store(message.records, now, eager=True) is None and noted is not None:
-            self._copied.note(*noted, 0)
+        if self.store(message.records, now, eager=True) is None and sequence is not None:
+            self._copied.note(*sequence, 0)
 
-    def _follows(self, noted: tuple[int, int, ProducerBatch]) -> bool:
+    def _has_predecessor(self, sequence: tuple[int, int, ProducerBatch]) -> bool:
         """Return whether this replica has the producer's previous batch. [S004:I9]
 
         Otherwise, if the leader and the owner both failed, this copy would commit after a gap.
         """
-        producer_id, epoch, batch = noted
+        producer_id, epoch, batch = sequence
         first = batch.first_sequence
         if first == 0:
             return True
@@ -181,13 +183,13 @@ class Member:
             return False
         return self._copied.check(producer_id, epoch, first, batch.last_sequence) is None
 
-    def _count_copies(self) -> None:
+    def _rebuild_producers(self) -> None:
         """Rebuild `_copied` from the log and the pending batches above it."""
         self._copied = AssignedProducers(self.files.log)
         for header in self.files.pending.held(self.files.log.end_offset - 1):
-            noted = sequenced(header, header.base_offset)
-            if noted is not None:
-                self._copied.note(*noted, 0)
+            sequence = sequenced(header, header.base_offset)
+            if sequence is not None:
+                self._copied.note(*sequence, 0)
 
     # Rounds.
 
@@ -204,7 +206,7 @@ class Member:
                 message.attempt,
                 self.files.committed,
                 held,
-                known=max(self.files.committed, self.files.kept.high_watermark),
+                known=max(self.files.committed, self.files.state.high_watermark),
                 doubtful=self.files.doubtful,
             ),
         )
@@ -220,33 +222,33 @@ class Member:
         self.assigned_end = max(self.assigned_end, message.end)
         self._advance_to(message.start, now)
         held = self.files.held(message.start, message.end)
-        alone = self._lacks_nothing(source, message, held)
+        alone = self._has_whole_round(source, message, held)
         self.out.tell(source, Closed(message.epoch, *attempt, self.files.committed, held, alone))
         if alone:
             plan = SyncCopy(message.epoch, *attempt, message.end, [], [], now // NS_PER_MS)
             self._copying = copying = _Copying(source, plan)
             self._write(copying, now)
 
-    def _lacks_nothing(self, source: BrokerId, message: SyncClose, held: list[Held]) -> bool:
+    def _has_whole_round(self, source: BrokerId, message: SyncClose, held: list[Held]) -> bool:
         """Return whether this member holds every offset of the round, so needs no plan."""
-        if source == self.office.me and message.attempt:
+        if source == self.leadership.me and message.attempt:
             return False  # On a retry, the leader waits for its own plan.
         at = message.start
-        for first, behind, _ in held:
+        for first, run_end, _ in held:
             if first > at:
                 break
-            at = behind
+            at = run_end
         return at >= message.end and self.files.log.end_offset >= message.start
 
     def copy(self, source: BrokerId, plan: SyncCopy, now: Instant) -> None:
         """Execute a copy plan: orphan stale batches, fetch missing ones, and append. [S004:R5]"""
         self.closed = max(self.closed or 0, plan.end)
-        for first, behind, epoch in plan.stale:
-            self._let_go(first, behind, epoch, now)
+        for first, run_end, epoch in plan.stale:
+            self._orphan_stale(first, run_end, epoch, now)
         self._copying = copying = _Copying(source, plan)
         self._write(copying, now)
 
-    def _let_go(self, first: int, behind: int, epoch: int, now: Instant) -> None:
+    def _orphan_stale(self, first: int, run_end: int, epoch: int, now: Instant) -> None:
         """Orphan the batches of `epoch` in this range, which a later epoch superseded. [S004:R8]"""
         files = self.files
         found: list[BatchHeader] = []
@@ -255,7 +257,7 @@ class Member:
         found += files.set_aside(
             [
                 each
-                for each in files.pending.overlapping(first, behind - 1)
+                for each in files.pending.overlapping(first, run_end - 1)
                 if each.leader_epoch == epoch
             ]
         )
@@ -264,16 +266,16 @@ class Member:
 
     def pull(self, source: BrokerId, message: SyncPull) -> None:
         """Send a peer a prefix of the ranges that it requests, up to the message size limit."""
-        room = self.settings.message_bytes_max
+        budget = self.settings.message_bytes_max
         parts: list[bytes] = []
         for first, end in message.spans:
             at = first
-            while at < end and room > 0:
-                part = self.files.read((at, end), room)
-                if not part or (parts and len(part) > room):
+            while at < end and budget > 0:
+                part = self.files.read((at, end), budget)
+                if not part or (parts and len(part) > budget):
                     break
                 parts.append(part)
-                room -= len(part)
+                budget -= len(part)
                 at = _end_of(part)
             if at < end:
                 break
@@ -299,16 +301,16 @@ class Member:
                     f"{source} sent offsets {header.base_offset} … {header.last_offset}; expected "
                     f"{list(each.left)[:3]} …"
                 )
-            first, behind = each.left.popleft()
-            if end < behind:
-                each.left.appendleft((end, behind))
+            first, run_end = each.left.popleft()
+            if end < run_end:
+                each.left.appendleft((end, run_end))
             each.pieces.append((first, end, message.records, at, at + header.size_bytes))
         if not message.records:
             self._fail(copying, source)
             return
         self._write(copying, now)
 
-    def _ask(self, copying: _Copying, peer: BrokerId, each: _Source) -> None:
+    def _request(self, copying: _Copying, peer: BrokerId, each: _Source) -> None:
         if not self.links.up(peer):
             self._fail(copying, peer)
             return
@@ -321,7 +323,7 @@ class Member:
         plan = copying.plan
         self._copying = None
         message = CopyFailed(plan.epoch, plan.round, plan.attempt, source)
-        self.out.tell(copying.original, message)
+        self.out.tell(copying.leader, message)
 
     def _write(self, copying: _Copying, now: Instant) -> None:
         """Append seals, pending and fetched batches up to the first gap; then fetch more.
@@ -341,7 +343,7 @@ class Member:
                 return
         for peer, each in copying.sources.items():
             if each.left and not each.pieces and not each.asked and self._copying is copying:
-                self._ask(copying, peer, each)
+                self._request(copying, peer, each)
         self.synced(now)
 
     def _write_pulled(self, copying: _Copying, at: int, now: Instant) -> bool:
@@ -349,12 +351,12 @@ class Member:
             runs: list[tuple[bytes, int, int]] = []
             end = at
             while each.pieces and each.pieces[0][0] <= end:
-                first, behind, records, start, stop = each.pieces.popleft()
+                first, run_end, records, start, stop = each.pieces.popleft()
                 if first == end:
                     if runs and runs[-1][0] is records and runs[-1][2] == start:
                         start = runs.pop()[1]
                     runs.append((records, start, stop))
-                    end = behind
+                    end = run_end
             for records, start, stop in runs:
                 if self.files.settle(memoryview(records)[start:stop], now) is not None:
                     self._fail(copying, source)
@@ -370,7 +372,7 @@ class Member:
     def synced(self, now: Instant) -> None:
         """Send `Done` once the round is in the log and durable; request an fsync if needed."""
         copying = self._copying
-        if copying is None or copying.told:
+        if copying is None or copying.done_sent:
             return
         plan = copying.plan
         if self.files.log.end_offset < plan.end:
@@ -378,12 +380,12 @@ class Member:
         if not self.durable(plan.end):
             self.out.add(Sync())
             return
-        copying.told = True
-        self.files.kept.settle()
+        copying.done_sent = True
+        self.files.state.clear_blank()
         self.files.doubtful = False
         self.files.forget_settled()
-        self._count_copies()
-        self.out.tell(copying.original, Done(plan.epoch, plan.round, plan.attempt, plan.end))
+        self._rebuild_producers()
+        self.out.tell(copying.leader, Done(plan.epoch, plan.round, plan.attempt, plan.end))
 
     def commit(self, message: Commit, now: Instant) -> None:
         """Adopt the leader's high watermark and log start offset. [S004:R6]"""

@@ -47,7 +47,7 @@ class PendingJournal:
                 continue
             for older in list(self.overlapping(header.base_offset, header.last_offset)):
                 self._forget(older.base_offset)  # The later write wins.
-            self._take(place, header)
+            self._index(place, header)
 
     @property
     def recovery(self) -> StoreRecovery:
@@ -88,7 +88,7 @@ class PendingJournal:
         """Store the listed batches, which must ascend, in one write, all or none, like `append`."""
         size = 0
         free_from = self.end_offset
-        behind = -1
+        next_offset = -1
         for at, header in batches:
             length = header.size_bytes
             base, last = header.base_offset, header.base_offset + header.last_offset_delta
@@ -103,13 +103,13 @@ class PendingJournal:
             ):
                 return _torn(length)
             other = next(self.overlapping(base, last), None) if base < free_from else None
-            if other is not None or base < behind:
+            if other is not None or base < next_offset:
                 where = "" if other is None else f" at {other.base_offset} … {other.last_offset}"
                 return Refused(
                     ErrorCode.OFFSET_OUT_OF_RANGE,
                     f"a batch at offsets {base} … {last} would overlap another{where}",
                 )
-            behind = last + 1
+            next_offset = last + 1
         if self.kept_bytes + size > self._bytes_max:
             return Refused(
                 ErrorCode.NOT_ENOUGH_REPLICAS,
@@ -117,7 +117,7 @@ class PendingJournal:
             )
         places = self._store.append_all(records, batches)
         for place, (_, header) in zip(places, batches, strict=True):
-            self._take(place, header)
+            self._index(place, header)
         return None
 
     def at(self, base_offset: int) -> BatchHeader | None:
@@ -159,12 +159,16 @@ class PendingJournal:
         for number in range(bisect_left(self._bases, start), len(self._bases)):
             place, header = self._entries[self._bases[number]]
             length = header.size_bytes
-            behind = header.base_offset + header.last_offset_delta + 1
-            if header.base_offset != start or behind > end or (size and size + length > bytes_max):
+            next_offset = header.base_offset + header.last_offset_delta + 1
+            if (
+                header.base_offset != start
+                or next_offset > end
+                or (size and size + length > bytes_max)
+            ):
                 break
             places.append(place)
             size += length
-            start = behind
+            start = next_offset
         return self._store.read_all(places)
 
     def forget_below(self, offset: int) -> None:
@@ -192,7 +196,7 @@ class PendingJournal:
         """Block until everything is durable. Raises StorageError."""
         self._store.sync()
 
-    def _take(self, place: Place, header: BatchHeader) -> None:
+    def _index(self, place: Place, header: BatchHeader) -> None:
         if not self._bases or header.base_offset > self._bases[-1]:
             self._bases.append(header.base_offset)
         else:

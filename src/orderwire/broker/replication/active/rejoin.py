@@ -12,8 +12,9 @@ from orderwire.broker.replication.active.messages import (
     CommittedLog,
     RejoinFetch,
 )
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Advance, Orphaned, Sync
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Links
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
@@ -22,59 +23,60 @@ from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header, walk
 from orderwire.kernel import Instant
 
 
+@released_names(office="leadership")
 class Rejoining:
     """A replica's side of rejoining the ISR."""
 
     def __init__(
         self,
         member: Member,
-        office: Office,
+        office: Leadership,
         links: Links,
         settings: ReplicationSettings,
         out: Outbox,
     ) -> None:
         self.member = member
         self.files: ReplicaFiles = member.files
-        self.office = office
+        self.leadership = office
         self.links = links
         self.settings = settings
         self.out = out
         self._at: int | None = None
         """The log matches the leader's below this offset. None unless a catch-up is in progress."""
-        self._asked_at: Instant | None = None
+        self._requested_at: Instant | None = None
         self._end: int | None = None
         """The offset to report in `CaughtUp` once the log is durable below it."""
 
     def stop(self) -> None:
         """Abandon the catch-up. The next one restarts at the high watermark."""
-        self._at = self._end = self._asked_at = None
+        self._at = self._end = self._requested_at = None
 
     def step(self, now: Instant) -> None:
         """Start or retry the catch-up if this replica is blank or outside the ISR."""
-        view = self.office.view
-        original = self.office.original
-        inside = self.office.in_sync and not self.files.kept.is_blank
-        if view is None or inside or original in (None, self.office.me):
+        view = self.leadership.view
+        leader = self.leadership.leader
+        inside = self.leadership.in_sync and not self.files.state.is_blank
+        if view is None or inside or leader in (None, self.leadership.me):
             self.stop()
             return
-        assert original is not None
-        if not self.links.up(original):
+        assert leader is not None
+        if not self.links.up(leader):
             self.stop()
             return
-        if self._asked_at is None or now >= self._asked_at + self.settings.round_timeout_ns:
+        if self._requested_at is None or now >= self._requested_at + self.settings.round_timeout_ns:
             self._at = self.files.committed
             self._end = None
-            self._ask(original, now)
+            self._request(leader, now)
 
     def next_deadline(self) -> Instant | None:
         """Return when the request is repeated."""
-        if self._asked_at is None:
+        if self._requested_at is None:
             return None
-        return Instant(self._asked_at + self.settings.round_timeout_ns)
+        return Instant(self._requested_at + self.settings.round_timeout_ns)
 
-    def _ask(self, original: BrokerId, now: Instant) -> None:
+    def _request(self, leader: BrokerId, now: Instant) -> None:
         assert self._at is not None
-        self._asked_at = now
+        self._requested_at = now
         files = self.files
         held = files.held(self._at) if self._at == files.committed else []
         message = RejoinFetch(
@@ -82,10 +84,10 @@ class Rejoining:
             self._at,
             files.committed,
             held,
-            files.kept.is_blank,
-            files.kept.lost_epoch,
+            files.state.is_blank,
+            files.state.lost_epoch,
         )
-        self.out.tell(original, message)
+        self.out.tell(leader, message)
 
     def in_sync(self) -> None:
         """Stop fetching: the leader reports ISR membership before the view does."""
@@ -93,11 +95,11 @@ class Rejoining:
 
     def take(self, source: BrokerId, message: CommittedLog, now: Instant) -> None:
         """Merge committed batches into the log, then fetch more or finish. [S004:R8]"""
-        if self._at is None or message.offset != self._at or self.office.in_sync:
+        if self._at is None or message.offset != self._at or self.leadership.in_sync:
             return
-        self._asked_at = now
+        self._requested_at = now
         if message.log_start > self._at:
-            self._begin_anew(message, now)
+            self._restart_log(message, now)
         if message.records:
             self.files.log.accept_copy(self._at, message.compacted, message.purged)
         for at, header in walk(message.records):
@@ -105,35 +107,35 @@ class Rejoining:
             while self._at <= header.last_offset:  # A filler may span many local batches.
                 if is_filler(header):
                     batch = clip_filler(header, self._at, header.last_offset + 1)
-                self._compare(read_header(batch), batch, now)
+                self._merge(read_header(batch), batch, now)
         self._advance(min(self._at, message.committed), now)
         self.files.follow_start(message.log_start, now)
         if self._at < message.settled:
             self.out.add(Sync())
-            self._ask(source, now)
+            self._request(source, now)
             return
-        self._set_aside(self._at, now)
+        self._orphan_from(self._at, now)
         self.member.rejoined()
         self._end = self._at
         self.synced(now)
 
     def synced(self, now: Instant) -> None:
         """Send `CaughtUp` once the log is durable; request an fsync if needed."""
-        if self._end is None or self.office.in_sync:
+        if self._end is None or self.leadership.in_sync:
             return
         if not self.member.durable(self._end):
             self.out.add(Sync())
             return
-        original = self.office.original
-        if original is not None and self.links.up(original):
+        leader = self.leadership.leader
+        if leader is not None and self.links.up(leader):
             self.files.forget_settled()
             self.files.doubtful = False
-            self.out.tell(original, CaughtUp(self.files.known_epoch, self._end))
-        self._asked_at = now
+            self.out.tell(leader, CaughtUp(self.files.known_epoch, self._end))
+        self._requested_at = now
         # The leader pushes whatever it has committed meanwhile.
         self._at, self._end = self._end, None
 
-    def _compare(self, header: BatchHeader, batch: bytes, now: Instant) -> None:
+    def _merge(self, header: BatchHeader, batch: bytes, now: Instant) -> None:
         """Keep a local batch that matches the committed one. Otherwise orphan the conflicting
         batches and append the committed one."""
         log = self.files.log
@@ -145,7 +147,7 @@ class Rejoining:
             if mine == header or _differ_by_compaction(mine, header):
                 self._at = min(mine.last_offset, header.last_offset) + 1
                 return
-            self._set_aside(header.base_offset, now)
+            self._orphan_from(header.base_offset, now)
             if log.end_offset != header.base_offset:  # The log starts inside this batch.
                 self.files.begin_anew(header.base_offset, now)
         else:
@@ -156,13 +158,13 @@ class Rejoining:
                     for each in pending.overlapping(header.base_offset, header.last_offset)
                     if not _differ_by_compaction(each, header)
                 ]
-                self._orphan(self.files.set_aside(others))
+                self._report_orphans(self.files.set_aside(others))
         refused = self.files.settle(batch, now)
         if refused is not None:
             raise LogDamaged(f"cannot append committed records: {refused.message}")
         self._at = log.end_offset
 
-    def _begin_anew(self, message: CommittedLog, now: Instant) -> None:
+    def _restart_log(self, message: CommittedLog, now: Instant) -> None:
         """Restart the log at the leader's start offset, because retention has overtaken it."""
         log, pending = self.files.log, self.files.pending
         start = above = message.log_start
@@ -171,7 +173,7 @@ class Rejoining:
                 pending.drop(header.base_offset)
             elif header.base_offset < start:  # It straddles the start offset.
                 above = header.base_offset
-        self._set_aside(above, now)
+        self._orphan_from(above, now)
         base = next((header.base_offset for _, header in walk(message.records)), message.log_start)
         self.files.begin_anew(base, now)
         self._at = base
@@ -180,10 +182,10 @@ class Rejoining:
         if self.files.commit(committed, now):
             self.out.add(Advance(self.files.committed))
 
-    def _set_aside(self, offset: int, now: Instant) -> None:
-        self._orphan(self.files.set_aside_above(offset, now))
+    def _orphan_from(self, offset: int, now: Instant) -> None:
+        self._report_orphans(self.files.set_aside_above(offset, now))
 
-    def _orphan(self, headers: list[BatchHeader]) -> None:
+    def _report_orphans(self, headers: list[BatchHeader]) -> None:
         for header in headers:
             self.out.note(Orphaned(header.base_offset, header.leader_epoch, header.count))
 

@@ -10,6 +10,7 @@ from typing import Any, cast
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import LogConfig, PartitionLog, Refused, Storage, StorageError
 from orderwire.broker.replication.active.files import FilesSync, ReplicaFiles
+from orderwire.broker.replication.active.leader import Leader
 from orderwire.broker.replication.active.member import Member
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
@@ -37,12 +38,12 @@ from orderwire.broker.replication.active.messages import (
     SyncCopy,
     SyncPull,
 )
-from orderwire.broker.replication.active.original import Original
 from orderwire.broker.replication.active.rejoin import Rejoining
 from orderwire.broker.replication.active.republish import Republisher
 from orderwire.broker.replication.active.rounds import Rounds
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Answer, Deposed, Effects, Elected, Lock, Orphaned
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Hello, Links
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.replica import SyncWork
@@ -54,12 +55,22 @@ from orderwire.kernel.errors import RemoteProtocolError
 
 _WANTED_GAP_NS = 10 * NS_PER_MS
 """Least interval at which a member forwards its consumers' requests for a round."""
-_ORDERS = (RelayAppend, SyncClose, Collect, SyncCopy, SyncPull, Commit, CommittedLog, Copied)
+_FENCED_MESSAGES = (
+    RelayAppend,
+    SyncClose,
+    Collect,
+    SyncCopy,
+    SyncPull,
+    Commit,
+    CommittedLog,
+    Copied,
+)
 """Messages whose sender gets `Fenced` back if their epoch is stale. Others are just dropped."""
 _WITHIN_A_ROUND = frozenset((RelayAppend, Copied, SyncClose, Closed, Done))
 """The most frequent messages. Unless they end a round, they make no further step possible."""
 
 
+@released_names(office="leadership", original="leader")
 class ActiveActiveReplica:
     """The active-active implementation of `Replica`."""
 
@@ -77,19 +88,19 @@ class ActiveActiveReplica:
         self.log = PartitionLog.open(storage, log_config, now // NS_PER_MS, cuts_damage=False)
         self.files = self.open_files(storage)
         self.links = Links()
-        self.office = Office(
+        self.leadership = Leadership(
             me,
             settings.round_timeout_ns,
-            self.files.kept,
+            self.files.state,
             self.links.is_connected,
             self._confirms,
             self._min_insync_replicas,
         )
         self.out = Outbox(me)
         self.member = self.make_member()
-        self.rejoining = Rejoining(self.member, self.office, self.links, settings, self.out)
-        self.republisher = Republisher(self.member, self.office, self.links, settings, self.out)
-        self.original: Original | None = None
+        self.rejoining = Rejoining(self.member, self.leadership, self.links, settings, self.out)
+        self.republisher = Republisher(self.member, self.leadership, self.links, settings, self.out)
+        self.leader: Leader | None = None
         """The leader's state. It and `rounds` are set exactly while this replica leads."""
         self.rounds: Rounds | None = None
         self._now = now
@@ -104,13 +115,13 @@ class ActiveActiveReplica:
 
     def make_member(self) -> Member:
         """Create the part that every replica runs."""
-        return Member(self.files, self.office, self.links, self.settings, self.out)
+        return Member(self.files, self.leadership, self.links, self.settings, self.out)
 
-    def make_original(self, epoch: int) -> Original:
+    def make_original(self, epoch: int) -> Leader:
         """Create the leader's state for an epoch."""
-        return Original(epoch, self.member, self.office, self.links, self.settings, self.out)
+        return Leader(epoch, self.member, self.leadership, self.links, self.settings, self.out)
 
-    def make_rounds(self, original: Original, now: Instant) -> Rounds:
+    def make_rounds(self, original: Leader, now: Instant) -> Rounds:
         """Create the leader's round coordinator, which starts the recovery round."""
         return Rounds(original, now)
 
@@ -128,99 +139,99 @@ class ActiveActiveReplica:
     @property
     def view(self) -> PartitionView | None:
         """The newest view received."""
-        return self.office.view
+        return self.leadership.view
 
     @property
     def takes_produce(self) -> bool:
         """Whether this replica is a recovered leader."""
-        return self.original is not None and self.original.active
+        return self.leader is not None and self.leader.active
 
     @property
     def is_blank(self) -> bool:
         """Whether the log may lack committed records."""
-        return self.files.kept.is_blank
+        return self.files.state.is_blank
 
     @property
     def serves_fetch(self) -> bool:
         """Whether the newest view has this replica in the ISR. [S004:4.7]"""
-        return self.office.in_sync
+        return self.leadership.in_sync
 
     @property
     def assigned_end(self) -> int:
         """The offset after the last one known to be assigned."""
         known = max(self.files.end, self.member.assigned_end)
-        return known if self.original is None else max(known, self.original.next_offset)
+        return known if self.leader is None else max(known, self.leader.next_offset)
 
     # ZooKeeper.
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Apply a view: its epoch, recorded losses, leader and ISR."""
-        before = self.office.isr
-        epoch_before = self.office.epoch
-        effects = self.office.viewed(view, now)
+        before = self.leadership.isr
+        epoch_before = self.leadership.epoch
+        effects = self.leadership.viewed(view, now)
         if effects is None:
             return []
         self.out.extend(effects)
         if view.epoch > self.files.known_epoch:
             self._begin_epoch(view.epoch)
-        floor = self.office.floor(self.files.committed, self.log)
+        floor = self.leadership.apply_losses(self.files.committed, self.log)
         if floor is not None:
             for header in self.files.go_back(floor, now):
                 self.out.note(Orphaned(header.base_offset, header.leader_epoch, header.count))
             self.rejoining.stop()
-        if self.original is not None and self.office.epoch != self.original.epoch:
-            self._depose(f"epoch {view.epoch} has leader {view.original}")
-        if self.office.epoch is not None and self.original is None:
-            if self.is_over(self.office.epoch):
-                self.out.extend(self.office.resign())
-            elif epoch_before != self.office.epoch:
-                self._begin_office(self.office.epoch, now)
+        if self.leader is not None and self.leadership.epoch != self.leader.epoch:
+            self._depose(f"epoch {view.epoch} has leader {view.leader}")
+        if self.leadership.epoch is not None and self.leader is None:
+            if self.is_over(self.leadership.epoch):
+                self.out.extend(self.leadership.resign())
+            elif epoch_before != self.leadership.epoch:
+                self._become_leader(self.leadership.epoch, now)
         elif self.rounds is not None:
             self.rounds.viewed(before, now)
-        if self.office.in_sync:
+        if self.leadership.in_sync:
             self.rejoining.stop()
         self.republisher.view_changed()
-        return self._finish(now)
+        return self._run_to_idle(now)
 
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
         """Apply new settings. Deadlines that are already running do not change."""
         settings = self.settings.changed_to(settings)
         self.settings = self.member.settings = settings
         self.rejoining.settings = self.republisher.settings = settings
-        self.office.retry_ns = settings.round_timeout_ns
-        if self.original is not None and self.rounds is not None:
-            self.original.settings = self.rounds.settings = settings
-            if len(self.office.isr) < settings.min_insync_replicas:
-                self.original.too_few()
-        return self._finish(now)
+        self.leadership.retry_ns = settings.round_timeout_ns
+        if self.leader is not None and self.rounds is not None:
+            self.leader.settings = self.rounds.settings = settings
+            if len(self.leadership.isr) < settings.min_insync_replicas:
+                self.leader.too_few()
+        return self._run_to_idle(now)
 
     def session_lost(self, now: Instant) -> Effects:
         """Step down at once. [S004:4.6]"""
-        self.office.lose()
-        if self.original is not None:
+        self.leadership.step_down()
+        if self.leader is not None:
             self._depose("the ZooKeeper session is lost")
-        return self._finish(now)
+        return self._run_to_idle(now)
 
-    def _begin_office(self, epoch: int, now: Instant) -> None:
+    def _become_leader(self, epoch: int, now: Instant) -> None:
         """Start leading, with a recovery round. [S004:R7]"""
         self.out.note(Elected(epoch))
-        self.original = self.make_original(epoch)
-        self.rounds = self.make_rounds(self.original, now)
+        self.leader = self.make_original(epoch)
+        self.rounds = self.make_rounds(self.leader, now)
 
     def _depose(self, reason: str) -> None:
-        original, self.original, self.rounds = self.original, None, None
-        assert original is not None
-        original.end()
-        self.out.note(Deposed(original.epoch, reason))
+        leader, self.leader, self.rounds = self.leader, None, None
+        assert leader is not None
+        leader.end()
+        self.out.note(Deposed(leader.epoch, reason))
 
     def _begin_epoch(self, epoch: int) -> None:
         """Adopt a higher epoch: fence the lower ones, and drop promises made in them. [S004:R2]"""
-        self.files.kept.raise_epoch(epoch)
+        self.files.state.raise_epoch(epoch)
         self.member.begin_epoch()
         self.rejoining.stop()
         self.republisher.begin_epoch()
-        if self.original is not None and self.original.epoch < epoch:
-            self.out.extend(self.office.resign())
+        if self.leader is not None and self.leader.epoch < epoch:
+            self.out.extend(self.leadership.resign())
             self._depose(f"another replica has seen epoch {epoch}")
 
     # Connections.
@@ -229,7 +240,7 @@ class ActiveActiveReplica:
         """Start the handshake. The peer's replica may not be open yet."""
         self.links.connected(broker)
         self.out.tell(broker, Hello(self.files.known_epoch, answer=True))
-        return self._finish(now)
+        return self._run_to_idle(now)
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
         """Abandon every exchange with this peer, because messages in flight are lost."""
@@ -238,19 +249,19 @@ class ActiveActiveReplica:
         self.republisher.disconnected(broker)
         if self.rounds is not None:
             self.rounds.disconnected(broker)
-        if broker == self.office.original:
+        if broker == self.leadership.leader:
             self.rejoining.stop()
-        return self._finish(now)
+        return self._run_to_idle(now)
 
     def congested(self, now: Instant) -> Effects:
         """Wait longer for connected members."""
-        self.office.congested(now)
+        self.leadership.congested(now)
         return []
 
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
         """As leader, stop waiting for a broker whose process has exited."""
         self.links.ended(broker)
-        return self._finish(now, woken=True)
+        return self._run_to_idle(now, woken=True)
 
     # Requests.
 
@@ -258,57 +269,57 @@ class ActiveActiveReplica:
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
         """Accept a request's batches, if this replica leads. [S004:R1]"""
-        if self.original is None:
+        if self.leader is None:
             refused = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
             self.out.add(Answer(token, refused))
         else:
-            self.original.produce(token, connection, records, acks, now)
-        return self._finish(now)
+            self.leader.produce(token, connection, records, acks, now)
+        return self._run_to_idle(now)
 
     def forget(self, token: int) -> None:
         """Drop the response to a request whose client no longer waits."""
-        if self.original is not None:
-            self.original.assigned.forget(token)
+        if self.leader is not None:
+            self.leader.assigned.forget(token)
 
     def wanted(self, now: Instant) -> Effects:
         """Request a round for a fetch that waits at the high watermark. [S004:R9]"""
-        original = self.office.original
-        if self.original is not None:
-            self.original.wanted()
+        leader = self.leadership.leader
+        if self.leader is not None:
+            self.leader.wanted()
         elif (
-            original is not None
+            leader is not None
             and self.settings.sync_on_fetch
-            and self.links.up(original)
+            and self.links.up(leader)
             and (self._wanted_at is None or now >= self._wanted_at + _WANTED_GAP_NS)
         ):
             self._wanted_at = now
-            self.out.tell(original, RoundWanted(self.files.known_epoch))
-        return self._finish(now)
+            self.out.tell(leader, RoundWanted(self.files.known_epoch))
+        return self._run_to_idle(now)
 
     def start_moved(self, now: Instant) -> Effects:
         """Send the new log start offset to the members."""
         if self.rounds is not None and self.takes_produce:
             self.rounds.tell_all_committed()
-        return self._finish(now)
+        return self._run_to_idle(now)
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
         """Start a leadership transfer, which completes once every write is committed."""
         if self.takes_produce:
-            self.office.leave(to, now)
-        return self._finish(now)
+            self.leadership.begin_transfer(to, now)
+        return self._run_to_idle(now)
 
-    def _leave(self, now: Instant) -> None:
-        original, rounds = self.original, self.rounds
+    def _finish_transfer(self, now: Instant) -> None:
+        leader, rounds = self.leader, self.rounds
         if (
-            original is not None
+            leader is not None
             and rounds is not None
-            and self.office.leaves(now)
-            and not self.office.changing
+            and self.leadership.transfer_pending(now)
+            and not self.leadership.changing
             and rounds.round is None
-            and not original.assigned.waiting
-            and original.next_offset == self.files.committed
+            and not leader.assigned.waiting
+            and leader.next_offset == self.files.committed
         ):
-            self.out.extend(self.office.hand_over())
+            self.out.extend(self.leadership.hand_over())
             self._depose("leadership was transferred")
 
     def _min_insync_replicas(self) -> int:
@@ -320,23 +331,23 @@ class ActiveActiveReplica:
 
     def locked(self, now: Instant) -> Effects:
         """Treat a new child of the `lock` znode as a request for a round. [S004:G2, G11]"""
-        if self.original is not None:
-            self.original.round_wanted = True
-        return self._finish(now)
+        if self.leader is not None:
+            self.leader.round_wanted = True
+        return self._run_to_idle(now)
 
     def sync_end_seen(self, end: int, epoch: int, round_number: int, now: Instant) -> Effects:
         """Treat a write to `syncEnd` as a `SyncClose`, as the paper does. [S004:R3, 4.6]"""
-        original = self.office.original
+        leader = self.leadership.leader
         if (
             self.settings.coordination is Coordination.ZOOKEEPER
-            and original not in (None, self.me)
-            and self.office.in_sync
+            and leader not in (None, self.me)
+            and self.leadership.in_sync
             and not self.is_over(epoch)
         ):
-            assert original is not None
+            assert leader is not None
             start = self.files.committed
-            self._receive(original, SyncClose(epoch, round_number, 0, start, end), now)
-        return self._finish(now)
+            self._receive(leader, SyncClose(epoch, round_number, 0, start, end), now)
+        return self._run_to_idle(now)
 
     # Messages.
 
@@ -344,7 +355,7 @@ class ActiveActiveReplica:
         """Handle a message from another replica. Raises RemoteProtocolError."""
         new = not self.links.up(source)  # Even a stale message brings a peer up.
         known = self.files.known_epoch
-        over = message.epoch < known
+        stale = message.epoch < known
         self._receive(source, message, now)
         if (
             type(message) in _WITHIN_A_ROUND
@@ -355,7 +366,7 @@ class ActiveActiveReplica:
         ):
             self._now = max(self._now, now)
             return self.out.take()
-        return self._finish(now, steps=new or not over)
+        return self._run_to_idle(now, steps=new or not stale)
 
     def _receive(self, source: BrokerId, message: Message, now: Instant) -> None:
         epoch = message.epoch
@@ -372,13 +383,13 @@ class ActiveActiveReplica:
                 self.rounds.rejoin(source, message, now)
             return
         if self.is_over(epoch):
-            if isinstance(message, _ORDERS):
+            if isinstance(message, _FENCED_MESSAGES):
                 self.out.tell(source, Fenced(self.files.known_epoch))
             return
-        if not self._take_as_member(source, message, now):
-            self._take_as_original(source, message, now)
+        if not self._handle_as_member(source, message, now):
+            self._handle_as_leader(source, message, now)
 
-    def _take_as_member(self, source: BrokerId, message: Message, now: Instant) -> bool:
+    def _handle_as_member(self, source: BrokerId, message: Message, now: Instant) -> bool:
         match message:
             case RelayAppend():
                 self.member.relay(source, message, now)
@@ -413,15 +424,15 @@ class ActiveActiveReplica:
                 return False
         return True
 
-    def _take_as_original(self, source: BrokerId, message: Message, now: Instant) -> None:
-        original, rounds = self.original, self.rounds
-        if original is None or rounds is None or message.epoch != original.epoch:
+    def _handle_as_leader(self, source: BrokerId, message: Message, now: Instant) -> None:
+        leader, rounds = self.leader, self.rounds
+        if leader is None or rounds is None or message.epoch != leader.epoch:
             return
         match message:
             case RelayStored(_, base):
-                original.stored(source, base)
+                leader.stored(source, base)
             case RelayRefused(_, base, stream, _):
-                original.refused(source, base, stream)
+                leader.refused(source, base, stream)
             case Closed():
                 rounds.closed(source, message, now)
             case CopyFailed():
@@ -430,11 +441,11 @@ class ActiveActiveReplica:
                 rounds.done(source, message, now)
             case RoundWanted():
                 rounds.readers[source] = now
-                original.wanted()
+                leader.wanted()
             case CaughtUp():
                 rounds.caught_up(source, message, now)
             case OrphanOffer():
-                original.orphan(source, message, now)
+                leader.orphan(source, message, now)
             case _:
                 raise RemoteProtocolError(
                     f"unexpected replication message {type(message).__name__}"
@@ -452,18 +463,18 @@ class ActiveActiveReplica:
         if error is None:
             self.member.synced(now)
             self.rejoining.synced(now)
-        return self._finish(now)
+        return self._run_to_idle(now)
 
     # Timers.
 
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
-        return self._finish(now, woken=True)
+        return self._run_to_idle(now, woken=True)
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` is next due."""
         times = [
-            self.office.next_deadline(),
+            self.leadership.next_deadline(),
             self.rejoining.next_deadline(),
             self.republisher.next_deadline(),
             self._lock_at(),
@@ -476,15 +487,15 @@ class ActiveActiveReplica:
         """Return when this follower next requests a round through ZooKeeper. [S004:3b]"""
         if (
             self.settings.coordination is Coordination.ZOOKEEPER
-            and self.original is None
-            and self.office.in_sync
-            and self.office.original is not None
+            and self.leader is None
+            and self.leadership.in_sync
+            and self.leadership.leader is not None
             and self.files.end > self.files.committed
         ):
             return Instant(self._locked_at + self.settings.sync_interval_ns)
         return None
 
-    def _finish(self, now: Instant, *, steps: bool = True, woken: bool = False) -> Effects:
+    def _run_to_idle(self, now: Instant, *, steps: bool = True, woken: bool = False) -> Effects:
         """Handle messages to this replica and run each part, until none has more to do.
 
         With `steps` False the parts are not run, because a stale message enables nothing.
@@ -494,9 +505,9 @@ class ActiveActiveReplica:
         if lock_at is not None and now >= lock_at:
             self._locked_at = now
             self.out.add(Lock())
-        self.out.extend(self.office.wake(now))
-        if self.office.leaving is not None and self.original is not None:
-            self.original.round_wanted = True
+        self.out.extend(self.leadership.wake(now))
+        if self.leadership.transfer is not None and self.leader is not None:
+            self.leader.round_wanted = True
         while True:
             while self.out.mine:
                 self._receive(self.me, self.out.mine.popleft(), now)  # type: ignore[arg-type]
@@ -507,15 +518,15 @@ class ActiveActiveReplica:
             self.rejoining.step(now)
             self.republisher.step(now)
             if not self.out.mine:
-                self._leave(now)
+                self._finish_transfer(now)
                 return self.out.take()
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `orderwire cluster status`."""
         view = self.view
         status: dict[str, Any] = {
-            "role": "original" if self.original is not None else "member",
-            "in_sync": self.office.in_sync,
+            "role": "original" if self.leader is not None else "member",
+            "in_sync": self.leadership.in_sync,
             "epoch": self.files.known_epoch,
             "isr": [] if view is None else list(view.isr),
             "sync_start": self.files.committed - 1,
@@ -524,17 +535,17 @@ class ActiveActiveReplica:
             "log_end": self.log.end_offset,
             "orphans": len(self.files.orphans),
             "pending_bytes": self.files.pending.kept_bytes,
-            "is_blank": self.files.kept.is_blank,
+            "is_blank": self.files.state.is_blank,
             "doubtful": self.files.doubtful,
         }
-        if self.original is not None and self.rounds is not None:
+        if self.leader is not None and self.rounds is not None:
             status |= {
-                "recovered": self.original.active,
+                "recovered": self.leader.active,
                 "sync_end": self.rounds.sync_end - 1,
-                "assigned_end": self.original.next_offset,
+                "assigned_end": self.leader.next_offset,
                 "rounds": self.rounds.count,
                 "sealed": self.rounds.sealed,
-                "waiting": self.original.assigned.waiting,
+                "waiting": self.leader.assigned.waiting,
                 "lag": self.rounds.lag(),
             }
         return status

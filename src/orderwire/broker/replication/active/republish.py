@@ -18,8 +18,9 @@ from orderwire.broker.replication.active.messages import (
     RelayRefused,
     RelayStored,
 )
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Republished
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Links
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSettings
@@ -27,7 +28,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BATCH_HEADER, BatchHeader, place
 from orderwire.kernel import NS_PER_MS, Instant
 
-_LATER_NS = 50 * NS_PER_MS
+_RETRY_NS = 50 * NS_PER_MS
 OFFERED_MAX = 1_000
 """Most orphans per offer. Their size is limited to `sync_max_bytes`, unless one alone is larger."""
 
@@ -35,20 +36,21 @@ _Key = tuple[int, int, int]
 """An idempotent producer's id, epoch and first sequence."""
 
 
+@released_names(office="leadership")
 class Republisher:
     """Offers one replica's orphans to the leader, and removes them once they are committed."""
 
     def __init__(
         self,
         member: Member,
-        office: Office,
+        office: Leadership,
         links: Links,
         settings: ReplicationSettings,
         out: Outbox,
     ) -> None:
         self.member = member
         self.files = member.files
-        self.office = office
+        self.leadership = office
         self.links = links
         self.settings = settings
         self.out = out
@@ -56,9 +58,9 @@ class Republisher:
         self._offered: tuple[BrokerId, list[tuple[Place, BatchHeader]]] | None = None
         """The outstanding offer: the leader that received it, and its orphans."""
         self._offered_at: Instant = Instant(0)
-        self._later = -1
-        """The next offer waits until the high watermark exceeds this, or until `_later_at`."""
-        self._later_at: Instant = Instant(0)
+        self._retry_above = -1
+        """The next offer waits until the high watermark exceeds this, or until `_retry_at`."""
+        self._retry_at: Instant = Instant(0)
         self._keys: dict[_Key, int] = {}
         """For each idempotent orphan, its committed offset below `_scanned`, or −1."""
         self._published: dict[Identity, tuple[int, int]] = {}
@@ -74,17 +76,17 @@ class Republisher:
 
     def view_changed(self) -> None:
         """Allow an immediate retry, because this replica may have joined the ISR."""
-        self._later = -1
+        self._retry_above = -1
 
     def begin_epoch(self) -> None:
         """Forget the offers to the previous leader."""
         self._offered = None
-        self._later = -1
+        self._retry_above = -1
         self._placed.clear()
 
     def step(self, now: Instant) -> None:
         """Apply the orphan policy: remove the committed orphans and offer the next ones."""
-        if self._answer_due is not None and now >= self._answer_due:
+        if self._offer_deadline is not None and now >= self._offer_deadline:
             self._offered = None  # The receiver may not have known yet that it leads.
         orphans = self.files.orphans
         if not len(orphans) or self.settings.orphan_policy is OrphanPolicy.QUARANTINE:
@@ -93,60 +95,64 @@ class Republisher:
             for at, header in orphans.waiting():
                 orphans.take_off(at, header)
             return
-        original = self._asked()
-        if original is None or (self.files.committed <= self._later and now < self._later_at):
+        leader = self._available_leader()
+        if leader is None or (self.files.committed <= self._retry_above and now < self._retry_at):
             return
         self._scan()
         done: list[tuple[Place, BatchHeader, int, bool]] = []
         offered: list[tuple[Place, BatchHeader]] = []
-        room = self.settings.sync_max_bytes
+        budget = self.settings.sync_max_bytes
         for at, header in orphans.waiting():
-            known = self._known(header)
+            known = self._find_committed(header)
             if known is not None:
                 done.append((at, header, known[0], not known[1]))
                 continue
-            room -= header.size_bytes
-            if offered and (room < 0 or len(offered) >= OFFERED_MAX):
+            budget -= header.size_bytes
+            if offered and (budget < 0 or len(offered) >= OFFERED_MAX):
                 break
             offered.append((at, header))
         self._finish(done)
         if offered:
-            self._offer(original, offered, now)
+            self._offer(leader, offered, now)
 
     def next_deadline(self) -> Instant | None:
         """Return when the offer times out, or the next one may be sent."""
-        if self._answer_due is not None:
-            return self._answer_due
-        if self._later >= 0 and len(self.files.orphans) and self._asked() is not None:
-            return self._later_at
+        if self._offer_deadline is not None:
+            return self._offer_deadline
+        if (
+            self._retry_above >= 0
+            and len(self.files.orphans)
+            and self._available_leader() is not None
+        ):
+            return self._retry_at
         return None
 
     @property
-    def _answer_due(self) -> Instant | None:
+    def _offer_deadline(self) -> Instant | None:
         """When the offer times out. A later response is recognised by its number and refused."""
         if self._offered is None:
             return None
         return Instant(self._offered_at + self.settings.round_timeout_ns)
 
-    def _asked(self) -> BrokerId | None:
+    def _available_leader(self) -> BrokerId | None:
         """Return the leader if an offer may be sent now, otherwise None."""
         if self.files.log.config.compacts:
             return None  # At a new offset, an orphan would override later values of its keys.
-        original = self.office.original
-        if not self.office.in_sync or original is None or self._offered is not None:
+        leader = self.leadership.leader
+        if not self.leadership.in_sync or leader is None or self._offered is not None:
             return None
-        return original if original == self.office.me or self.links.up(original) else None
+        return leader if leader == self.leadership.me or self.links.up(leader) else None
 
     def _offer(
-        self, original: BrokerId, offered: list[tuple[Place, BatchHeader]], now: Instant
+        self, leader: BrokerId, offered: list[tuple[Place, BatchHeader]], now: Instant
     ) -> None:
         self._number += 1
         self._offered_at = now
-        self._later = -1
-        self._offered = (original, offered)
+        self._retry_above = -1
+        self._offered = (leader, offered)
         packed = [BATCH_HEADER.pack(*msgspec.structs.astuple(header)) for _, header in offered]
         self.out.tell(
-            original,
+            leader,
             OrphanOffer(self.files.known_epoch, self._number, packed, self.files.committed),
         )
 
@@ -157,8 +163,8 @@ class Republisher:
 
     def _wait(self, now: Instant) -> None:
         self._offered = None
-        self._later = self.files.committed
-        self._later_at = Instant(now + _LATER_NS)
+        self._retry_above = self.files.committed
+        self._retry_at = Instant(now + _RETRY_NS)
 
     def known(self, message: OrphanKnown) -> None:
         """Remove the first orphan of the offer, which is already committed."""
@@ -210,7 +216,7 @@ class Republisher:
         if named is None:
             self._scanned = files.committed
 
-    def _known(self, header: BatchHeader) -> tuple[int, bool] | None:
+    def _find_committed(self, header: BatchHeader) -> tuple[int, bool] | None:
         """Return where an orphan is committed and whether it was republished, or None.
 
         An orphan below the log start counts as committed, because retention would have deleted it,

@@ -7,6 +7,7 @@ import msgspec
 
 from orderwire.broker.replication.active.messages import Held, Pull
 from orderwire.broker.replication.active.spans import Span, common, missing, union, without
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.settings import Coordination, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
@@ -24,6 +25,7 @@ class Plan(msgspec.Struct, frozen=True):
     """Keyed by the member that fetches."""
 
 
+@released_names(epoch_behind="epoch_after")
 class Round:
     """A round over the offsets [start, end). Each attempt collects `closed` from all members, is
     then `planned`, and collects `done`."""
@@ -137,7 +139,7 @@ class Round:
     def reach(self) -> int:
         """Return the first offset from `start` on that no responding member holds."""
         have = union(run[:2] for held in self.closed.values() for run in held)
-        end = max([self.start, *(behind for _, behind in have)])
+        end = max([self.start, *(run_end for _, run_end in have)])
         gaps = missing(self.start, end, have)
         return gaps[0][0] if gaps else end
 
@@ -146,20 +148,20 @@ class Round:
         have = union(run[:2] for held in self.closed.values() for run in held)
         return missing(self.start, self.end, have)
 
-    def epoch_behind(self, offset: int, epoch: int) -> int:
+    def epoch_after(self, offset: int, epoch: int) -> int:
         """Return the epoch for a seal that ends at `offset`: that of the next batch, else `epoch`.
         Epochs must not decrease along a log."""
-        behind = [
+        run_end = [
             (first, of)
             for held in self.closed.values()
             for first, end, of in held
             if end > offset and first < self.end
         ]
-        return min(behind)[1] if behind else epoch
+        return min(run_end)[1] if run_end else epoch
 
     def plan(self, epoch: int, sealed: list[Span]) -> Plan:
         """Choose a source for every range that a member lacks. `sealed` lists the holes."""
-        seals = [(first, end, self.epoch_behind(end, epoch)) for first, end in sealed]
+        seals = [(first, end, self.epoch_after(end, epoch)) for first, end in sealed]
         have = {member: union(run[:2] for run in held) for member, held in self.closed.items()}
         pulls: dict[BrokerId, list[Pull]] = {}
         members = list(self.members)

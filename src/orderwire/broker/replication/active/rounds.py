@@ -4,6 +4,7 @@
 """
 
 from orderwire.broker.flush import Flush
+from orderwire.broker.replication.active.leader import Leader
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
     Closed,
@@ -20,9 +21,9 @@ from orderwire.broker.replication.active.messages import (
     SyncCopy,
     SyncPull,
 )
-from orderwire.broker.replication.active.original import Original
 from orderwire.broker.replication.active.round import Joining, Round
 from orderwire.broker.replication.active.spans import Span, common, union
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import (
     Advance,
     Committed,
@@ -46,14 +47,15 @@ _RECOVERY_FACTOR = 10
 """Round timeouts allowed for a recovery's copying, whose size is not limited like a round's."""
 
 
+@released_names(office="leadership", original="leader")
 class Rounds:
     """The rounds of one epoch. At most one is open, and the first is the recovery round."""
 
-    def __init__(self, original: Original, now: Instant) -> None:
-        self.original = original
+    def __init__(self, original: Leader, now: Instant) -> None:
+        self.leader = original
         self.files = original.files
         self.member = original.member
-        self.office = original.office
+        self.leadership = original.leadership
         self.links = original.links
         self.settings = original.settings
         self.out = original.out
@@ -64,7 +66,7 @@ class Rounds:
         """The number of sealed offsets."""
         self.readers: dict[BrokerId, Instant] = {}
         """When a fetch last waited at each member."""
-        self._told_start = -1
+        self._sent_log_start = -1
         """The log start offset last sent to all members."""
         self._number = 0
         self._next_at = Instant(now + self.settings.sync_min_gap_ns)
@@ -73,7 +75,7 @@ class Rounds:
         self._retry_at: Instant | None = None
         self._joining: dict[BrokerId, Joining] = {}
         self._offers: dict[BrokerId, list[Held]] = {}
-        self._asked: dict[BrokerId, RejoinFetch] = {}
+        self._deferred_rejoins: dict[BrokerId, RejoinFetch] = {}
         """Rejoin requests that are deferred until the open round ends."""
         self._reported: set[BrokerId] = set()
         """Replicas outside the ISR that have listed their batches since this round opened."""
@@ -89,7 +91,7 @@ class Rounds:
     @property
     def epoch(self) -> int:
         """The leader's epoch."""
-        return self.original.epoch
+        return self.leader.epoch
 
     @property
     def sync_end(self) -> int:
@@ -105,7 +107,7 @@ class Rounds:
 
     def lag(self) -> dict[BrokerId, int | None]:
         """Return how many committed offsets each replica lacks; None if that is unknown."""
-        view = self.office.view
+        view = self.leadership.view
         assert view is not None
         lag: dict[BrokerId, int | None] = {}
         for each in view.replicas:
@@ -121,7 +123,7 @@ class Rounds:
         are being handled, the next one may be the missing response."""
         if woken:
             self._remove_late(now)
-        self._let_in(now)
+        self._admit_joining(now)
         if self.round is None:
             if self._may_open(now) and self._drained():
                 self._open(recovery=False, now=now)
@@ -131,18 +133,18 @@ class Rounds:
     def next_deadline(self, now: Instant) -> Instant | None:
         """Return when `step` is next due."""
         times: list[Instant | None] = [self._retry_at]
-        waits = self.office.changing or self._needs_all
-        for each in self.office.isr:
-            if each != self.office.me and not self.links.up(each) and not waits:
+        waits = self.leadership.changing or self._needs_all
+        for each in self.leadership.isr:
+            if each != self.leadership.me and not self.links.up(each) and not waits:
                 times.append(self.links.silent_until(each, now, self.settings))
-        if not self.office.changing:
-            times.append(self.original.next_slow())
+        if not self.leadership.changing:
+            times.append(self.leader.next_slow())
         running = self.round
         if running is not None and running.losing:
-            times.append(self.office.loss_due)
+            times.append(self.leadership.loss_due)
         elif running is not None:
             if running.holes_since is None:
-                times.append(self.office.postponed(running.deadline))
+                times.append(self.leadership.postponed(running.deadline))
                 if not running.planned:
                     times.append(running.repeat_at)
             elif self._fetching is not None:
@@ -152,16 +154,16 @@ class Rounds:
         elif self._has_work() and self._drain_end is None:
             gap = self._next_at
             period = Instant(self._ended_at + self.settings.sync_interval_ns)
-            due = gap if self.original.round_wanted else max(gap, period)
+            due = gap if self.leader.round_wanted else max(gap, period)
             times.append(max([due, *(each.until for each in self._joining.values())]))
         return min((each for each in times if each is not None), default=None)
 
     def _has_work(self) -> bool:
         return (
-            self.original.active
-            and self.original.next_offset > self.files.committed
-            and len(self.office.isr) >= self.settings.min_insync_replicas
-            and not self.office.changing
+            self.leader.active
+            and self.leader.next_offset > self.files.committed
+            and len(self.leadership.isr) >= self.settings.min_insync_replicas
+            and not self.leadership.changing
         )
 
     def _may_open(self, now: Instant) -> bool:
@@ -172,7 +174,7 @@ class Rounds:
         if any(now < each.until for each in self._joining.values()):
             return False
         period = self._ended_at + self.settings.sync_interval_ns
-        return self.original.round_wanted or now >= period or self._drain_end is not None
+        return self.leader.round_wanted or now >= period or self._drain_end is not None
 
     # Opening.
 
@@ -185,26 +187,26 @@ class Rounds:
         if self.settings.coordination is Coordination.RPC:
             return True
         if self._drain_end is None:
-            self._drain_end = self._take_end()
-        return self.original.answered_below(self._drain_end)
+            self._drain_end = self._choose_end()
+        return self.leader.answered_below(self._drain_end)
 
-    def _take_end(self) -> int:
+    def _choose_end(self) -> int:
         """Fix the next round's end offset. Later triggers request another round."""
-        end = self.original.round_end()
-        self.original.round_wanted = end < self.original.next_offset
+        end = self.leader.round_end()
+        self.leader.round_wanted = end < self.leader.next_offset
         return end
 
     def closers(self) -> tuple[BrokerId, ...]:
         """Return the replicas that must promise and send `Done`: the whole ISR. [S004:R6, R7]"""
-        return self.office.isr
+        return self.leadership.isr
 
     def _open(self, *, recovery: bool, now: Instant) -> None:
         self._number += 1
         end = -1
         if recovery:
-            self.original.round_wanted = False
+            self.leader.round_wanted = False
         else:
-            end = self._take_end() if self._drain_end is None else self._drain_end
+            end = self._choose_end() if self._drain_end is None else self._drain_end
             self._drain_end = None
         self.round = running = Round(
             self._number, self.files.committed, end, self.closers(), recovery=recovery
@@ -227,11 +229,11 @@ class Rounds:
             and running.attempt == 0
         ):
             self.out.add(SetSync(None, running.end, self.epoch, running.number))
-            self._ask(running, self.office.me)
+            self._request_promises(running, self.leadership.me)
             return
-        self._ask(running, *running.members)
+        self._request_promises(running, *running.members)
 
-    def _ask(self, running: Round, *members: BrokerId) -> None:
+    def _request_promises(self, running: Round, *members: BrokerId) -> None:
         number, attempt = running.number, running.attempt
         message: Collect | SyncClose = Collect(self.epoch, number, attempt)
         if not running.recovery:
@@ -239,7 +241,7 @@ class Rounds:
         for each in members:
             self.out.tell(each, message)
 
-    def _again(self, running: Round, now: Instant) -> None:
+    def _restart(self, running: Round, now: Instant) -> None:
         """Restart the round with the current ISR. [S004:R5]"""
         running.again(self.closers())
         running.deadline = Instant(now + self.settings.round_timeout_ns)
@@ -249,18 +251,20 @@ class Rounds:
 
     def _drive(self, running: Round, now: Instant, *, woken: bool) -> None:
         if self._retry_at is not None and now >= self._retry_at:
-            self._again(running, now)
+            self._restart(running, now)
             return
         if running.losing or running.holes_since is not None:
             self._plan(running, now)
             return
         if woken and not running.planned and now >= running.repeat_at:
             running.asked_again(now)
-            self._ask(running, *running.awaited)
-        if woken and now >= self.office.postponed(running.deadline):
+            self._request_promises(running, *running.awaited)
+        if woken and now >= self.leadership.postponed(running.deadline):
             running.deadline = Instant(now + self.settings.round_timeout_ns)
-            self.original.late(running.end)
-            self._remove(set(running.awaited) - {self.office.me}, "its round took too long", now)
+            self.leader.late(running.end)
+            self._remove(
+                set(running.awaited) - {self.leadership.me}, "its round took too long", now
+            )
 
     def closed(self, source: BrokerId, message: Closed, now: Instant) -> None:
         """Record a member's promise, and plan the round once all have promised. [S004:R3]"""
@@ -278,7 +282,7 @@ class Rounds:
             running.start = max(running.start, message.committed)
         if running.alone.issuperset(running.members) and not running.recovery:
             running.planned = True  # Nothing to seal or copy.
-            self.original.planned(running.start, running.end, [], now)
+            self.leader.planned(running.start, running.end, [], now)
             if not running.awaited:
                 self._finish(running, now)
         elif not running.awaited:
@@ -287,9 +291,9 @@ class Rounds:
     def _plan(self, running: Round, now: Instant) -> None:
         """Find the holes, and send each member its seals and sources. [S004:R4, R5]"""
         blank = running.blank()
-        if self.office.me in blank:
+        if self.leadership.me in blank:
             self.round = None
-            self.original.give_up()
+            self.leader.give_up()
             return
         if blank:
             self._remove(blank, "it has lost what is committed", now)
@@ -297,7 +301,7 @@ class Rounds:
         if running.recovery:
             running.sift()
             running.end = running.held_end()
-            running.losing = not self._loss_is_told(running, now)
+            running.losing = not self._record_any_loss(running, now)
             if running.losing:
                 return
         sealed = running.holes()
@@ -313,7 +317,7 @@ class Rounds:
         for first, end, _ in plan.seals:
             self.sealed += end - first
             self.out.note(Sealed(self.epoch, first, end - 1))
-        self.original.planned(running.start, running.end, sealed, now)
+        self.leader.planned(running.start, running.end, sealed, now)
         for member in running.members:
             if member in running.alone:
                 continue  # It has the whole round and is already writing.
@@ -331,26 +335,29 @@ class Rounds:
         if not running.awaited:
             self._finish(running, now)
 
-    def _known(self, running: Round) -> int:
+    def _highest_watermark(self, running: Round) -> int:
         """Return the highest high watermark known to ZooKeeper or to any member."""
-        view = self.office.view
+        view = self.leadership.view
         assert view is not None
         return max(view.sync_start, running.start, *running.known.values(), 0)
 
-    def _loss_is_told(self, running: Round, now: Instant) -> bool:
+    def _record_any_loss(self, running: Round, now: Instant) -> bool:
         """Return whether recovery may continue: nothing is lost, or the loss is on record.
 
         All members have responded. If all are doubtful, records may be lost that no checkpoint
         covers, so a loss is recorded then, too. [S004:4.8]
         """
-        unclean = self.office.unclean  # Then uncommitted records cannot be trusted.
-        reach, known = running.start if unclean else running.reach(), self._known(running)
+        unclean = self.leadership.unclean  # Then uncommitted records cannot be trusted.
+        reach, known = (
+            running.start if unclean else running.reach(),
+            self._highest_watermark(running),
+        )
         doubtful = self.epoch > 0 and running.doubtful >= set(running.members)
         if known <= reach and not doubtful and not unclean:
             return True
-        told, effects = self.office.tell_loss(reach, known, now)
+        recorded, effects = self.leadership.record_loss(reach, known, now)
         self.out.extend(effects)
-        return told
+        return recorded
 
     @property
     def _needs_all(self) -> bool:
@@ -362,16 +369,16 @@ class Rounds:
             and running.recovery
             and not running.planned
             and self.settings.flush is not Flush.NONE
-            and self._known(running) > running.reach()
+            and self._highest_watermark(running) > running.reach()
         )
 
     def _may_seal(self, running: Round, now: Instant) -> bool:
         """Return whether holes may be sealed, rather than wait for a replica outside the ISR.
         [S004:R4]"""
-        view = self.office.view
+        view = self.leadership.view
         assert view is not None
         outside = set(view.replicas) - set(view.isr) - self._reported
-        if not outside or (running.recovery and self.office.unclean):
+        if not outside or (running.recovery and self.leadership.unclean):
             return True
         if running.holes_since is None:
             running.holes_since = now
@@ -412,7 +419,7 @@ class Rounds:
         self._fetching = None
         if message.records:
             self.files.keep(message.records)
-            self._again(running, now)  # The leader now holds them.
+            self._restart(running, now)  # The leader now holds them.
         return True
 
     def copy_failed(self, source: BrokerId, message: CopyFailed, now: Instant) -> None:
@@ -448,18 +455,18 @@ class Rounds:
         self.round = None
         self._ended_at = now
         self._retry_at = None
-        if len(self.office.isr) >= self.settings.min_insync_replicas:
+        if len(self.leadership.isr) >= self.settings.min_insync_replicas:
             self.count += 1
             self._commit(running.end, running.number, now)
         elif running.recovery:
             self._commit(running.start, running.number, now)
         if running.recovery:
             self.recovered_end = running.end
-            self.original.begin()
+            self.leader.begin()
             self.out.note(Recovered(self.epoch, running.end))
         self._offers.clear()
-        asked, self._asked = self._asked, {}
-        for source, message in asked.items():
+        deferred, self._deferred_rejoins = self._deferred_rejoins, {}
+        for source, message in deferred.items():
             self.rejoin(source, message, now)
         if self.settings.coordination is Coordination.ZOOKEEPER:
             self.out.add(Unlock())
@@ -470,28 +477,28 @@ class Rounds:
             self.out.add(Advance(self.files.committed))
             self.out.note(Committed(self.epoch, number, self.files.committed))
             # A round that was opened through `syncEnd` has written it already.
-            written = self.settings.coordination is Coordination.ZOOKEEPER and self.original.active
+            written = self.settings.coordination is Coordination.ZOOKEEPER and self.leader.active
             end = None if written else self.files.committed
             self.out.add(SetSync(self.files.committed, end, self.epoch, number))
-        self.original.committed(self.files.committed)
+        self.leader.committed(self.files.committed)
         start = min(self.files.log.start_offset, self.files.committed)
-        routine = self.settings.sync_on_fetch and start == self._told_start
-        self._told_start = start
-        for each in self.office.isr:
-            if each != self.office.me:
+        routine = self.settings.sync_on_fetch and start == self._sent_log_start
+        self._sent_log_start = start
+        for each in self.leadership.isr:
+            if each != self.leadership.me:
                 idle = each not in self.readers or now - self.readers[each] > _READER_NS
                 self.tell_committed(each, urgent=not (routine and idle))
 
     def tell_all_committed(self) -> None:
         """Send the high watermark and the log start offset to all members. [S004:R6]"""
-        self.tell_committed(*(each for each in self.office.isr if each != self.office.me))
+        self.tell_committed(*(each for each in self.leadership.isr if each != self.leadership.me))
 
     def tell_committed(self, *members: BrokerId, urgent: bool = True) -> None:
         """Send the high watermark and the log start offset to these members."""
         message = Commit(
             self.epoch,
             self.files.committed,
-            self.original.next_offset,
+            self.leader.next_offset,
             min(self.files.log.start_offset, self.files.committed),
             urgent,
         )
@@ -502,61 +509,61 @@ class Rounds:
 
     def viewed(self, before: tuple[BrokerId, ...], now: Instant) -> None:
         """Handle a new view. If the ISR differs from `before`, the open round restarts."""
-        isr, view = self.office.isr, self.office.view
+        isr, view = self.leadership.isr, self.leadership.view
         assert view is not None
-        for removed in {*self._joining, *self._asked, *self._offers} - {*view.replicas}:
+        for removed in {*self._joining, *self._deferred_rejoins, *self._offers} - {*view.replicas}:
             self.disconnected(removed)
         for gone in sorted(set(before) - set(isr)):
-            self.original.lost(gone)
+            self.leader.lost(gone)
         for new in sorted(set(isr) - set(before)):
             self._joining.pop(new, None)
             self.out.note(MemberJoined(self.epoch, new))
             self.tell_committed(new)
         if before != isr:
             if len(isr) < self.settings.min_insync_replicas:
-                self.original.too_few()
+                self.leader.too_few()
             if self.round is not None:
-                self._again(self.round, now)
+                self._restart(self.round, now)
 
     def heard(self, broker: BrokerId, now: Instant) -> None:
         """Resynchronise a member that is up again. A restart may have erased its promise."""
-        if broker not in self.office.isr:
+        if broker not in self.leadership.isr:
             return
-        if self.original.active:
+        if self.leader.active:
             self.tell_committed(broker)
         running = self.round
         if running is not None and (running.planned or broker in running.closed):
-            self._again(running, now)
+            self._restart(running, now)
         elif running is not None:
-            self._ask(running, broker)
+            self._request_promises(running, broker)
 
     def disconnected(self, broker: BrokerId) -> None:
         """Forget an unreachable peer, and put its requests in doubt."""
         self._joining.pop(broker, None)
-        self._asked.pop(broker, None)
+        self._deferred_rejoins.pop(broker, None)
         self._offers.pop(broker, None)
         if self._fetching == broker:
             self._fetching = None
-        self.original.lost(broker)
+        self.leader.lost(broker)
 
     def _remove_late(self, now: Instant) -> None:
         """Remove the members that are unreachable or do not confirm batches in time. [S004:R5]"""
         late = {
             each
-            for each in self.office.isr
-            if each != self.office.me
+            for each in self.leadership.isr
+            if each != self.leadership.me
             and not self.links.up(each)
             and now >= self.links.silent_until(each, now, self.settings)
         }
         self._remove(late, "it is out of reach", now)
-        self._remove(self.original.slow(now) & set(self.office.isr), "it does not store", now)
+        self._remove(self.leader.slow(now) & set(self.leadership.isr), "it does not store", now)
 
     def _remove(self, members: set[BrokerId], reason: str, now: Instant) -> None:
         """Request an ISR without these members. [S004:R5]"""
-        if not members or self.office.changing or self._needs_all:
+        if not members or self.leadership.changing or self._needs_all:
             return
-        isr = tuple(each for each in self.office.isr if each not in members)
-        self.out.extend(self.office.change(isr, now))
+        isr = tuple(each for each in self.leadership.isr if each not in members)
+        self.out.extend(self.leadership.change(isr, now))
         for each in sorted(members):
             self.out.note(MemberRemoved(self.epoch, each, reason))
 
@@ -564,7 +571,7 @@ class Rounds:
 
     def rejoin(self, source: BrokerId, message: RejoinFetch, now: Instant) -> None:
         """Serve a rejoining replica's request for the committed log."""
-        view = self.office.view
+        view = self.leadership.view
         assert view is not None
         if source in view.isr:
             if message.blank and message.offset < self.settled:
@@ -579,9 +586,9 @@ class Rounds:
         self._offers[source] = message.held
         self._reported.add(source)
         running = self.round
-        if not self.original.active or (running is not None and message.held):
+        if not self.leader.active or (running is not None and message.held):
             # A response would make it orphan batches that the open round may need.
-            self._asked[source] = message
+            self._deferred_rejoins[source] = message
             if running is not None and running.holes_since is not None:
                 self._plan(running, now)
             return
@@ -608,24 +615,24 @@ class Rounds:
 
     def caught_up(self, source: BrokerId, message: CaughtUp, now: Instant) -> None:
         """Record that a replica outside the ISR has caught up to `message.end`."""
-        view = self.office.view
+        view = self.leadership.view
         if view is None or source in view.isr or source not in view.replicas:
             return
-        if not self.original.active or not self.links.up(source):
+        if not self.leader.active or not self.links.up(source):
             return
         # Pause rounds for a while. Otherwise it might never reach a moving high watermark.
         self._joining[source] = Joining(message.end, Instant(now + self.settings.round_timeout_ns))
 
-    def _let_in(self, now: Instant) -> None:
+    def _admit_joining(self, now: Instant) -> None:
         """Between rounds, admit caught-up replicas, or send them what they lack. [S004:R8]"""
         for broker in [each for each, one in self._joining.items() if one.until <= now]:
             del self._joining[broker]
-        if self.round is not None or self.office.changing or not self._joining:
+        if self.round is not None or self.leadership.changing or not self._joining:
             return
         ready = [each for each, one in self._joining.items() if one.end >= self.settled]
         if ready:
-            isr = tuple(sorted({*self.office.isr, *ready}))
-            self.out.extend(self.office.change(isr, now))
+            isr = tuple(sorted({*self.leadership.isr, *ready}))
+            self.out.extend(self.leadership.change(isr, now))
             return
         for broker, one in self._joining.items():
             if one.sent < self.settled:

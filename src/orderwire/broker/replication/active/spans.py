@@ -24,14 +24,14 @@ def missing(start: int, end: int, have: Iterable[Span]) -> list[Span]:
     """Return the parts of [start, end) outside `have`, which must be sorted and disjoint."""
     gaps: list[Span] = []
     at = start
-    for first, behind in have:
-        if behind <= at:
+    for first, stop in have:
+        if stop <= at:
             continue
         if first >= end:
             break
         if first > at:
             gaps.append((at, first))
-        at = behind
+        at = stop
     if at < end:
         gaps.append((at, end))
     return gaps
@@ -62,12 +62,12 @@ def without(spans: Iterable[Span], taken: Iterable[Span]) -> list[Span]:
     for first, end in spans:
         while at < len(others) and others[at][1] <= first:
             at += 1
-        behind = at
-        while behind < len(others) and others[behind][0] < end:
-            if others[behind][0] > first:
-                left.append((first, others[behind][0]))
-            first = others[behind][1]
-            behind += 1
+        stop = at
+        while stop < len(others) and others[stop][0] < end:
+            if others[stop][0] > first:
+                left.append((first, others[stop][0]))
+            first = others[stop][1]
+            stop += 1
         if first < end:
             left.append((first, end))
     return left

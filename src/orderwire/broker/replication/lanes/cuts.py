@@ -78,7 +78,7 @@ class CutHistory:
         data = _framed(record)
         size = self._file.size
         if size + len(data) > FILE_BYTES_MAX:
-            self._forget()
+            self._prune()
             self.records.append(record)
             self._rewrite()
             return
@@ -90,7 +90,7 @@ class CutHistory:
         self.changes += 1
         self.records.append(record)
         if len(self.records) > 2 * KEPT:
-            self._forget()
+            self._prune()
 
     def back_to(self, end_offset: int) -> CutRecord:
         """Durably drop the cuts that end above this offset, and return the newest one left."""
@@ -106,7 +106,7 @@ class CutHistory:
         self.safe = record
         self._rewrite()
 
-    def _forget(self) -> None:
+    def _prune(self) -> None:
         """Prune: keep the newest committed, durable cut and the last `KEPT` after it."""
         committed = self.records[-1].committed
         first = 0

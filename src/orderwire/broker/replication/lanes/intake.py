@@ -20,7 +20,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 
-_ANY = ProducerTable()
+_NO_PRODUCERS = ProducerTable()
 """An empty table: sequence numbers are checked when the leader makes a cut."""
 
 
@@ -78,7 +78,9 @@ class LaneIntake:
                 f"too many writes await ordering ({pending} bytes, {waiting} requests)",
             )
         view = records if not isinstance(records, bytes) else memoryview(records)
-        return admit(view, 0, self._replica.log.config, _ANY, internal=False, now_ms=now_ms)
+        return admit(
+            view, 0, self._replica.log.config, _NO_PRODUCERS, internal=False, now_ms=now_ms
+        )
 
     def _route(
         self, producer_id: int, sequence: int, request: Request, records: Buffer, now: Instant
@@ -90,29 +92,31 @@ class LaneIntake:
             producers.asked[producer_id].append(request)
             return []
         owner = producers.bound.get(producer_id)
-        if self._replica.original is not None:
+        if self._replica.leader is not None:
             owner = producers.decide(producer_id, self._replica.me, self._replica.isr)
         elif owner is None and sequence == 0:
             producers.bind(producer_id, self._replica.me)
             owner = self._replica.me
         elif owner is None or owner not in self._replica.isr:
-            return self._ask(producer_id, request, records)
+            return self._request_binding(producer_id, request, records)
         elif owner != self._replica.me and owner not in self._replica.links:
-            return self._ask(producer_id, request, records)  # Leader may not know the binding.
+            return self._request_binding(
+                producer_id, request, records
+            )  # Leader may not know the binding.
         if owner == self._replica.me:
             return self._append(request, records, now)
-        return self._hand_on(BrokerId(owner), request, records)
+        return self._forward_to(BrokerId(owner), request, records)
 
-    def _ask(self, producer_id: int, request: Request, records: Buffer) -> Effects:
-        original = self._replica.office.original
-        if original is None or original not in self._replica.links:
+    def _request_binding(self, producer_id: int, request: Request, records: Buffer) -> Effects:
+        leader = self._replica.leadership.leader
+        if leader is None or leader not in self._replica.links:
             refused = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the leader is unavailable")
             return [Answer(request.token, refused)]
         request.records = bytes(records)
         self._replica.producers.asked[producer_id] = [request]
-        return [Tell(original, LaneBind(self._replica.known_epoch, producer_id))]
+        return [Tell(leader, LaneBind(self._replica.known_epoch, producer_id))]
 
-    def _hand_on(self, owner: BrokerId, request: Request, records: Buffer) -> Effects:
+    def _forward_to(self, owner: BrokerId, request: Request, records: Buffer) -> Effects:
         if owner not in self._replica.links:
             refused = Refused(
                 ErrorCode.NOT_LEADER_OR_FOLLOWER,
@@ -151,9 +155,9 @@ class LaneIntake:
 
     def bind(self, source: BrokerId, message: LaneBind, now: Instant) -> Effects:
         """As leader, tell a member which lane a producer is bound to."""
-        original = self._replica.original
+        leader = self._replica.leader
         owner = UNDECIDED
-        if original is not None and message.epoch == original.epoch:
+        if leader is not None and message.epoch == leader.epoch:
             owner = self._replica.producers.decide(message.producer_id, source, self._replica.isr)
         return [Tell(source, LaneBound(message.epoch, message.producer_id, owner))]
 
@@ -168,7 +172,7 @@ class LaneIntake:
             if request.token == -1:
                 continue
             if decided and message.broker != self._replica.me:
-                effects += self._hand_on(BrokerId(message.broker), request, request.records)
+                effects += self._forward_to(BrokerId(message.broker), request, request.records)
             elif decided and self._replica.is_open:
                 effects += self._append(request, request.records, now)
             else:

@@ -109,10 +109,10 @@ class Lane:
                 continue
             whole.append(segment)
             if segment.end > ordered and not 0 < self.fresh <= segment.base:
-                good = _good_bytes(segment.file, max(ordered - segment.base, 0))
-                if good < segment.file.size:
-                    self.cut_bytes += segment.file.size - good
-                    segment.file.truncate(good)
+                valid = _valid_end(segment.file, max(ordered - segment.base, 0))
+                if valid < segment.file.size:
+                    self.cut_bytes += segment.file.size - valid
+                    segment.file.truncate(valid)
                     torn_stay = stay
         self._segments = whole
 
@@ -239,12 +239,12 @@ def whole_batches(data: Buffer, limit: int) -> int:
     return at
 
 
-def _good_bytes(file: LogFile, start: int) -> int:
+def _valid_end(file: LogFile, start: int) -> int:
     """Return the file position at which the valid batches from `start` on end."""
-    return start + _good(file.read(start, file.size - start))[0]
+    return start + _valid_prefix(file.read(start, file.size - start))[0]
 
 
-def _good(data: bytes) -> tuple[int, bool]:
+def _valid_prefix(data: bytes) -> tuple[int, bool]:
     """Return the size of the leading valid batches, and whether the rest is merely incomplete."""
     at = 0
     with memoryview(data) as view:
@@ -263,10 +263,10 @@ def _good(data: bytes) -> tuple[int, bool]:
 
 def _check(segment: _Segment, position: int, data: bytes, *, whole: bool) -> None:
     """Raise BesideDamaged for a corrupt batch. Unless `whole`, the last may be incomplete."""
-    good, cut_off = _good(data)
-    if good < len(data) and (whole or not cut_off):
+    valid, cut_off = _valid_prefix(data)
+    if valid < len(data) and (whole or not cut_off):
         raise BesideDamaged(
-            f"{_name(segment.base)}: the batch at position {position + good} is corrupt"
+            f"{_name(segment.base)}: the batch at position {position + valid} is corrupt"
         )
 
 

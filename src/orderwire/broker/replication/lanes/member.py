@@ -44,10 +44,10 @@ class LaneMember:
         self._missing_until: Instant | None = None
         self._source: BrokerId | None = None
         """The replica whose log is being copied. No cut is applied meanwhile."""
-        self._asked_until: Instant | None = None
-        self._asked_from = -1
+        self._fetch_deadline: Instant | None = None
+        self._fetch_offset = -1
         """The log end at the last fetch, to recognise a duplicate response."""
-        self._again_at: Instant | None = None
+        self._refetch_at: Instant | None = None
         """When to fetch from the leader again if this replica is still outside the ISR."""
 
     @property
@@ -58,7 +58,7 @@ class LaneMember:
         """Stop following, because this replica has become leader."""
         self._following = None
         self._cut = self._missing_until = None
-        self._source = self._asked_until = None
+        self._source = self._fetch_deadline = None
 
     # Following a leader.
 
@@ -67,15 +67,15 @@ class LaneMember:
         replica = self._replica
         view = replica.view
         assert view is not None
-        assert view.original is not None
-        if replica.in_sync or self._source == view.original:
+        assert view.leader is not None
+        if replica.in_sync or self._source == view.leader:
             return []
-        return self.fetch(view.original, now)
+        return self.fetch(view.leader, now)
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
         """Resume with a reconnected leader: if outside the ISR, fetch its log. [S004:R8]"""
         view = self._replica.view
-        if view is None or view.original != broker:
+        if view is None or view.leader != broker:
             return []
         if not self._replica.in_sync:
             return self.fetch(broker, now)
@@ -87,7 +87,7 @@ class LaneMember:
     def disconnected(self, broker: BrokerId) -> None:
         """Abandon a fetch from a peer that has disconnected."""
         if self._source == broker:
-            self._source = self._asked_until = None
+            self._source = self._fetch_deadline = None
 
     def _follow(self, source: BrokerId, epoch: int, now: Instant) -> Effects | None:
         """Accept `source` as leader of `epoch`; return None if its message must be rejected."""
@@ -95,11 +95,11 @@ class LaneMember:
         if epoch < replica.known_epoch:
             return None
         effects = replica.superseded(epoch)
-        if replica.original is not None:
+        if replica.leader is not None:
             return None  # ZooKeeper rules out two leaders in one epoch.
         if self._followed_epoch != epoch:
             self._followed_epoch = epoch
-            self._begin_anew(now)
+            self._discard_partial_copy(now)
         self._following = source
         return effects
 
@@ -131,7 +131,11 @@ class LaneMember:
         stamp = self._store.last.stamp
         if stamp >= (cut.epoch, cut.round):
             self._replica.open_lane()
-            return [*effects, *self._report(now), *self._hear(cut.committed, cut.log_start, now)]
+            return [
+                *effects,
+                *self._report(now),
+                *self._adopt_watermarks(cut.committed, cut.log_start, now),
+            ]
         self._cut = cut
         self._missing_until = None
         last = self._store.last
@@ -151,7 +155,7 @@ class LaneMember:
             one for one in cut.slices if one.broker != me and store.copy(one.broker).end < one.end
         ]
 
-    def _patience(self, cut: LaneCut) -> int:
+    def _slice_timeout(self, cut: LaneCut) -> int:
         owners = {piece.broker for piece in self._missing(cut)}
         expected = owners and owners <= self._replica.links
         return self._timeout // (_STALLED_DIVISOR if expected else _MISSING_DIVISOR)
@@ -173,7 +177,7 @@ class LaneMember:
             if not self._replica.in_sync:
                 return self._fetch_once(self._following, now)
             if self._missing_until is None:
-                self._missing_until = Instant(now + self._patience(cut))
+                self._missing_until = Instant(now + self._slice_timeout(cut))
             return []
         self._cut = self._missing_until = None
         replica = self._replica
@@ -181,7 +185,7 @@ class LaneMember:
         replica.count_traffic(cut.slices, now)
         effects = replica.ordered(cut.slices, placed)
         effects += self.put_on_disk(now)
-        effects += self._hear(cut.committed, cut.log_start, now)
+        effects += self._adopt_watermarks(cut.committed, cut.log_start, now)
         if not store.is_durable and self._has_backlog:
             return effects  # The backlog is sent after Done.
         return effects + replica.push(now)
@@ -191,12 +195,12 @@ class LaneMember:
         effects = self._follow(source, message.epoch, now)
         if effects is None:
             return [Tell(source, LaneFenced(self._replica.known_epoch))]
-        effects += self._hear(message.committed, message.log_start, now)
+        effects += self._adopt_watermarks(message.committed, message.log_start, now)
         if self._store.last.stamp >= (message.epoch, message.round):
             effects += self._replica.committed((message.epoch, message.round), message.committed)
         return effects
 
-    def _hear(self, committed: int, log_start: int, now: Instant) -> Effects:
+    def _adopt_watermarks(self, committed: int, log_start: int, now: Instant) -> Effects:
         """Adopt the leader's high watermark and log start offset, but only once the log ends in a
         cut of its epoch. An older log may diverge."""
         store = self._store
@@ -219,7 +223,7 @@ class LaneMember:
             return []
         if not store.is_durable:
             return [Sync()]
-        return self._tell_done(last.epoch, last.round, now)
+        return self._send_done(last.epoch, last.round, now)
 
     def put_on_disk(self, now: Instant) -> Effects:
         """Send Done for a new cut, after an fsync if needed. [S004:R5]"""
@@ -231,20 +235,20 @@ class LaneMember:
         effects: Effects = []
         epoch, round_number = store.durable
         if epoch == self._replica.known_epoch and store.last.whole:
-            effects += self._tell_done(epoch, round_number, now)
+            effects += self._send_done(epoch, round_number, now)
         if not store.is_durable:
             effects.append(Sync())
         return effects
 
-    def _tell_done(self, epoch: int, round_number: int, now: Instant) -> Effects:
+    def _send_done(self, epoch: int, round_number: int, now: Instant) -> Effects:
         replica = self._replica
-        self._store.kept.settle()
+        self._store.state.clear_blank()
         self._store.doubtful = False
         message = LaneDone(epoch, round_number)
-        if replica.original is not None:
-            if replica.original.epoch != epoch:
+        if replica.leader is not None:
+            if replica.leader.epoch != epoch:
                 return []
-            return replica.original.is_done(replica.me, message, now) + replica.push(now)
+            return replica.leader.record_done(replica.me, message, now) + replica.push(now)
         if self._following is None or self._followed_epoch != epoch:
             return []
         done, pushed = Tell(self._following, message), replica.push(now, everything=True)
@@ -265,21 +269,21 @@ class LaneMember:
             return []
         self._source = source
         self._missing_until = None
-        self._asked_until = Instant(now + self._timeout // 2)
-        self._again_at = Instant(now + self._timeout)
+        self._fetch_deadline = Instant(now + self._timeout // 2)
+        self._refetch_at = Instant(now + self._timeout)
         log = self._store.log
-        self._asked_from = log.end_offset
+        self._fetch_offset = log.end_offset
         message = LaneFetch(self._replica.known_epoch, log.end_offset, log.epochs.latest)
         return [Tell(source, message)]
 
     def stop_fetching(self, now: Instant) -> None:
         """Abandon a fetch and ignore its response: this log is now the reference. [S004:R7]"""
-        self._begin_anew(now)
+        self._discard_partial_copy(now)
 
-    def _begin_anew(self, now: Instant) -> None:
+    def _discard_partial_copy(self, now: Instant) -> None:
         """Drop the pending cut and fetch, and truncate copied batches that no cut covers."""
         self._cut = self._missing_until = None
-        self._source = self._asked_until = None
+        self._source = self._fetch_deadline = None
         store = self._store
         if store.log.end_offset > store.last.end_offset:
             store.back_to(store.last.end_offset, now // NS_PER_MS)
@@ -293,14 +297,14 @@ class LaneMember:
         store = self._store
         log = store.log
         epoch = replica.known_epoch
-        original = replica.original
+        leader = replica.leader
         if message.epoch > epoch:
             return replica.superseded(message.epoch)
         effects: Effects = []
-        if original is not None:
-            if original.cut is None:
+        if leader is not None:
+            if leader.cut is None:
                 return []  # Still recovering; the peer retries.
-            effects = original.lacks(source, message.end_offset, now)
+            effects = leader.lacks(source, message.end_offset, now)
         elif self._following != source or self._followed_epoch != epoch:
             return []
         offset = message.end_offset
@@ -326,9 +330,9 @@ class LaneMember:
         cut: LaneCut | None = None
         if self._reaches_end(offset, data):
             record = store.last
-            if original is not None:
-                cut = original.cut
-                original.fetched(source)
+            if leader is not None:
+                cut = leader.cut
+                leader.fetched(source)
         part = LaneLog(
             epoch,
             offset,
@@ -369,7 +373,7 @@ class LaneMember:
         if source != self._source or message.epoch < replica.known_epoch:
             return []
         effects: Effects = []
-        if message.epoch > replica.known_epoch or replica.original is None:
+        if message.epoch > replica.known_epoch or replica.leader is None:
             followed = self._follow(source, message.epoch, now)
             if followed is None:
                 return []
@@ -382,7 +386,7 @@ class LaneMember:
         if inside or end < message.offset <= message.log_start:
             store.reset(message.offset, now_ms)
         if message.offset != store.log.end_offset:
-            if self._asked_until is not None and self._asked_from == store.log.end_offset:
+            if self._fetch_deadline is not None and self._fetch_offset == store.log.end_offset:
                 return effects  # A duplicate response; the next fetch is in flight.
             return effects + self.fetch(source, now)
         if message.data:
@@ -394,15 +398,15 @@ class LaneMember:
                 end = store.log.end_offset
                 store.take_record(CutRecord(-1, 0, end, (), 0, whole=False))
             return effects + self.fetch(source, now)
-        self._source = self._asked_until = None
+        self._source = self._fetch_deadline = None
         if record != store.last:
             effects += self._copied(record, message.cut, now)
-        if source == replica.office.original and message.epoch == replica.known_epoch:
-            store.kept.settle()
-        if replica.original is not None:
-            return effects + replica.original.go_on(now)
+        if source == replica.leadership.leader and message.epoch == replica.known_epoch:
+            store.state.clear_blank()
+        if replica.leader is not None:
+            return effects + replica.leader.go_on(now)
         replica.open_lane()
-        effects += self._hear(message.committed, message.log_start, now)
+        effects += self._adopt_watermarks(message.committed, message.log_start, now)
         effects += self._report(now)
         return effects + self.go_on(now) + replica.push(now)
 
@@ -430,16 +434,16 @@ class LaneMember:
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
         effects: Effects = []
-        if (due := self._postponed(self._asked_until)) is not None and due <= now:
-            source, self._source, self._asked_until = self._source, None, None
+        if (due := self._postponed(self._fetch_deadline)) is not None and due <= now:
+            source, self._source, self._fetch_deadline = self._source, None, None
             if source is not None:
                 effects += self.fetch(source, now)
-        again = self._asks_again()
+        again = self._next_refetch()
         if again is not None and again <= now:
-            original = self._replica.office.original
-            self._again_at = None
-            if original is not None:
-                effects += self._fetch_once(original, now)
+            leader = self._replica.leadership.leader
+            self._refetch_at = None
+            if leader is not None:
+                effects += self._fetch_once(leader, now)
         if (due := self._postponed(self._missing_until)) is not None and due <= now:
             self._missing_until = None
             if self._following is not None:
@@ -452,16 +456,16 @@ class LaneMember:
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` is next due."""
-        expected = earliest(self._asked_until, self._missing_until)
-        return earliest(self._postponed(expected), self._asks_again())
+        expected = earliest(self._fetch_deadline, self._missing_until)
+        return earliest(self._postponed(expected), self._next_refetch())
 
     def _postponed(self, due: Instant | None) -> Instant | None:
         """Extend a deadline under congestion, which a repeated request would make worse."""
-        return None if due is None else self._replica.office.postponed(due)
+        return None if due is None else self._replica.leadership.postponed(due)
 
-    def _asks_again(self) -> Instant | None:
+    def _next_refetch(self) -> Instant | None:
         """Return when to fetch again. A leader drops a slow learner without notifying it."""
         replica = self._replica
-        if replica.in_sync or self._source is not None or replica.original is not None:
+        if replica.in_sync or self._source is not None or replica.leader is not None:
             return None
-        return self._again_at
+        return self._refetch_at

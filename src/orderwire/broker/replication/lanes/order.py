@@ -39,7 +39,7 @@ class SequenceJudge:
     def __init__(self, table: ProducerTable, bound: dict[int, int]) -> None:
         self._table = table
         self._bound = bound
-        self._ahead = ProducerTable()
+        self._overlay = ProducerTable()
         """The producer state after the batches accepted so far in this cut."""
 
     def judge(
@@ -51,8 +51,8 @@ class SequenceJudge:
         whether the batch precedes that owner's current stay in the ISR.
         """
         first, last = batch.first_sequence, batch.last_sequence
-        if producer_id in self._ahead:
-            found = self._ahead.check(producer_id, epoch, first, last)
+        if producer_id in self._overlay:
+            found = self._overlay.check(producer_id, epoch, first, last)
             if found is not None and not isinstance(found, Appended):
                 earlier = self._table.check(producer_id, epoch, first, last)
                 found = earlier if isinstance(earlier, Appended) else found
@@ -63,7 +63,7 @@ class SequenceJudge:
         else:
             found = None
         if found is None:
-            self._ahead.note(producer_id, epoch, batch, 0)
+            self._overlay.note(producer_id, epoch, batch, 0)
             return None
         if isinstance(found, Appended):
             return ErrorCode.NONE, found.base_offset

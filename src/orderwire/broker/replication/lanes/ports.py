@@ -3,6 +3,7 @@
 from typing import Protocol
 
 from orderwire.broker.log import PartitionLog
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.lanes.messages import (
     LaneCut,
@@ -14,12 +15,13 @@ from orderwire.broker.replication.lanes.order import Placed
 from orderwire.broker.replication.lanes.producers import LaneProducers
 from orderwire.broker.replication.lanes.store import LaneStore
 from orderwire.broker.replication.lanes.waiting import WaitingRequests
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import Instant
 
 
+@released_names(is_done="record_done")
 class LeaderRole(Protocol):
     """The leader, as the other roles of the same replica see it."""
 
@@ -32,7 +34,7 @@ class LeaderRole(Protocol):
     def go_on(self, now: Instant) -> Effects:
         """Advance recovery or the current round."""
 
-    def is_done(self, source: BrokerId, message: LaneDone, now: Instant) -> Effects:
+    def record_done(self, source: BrokerId, message: LaneDone, now: Instant) -> Effects:
         """Record a member's acknowledgement of a cut."""
 
     def lacks(self, source: BrokerId, end_offset: int, now: Instant) -> Effects:
@@ -52,6 +54,7 @@ class MemberRole(Protocol):
         """Stop copying another replica's log."""
 
 
+@released_names(original="leader")
 class LaneReplica(Protocol):
     """The state and operations that the roles share."""
 
@@ -59,7 +62,7 @@ class LaneReplica(Protocol):
     log: PartitionLog
     settings: ReplicationSettings
     store: LaneStore
-    office: Office
+    leadership: Leadership
     producers: LaneProducers
     waiting: WaitingRequests
     links: set[BrokerId]
@@ -69,7 +72,7 @@ class LaneReplica(Protocol):
     is_open: bool
 
     @property
-    def original(self) -> LeaderRole | None:
+    def leader(self) -> LeaderRole | None:
         """The leader role, while this replica leads."""
 
     @property

@@ -18,7 +18,8 @@ from typing import Any
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Storage, StorageError
-from orderwire.broker.replication.durable_state import behind_batch
+from orderwire.broker.replication.aliases import released_names
+from orderwire.broker.replication.durable_state import batch_boundary
 from orderwire.broker.replication.effects import (
     Advance,
     Deposed,
@@ -28,6 +29,7 @@ from orderwire.broker.replication.effects import (
     Tell,
 )
 from orderwire.broker.replication.lanes.intake import LaneIntake
+from orderwire.broker.replication.lanes.leader import LaneLeader
 from orderwire.broker.replication.lanes.member import LaneMember
 from orderwire.broker.replication.lanes.messages import (
     LaneBind,
@@ -50,13 +52,12 @@ from orderwire.broker.replication.lanes.messages import (
     Stamp,
 )
 from orderwire.broker.replication.lanes.order import Placed
-from orderwire.broker.replication.lanes.original import LaneOriginal
 from orderwire.broker.replication.lanes.producers import LaneProducers
 from orderwire.broker.replication.lanes.sender import PUSH_BYTES as PUSH_BYTES
 from orderwire.broker.replication.lanes.sender import LaneSender
 from orderwire.broker.replication.lanes.store import LaneStore, LaneSync
 from orderwire.broker.replication.lanes.waiting import WaitingRequests
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.replica import SyncWork
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
@@ -66,6 +67,7 @@ from orderwire.kernel.errors import RemoteProtocolError
 from orderwire.kernel.time import earliest
 
 
+@released_names(office="leadership", original="leader")
 class ActiveActiveLanes:
     """The implementation of `Replica` with lanes."""
 
@@ -89,13 +91,13 @@ class ActiveActiveLanes:
             waits_for_disk=settings.flush is not Flush.NONE,
         )
         last = self.store.last
-        hint = min(self.store.noted_committed, last.end_offset)
-        self.high_watermark = behind_batch(log, max(hint, log.start_offset))
+        checkpointed = min(self.store.noted_committed, last.end_offset)
+        self.high_watermark = batch_boundary(log, max(checkpointed, log.start_offset))
         self.links: set[BrokerId] = set()
-        self.office = Office(
+        self.leadership = Leadership(
             me,
             settings.round_timeout_ns,
-            self.store.kept,
+            self.store.state,
             self.links.__contains__,
             self._confirms,
             self._min_insync_replicas,
@@ -106,7 +108,7 @@ class ActiveActiveLanes:
         """Brokers whose process is known to have exited."""
         self.producers = LaneProducers(log.config.producers_max)
         self.waiting = WaitingRequests()
-        self.original: LaneOriginal | None = None
+        self.leader: LaneLeader | None = None
         """The leader's state; set exactly while this replica leads."""
         self.member: LaneMember = LaneMember(self)
         self.intake = LaneIntake(self)
@@ -140,22 +142,22 @@ class ActiveActiveLanes:
     @property
     def view(self) -> PartitionView | None:
         """The newest view received."""
-        return self.office.view
+        return self.leadership.view
 
     @property
     def isr(self) -> tuple[BrokerId, ...]:
         """The ISR of the newest view."""
-        return self.office.isr
+        return self.leadership.isr
 
     @property
     def in_sync(self) -> bool:
         """Whether the newest view has this replica in the ISR."""
-        return self.office.in_sync
+        return self.leadership.in_sync
 
     @property
     def known_epoch(self) -> int:
         """The highest epoch that this replica has acted in. [S004:R2]"""
-        return self.store.kept.known_epoch
+        return self.store.state.known_epoch
 
     @property
     def takes_produce(self) -> bool:
@@ -165,7 +167,7 @@ class ActiveActiveLanes:
     @property
     def is_blank(self) -> bool:
         """Whether the log may lack committed records, or is a partial copy without a cut."""
-        return self.store.kept.is_blank or not self.store.last.whole
+        return self.store.state.is_blank or not self.store.last.whole
 
     @property
     def serves_fetch(self) -> bool:
@@ -181,41 +183,41 @@ class ActiveActiveLanes:
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Apply a view: its epoch, recorded losses, leader and ISR."""
-        office = self.office
-        before = office.view
-        said = office.viewed(view, now)
-        if said is None:
+        leadership = self.leadership
+        before = leadership.view
+        requested = leadership.viewed(view, now)
+        if requested is None:
             return []
-        if view.unclean and view.original is None and self.in_sync:
+        if view.unclean and view.leader is None and self.in_sync:
             self.member.stop_fetching(now)
             self.store.take_as_whole(each for each in view.replicas if each != self.me)
-        effects = self._whole(said)
-        if before is not None and (before.original, before.epoch) != (view.original, view.epoch):
+        effects = self._without_election_if_partial(requested)
+        if before is not None and (before.leader, before.epoch) != (view.leader, view.epoch):
             effects += self.intake.refuse_asked()  # The old leader may never respond.
-        floor = office.floor(self.high_watermark, self.log)
+        floor = leadership.apply_losses(self.high_watermark, self.log)
         if floor is not None:
-            self._go_back(floor, now)
+            self._apply_loss(floor, now)
         fresh = view.epoch > self.known_epoch
         self.raise_epoch(view.epoch)
-        if self.original is not None and office.epoch != self.original.epoch:
+        if self.leader is not None and leadership.epoch != self.leader.epoch:
             effects += self._depose("ZooKeeper names another leader or none")
         if not self.in_sync:
-            effects += self._left_out()
-        if self.original is not None:
-            effects += self.original.viewed(now)
-        elif office.epoch is not None:
+            effects += self._close_lane()
+        if self.leader is not None:
+            effects += self.leader.viewed(now)
+        elif leadership.epoch is not None:
             if fresh:
                 effects += self._elected(view.epoch, now)
             else:  # An earlier incarnation of this replica has acted in this epoch.
-                effects += office.resign()
-        elif view.original is not None and view.original != self.me:
+                effects += leadership.resign()
+        elif view.leader is not None and view.leader != self.me:
             effects += self.member.viewed(now)
         last = self.store.last
         if last.whole and last.epoch == self.known_epoch:
             self.open_lane()
         return effects + self.push(now)
 
-    def _go_back(self, high_watermark: int, now: Instant) -> None:
+    def _apply_loss(self, high_watermark: int, now: Instant) -> None:
         """Lower the high watermark after a recorded loss. [S004:4.8]"""
         self.high_watermark = high_watermark
         if high_watermark < self.log.start_offset:  # The whole log is lost.
@@ -228,7 +230,7 @@ class ActiveActiveLanes:
         """The highest high watermark on record here; above the log if that lost its tail."""
         return max(self.high_watermark, self.store.noted_committed)
 
-    def _whole(self, effects: Effects) -> Effects:
+    def _without_election_if_partial(self, effects: Effects) -> Effects:
         """Drop `Elect` while the log is a partial copy, whose lane positions are unknown."""
         if self.store.last.whole:
             return effects
@@ -237,26 +239,26 @@ class ActiveActiveLanes:
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
         """Apply new settings."""
         self.settings = self.settings.changed_to(settings)
-        self.office.retry_ns = self.settings.round_timeout_ns
-        return [] if self.original is None else self.original.go_on(now)
+        self.leadership.retry_ns = self.settings.round_timeout_ns
+        return [] if self.leader is None else self.leader.go_on(now)
 
     def session_lost(self, now: Instant) -> Effects:
         """Step down at once. [S004:4.6]"""
-        self.office.lose()
-        return [] if self.original is None else self._depose("the session is lost")
+        self.leadership.step_down()
+        return [] if self.leader is None else self._depose("the session is lost")
 
     def _elected(self, epoch: int, now: Instant) -> Effects:
         self.member.stop()
-        self.original = LaneOriginal(self, epoch, now)
-        return self.original.begin(now)
+        self.leader = LaneLeader(self, epoch, now)
+        return self.leader.begin(now)
 
     def _depose(self, reason: str) -> Effects:
-        assert self.original is not None
-        epoch = self.original.epoch
-        self.original = None
+        assert self.leader is not None
+        epoch = self.leader.epoch
+        self.leader = None
         return [Note(Deposed(epoch, reason)), *self.intake.refuse_asked()]
 
-    def _left_out(self) -> Effects:
+    def _close_lane(self) -> Effects:
         """Close the lane on leaving the ISR. Its batches stay, and are ordered after a rejoin."""
         if not self.is_open:
             return []
@@ -276,14 +278,14 @@ class ActiveActiveLanes:
     def raise_epoch(self, epoch: int) -> None:
         """Checkpoint the epoch if it is higher, which fences the lower ones. [S004:R2]"""
         if epoch > self.known_epoch:
-            self.store.kept.raise_epoch(epoch)
+            self.store.state.raise_epoch(epoch)
 
     def superseded(self, epoch: int) -> Effects:
         """Adopt an epoch that a peer reports, and step down if this replica leads an older one."""
         self.raise_epoch(epoch)
-        if self.original is None or self.original.epoch >= epoch:
+        if self.leader is None or self.leader.epoch >= epoch:
             return []
-        self.office.lose()
+        self.leadership.step_down()
         return self._depose(f"epoch {epoch} has started")
 
     # Links.
@@ -298,8 +300,8 @@ class ActiveActiveLanes:
         if copy is not None:
             copy.asked_at = -1
         effects: Effects = []
-        if self.original is not None:
-            effects += self.original.connected(broker, now)
+        if self.leader is not None:
+            effects += self.leader.connected(broker, now)
         else:
             effects += self.member.connected(broker, now)
         return effects + self.push(now)
@@ -311,16 +313,16 @@ class ActiveActiveLanes:
             self.lost_at[broker] = now
         self.sender.disconnected(self._committed_end)
         effects = self.intake.disconnected(broker) + self.push(now)
-        if self.original is not None:
-            return effects + self.original.disconnected(broker, now)
-        if self.office.original == broker:
+        if self.leader is not None:
+            return effects + self.leader.disconnected(broker, now)
+        if self.leadership.leader == broker:
             effects += self.intake.refuse_asked()
         self.member.disconnected(broker)
         return effects
 
     def congested(self, now: Instant) -> Effects:
         """Wait longer for connected members."""
-        self.office.congested(now)
+        self.leadership.congested(now)
         return []
 
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
@@ -362,7 +364,7 @@ class ActiveActiveLanes:
 
     def taken(self, size: int, now: Instant) -> Effects:
         """Handle `size` new bytes in the local lane: start a round if leading, and send them."""
-        effects = [] if self.original is None else self.original.taken(now)
+        effects = [] if self.leader is None else self.leader.taken(now)
         return effects + self.sender.taken(size, now) if self.is_open else effects
 
     def _relay(self, source: BrokerId, message: LaneRelay, now: Instant) -> Effects:
@@ -380,10 +382,10 @@ class ActiveActiveLanes:
         copy = self.store.copy(owner)
         copy.fresh = max(copy.fresh, message.fresh)
         if copy.add(message.after, message.start, message.data):
-            if self.original is not None:
-                return self.original.go_on(now)
+            if self.leader is not None:
+                return self.leader.go_on(now)
             return self.member.received(owner, now)
-        if self.original is None and (relayed or copy.end < message.relayed):
+        if self.leader is None and (relayed or copy.end < message.relayed):
             # The parts before it may still be in flight on the other path.
             copy.hold(message.after, message.start, message.data, self.settings.message_bytes_max)
             return []
@@ -396,7 +398,7 @@ class ActiveActiveLanes:
         """Resend the local lane from the position that a peer reports."""
         if self.is_open:
             self.sender.resend(source, max(message.position, self._committed_end), now)
-        effects = [] if self.original is None else self.original.repeat_commit(source)
+        effects = [] if self.leader is None else self.leader.repeat_commit(source)
         return effects + self.push(now)
 
     # Cuts.
@@ -432,18 +434,18 @@ class ActiveActiveLanes:
         if high_watermark <= self.high_watermark:
             return self.waiting.committed(self.high_watermark)
         self.high_watermark = high_watermark
-        self.store.kept.moved()
+        self.store.state.moved()
         return [Advance(high_watermark), *self.waiting.committed(high_watermark)]
 
     def _done(self, source: BrokerId, message: LaneDone, now: Instant) -> Effects:
-        if self.original is None or message.epoch != self.original.epoch:
+        if self.leader is None or message.epoch != self.leader.epoch:
             return []
-        return self.original.is_done(source, message, now) + self.push(now)
+        return self.leader.record_done(source, message, now) + self.push(now)
 
     def _state(self, source: BrokerId, message: LaneState, now: Instant) -> Effects:
-        if self.original is None or message.epoch != self.original.epoch:
+        if self.leader is None or message.epoch != self.leader.epoch:
             return []
-        return self.original.state(source, message, now)
+        return self.leader.state(source, message, now)
 
     def _fenced(self, source: BrokerId, message: LaneFenced, now: Instant) -> Effects:
         return self.superseded(message.epoch)
@@ -460,29 +462,29 @@ class ActiveActiveLanes:
 
     def start_moved(self, now: Instant) -> Effects:
         """Send the new log start offset to the members."""
-        return [] if self.original is None else self.original.start_moved()
+        return [] if self.leader is None else self.leader.start_moved()
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
         """Transfer leadership between two rounds. The next leader orders what the lanes hold."""
-        original = self.original
-        if original is None or not original.recovered or not self.office.leave(to, now):
+        leader = self.leader
+        if leader is None or not leader.recovered or not self.leadership.begin_transfer(to, now):
             return []
-        return original.go_on(now)
+        return leader.go_on(now)
 
     def leave(self) -> Effects:
         """Complete a leadership transfer, now that every proposed cut is committed."""
-        return self.office.hand_over() + self._depose("leadership was transferred")
+        return self.leadership.hand_over() + self._depose("leadership was transferred")
 
     def _min_insync_replicas(self) -> int:
         return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
         """As recovered leader, return whether a member is known to have the committed records."""
-        original = self.original
-        if original is None or not original.recovered:
+        leader = self.leader
+        if leader is None or not leader.recovered:
             return False
         running = member == self.me or member in self.links
-        return running and original.done.get(member, 0) >= max(original.committed_round, 1)
+        return running and leader.done.get(member, 0) >= max(leader.committed_round, 1)
 
     def locked(self, now: Instant) -> Effects:
         """Do nothing: ZooKeeper does not drive rounds in this mode."""
@@ -513,25 +515,25 @@ class ActiveActiveLanes:
 
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
-        effects = self._whole(self.office.wake(now))
-        if self.original is not None:
-            effects += self.original.wake(now)
+        effects = self._without_election_if_partial(self.leadership.wake(now))
+        if self.leader is not None:
+            effects += self.leader.wake(now)
         return effects + self.member.wake(now)
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` is next due."""
         return earliest(
             self.member.next_deadline(),
-            self.office.next_deadline(),
-            None if self.original is None else self.original.next_deadline(),
+            self.leadership.next_deadline(),
+            None if self.leader is None else self.leader.next_deadline(),
         )
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `orderwire cluster status`."""
         last = self.store.last
-        original = self.original
+        leader = self.leader
         return {
-            "role": "original" if original is not None else "secondary" if self.in_sync else "out",
+            "role": "original" if leader is not None else "secondary" if self.in_sync else "out",
             "epoch": self.known_epoch,
             "isr": list(self.isr),
             "sync_start": self.high_watermark - 1,
@@ -540,11 +542,11 @@ class ActiveActiveLanes:
             "sealed": 0,
             "orphans": 0,
             "pending_bytes": self.pending_bytes,
-            "is_blank": self.store.kept.is_blank,
+            "is_blank": self.store.state.is_blank,
             "doubtful": self.store.doubtful,
             "lag": {}
-            if original is None
-            else {each: original.round - original.done.get(each, 0) for each in self.isr},
+            if leader is None
+            else {each: leader.round - leader.done.get(each, 0) for each in self.isr},
         }
 
     def close(self) -> None:

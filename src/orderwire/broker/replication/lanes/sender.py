@@ -212,7 +212,7 @@ class LaneSender:
             return ()
         # The leader comes first, so that ordering never depends on a relay. The member with
         # the busiest lane comes last, where it has nothing to pass on.
-        leader = replica.office.original
+        leader = replica.leadership.leader
         if leader != replica.me and leader not in members:
             return ()
         unit = self._own_bytes // 4 + 1  # Small differences do not change the route.

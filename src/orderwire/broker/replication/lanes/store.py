@@ -4,7 +4,8 @@ from collections.abc import Iterable
 
 from orderwire.broker.log import Appended, LogDamaged, PartitionLog, Storage, StorageError, SyncJob
 from orderwire.broker.log.storage import LogFile
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.aliases import released_names
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.lanes.copy import LaneCopy
 from orderwire.broker.replication.lanes.cuts import CutHistory
 from orderwire.broker.replication.lanes.lane import STAY_BITS, Lane
@@ -48,6 +49,7 @@ class LaneSync:
             self.log.run()
 
 
+@released_names(kept="state")
 class LaneStore:
     """The log, its cuts, the local lane and the checkpoint."""
 
@@ -64,7 +66,7 @@ class LaneStore:
         self.me = me
         self._waits_for_disk = waits_for_disk
         self.log = log
-        self.kept = Kept(storage)
+        self.state = DurableState(storage)
         self.doubtful = not waits_for_disk and not log.recovery.clean
         """Whether the log may have lost committed records: it is not synced and was not closed
         cleanly. [S004:4.8]"""
@@ -73,12 +75,12 @@ class LaneStore:
             log.end_offset,
             lambda end: log.epochs.at(end - 1) if log.start_offset < end <= log.end_offset else -1,
         )
-        begun_anew = self.last.end_offset < log.start_offset
-        if not begun_anew and log.end_offset > self.last.end_offset:
-            if log.recovery.clean and self.kept.high_watermark > self.last.end_offset:
+        was_reset = self.last.end_offset < log.start_offset
+        if not was_reset and log.end_offset > self.last.end_offset:
+            if log.recovery.clean and self.state.high_watermark > self.last.end_offset:
                 raise LogDamaged(
                     f"the lane cuts end at offset {self.last.end_offset}, but the log is committed"
-                    f" to {self.kept.high_watermark}"
+                    f" to {self.state.high_watermark}"
                 )
             log.truncate(self.last.end_offset, now_ms)
         self.lane = Lane(storage, self.last.end_of(me))
@@ -87,9 +89,9 @@ class LaneStore:
         """The last cut that is on disk."""
         self._flushed_end = log.end_offset
         """The offset from which `flush.messages` counts."""
-        self._undone_times = 0
+        self._undo_count = 0
         """How often cuts have been undone."""
-        if begun_anew:  # A crash interrupted `reset`.
+        if was_reset:  # A crash interrupted `reset`.
             self.reset(log.start_offset, now_ms)
 
     @property
@@ -100,9 +102,9 @@ class LaneStore:
     @property
     def noted_committed(self) -> int:
         """The highest high watermark on disk, ignoring a cut from before the last recorded loss."""
-        last, kept = self.last, self.kept
-        said = last.committed if last.epoch >= kept.lost_epoch else 0
-        return max(said, kept.high_watermark)
+        last, state = self.last, self.state
+        in_cut = last.committed if last.epoch >= state.lost_epoch else 0
+        return max(in_cut, state.high_watermark)
 
     def copy(self, broker: int) -> LaneCopy:
         """Return the copy of a peer's lane, creating it at the last cut if needed."""
@@ -208,7 +210,7 @@ class LaneStore:
         self._undone(self.last)
 
     def _undone(self, record: CutRecord) -> None:
-        self._undone_times += 1
+        self._undo_count += 1
         self._flushed_end = min(self._flushed_end, record.end_offset)
         self._synced = record.stamp
         self.lane.back_to(record.end_of(self.me))
@@ -240,13 +242,13 @@ class LaneStore:
             cuts.safe = self.last
             return None
         file = cuts.file if dirty else None
-        return LaneSync(file, job, self.last, changes=cuts.changes, undone=self._undone_times)
+        return LaneSync(file, job, self.last, changes=cuts.changes, undone=self._undo_count)
 
     def end_sync(self, work: LaneSync, error: StorageError | None) -> None:
         """Complete an fsync. It makes no cut durable if cuts were undone meanwhile."""
         if work.log is not None:
             self.log.end_sync(work.log, error)
-        if error is None and work.undone == self._undone_times:
+        if error is None and work.undone == self._undo_count:
             self.cuts.synced = max(self.cuts.synced, work.changes)
             self._synced = work.record.stamp
             self.cuts.safe = work.record
@@ -256,4 +258,4 @@ class LaneStore:
         if not self.log.is_closed:
             self.cuts.file.sync()
             self.log.close()
-            self.kept.note_high_watermark(high_watermark)
+            self.state.note_high_watermark(high_watermark)

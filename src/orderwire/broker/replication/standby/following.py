@@ -2,7 +2,8 @@
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Refused
-from orderwire.broker.replication.durable_state import Kept, behind_batch
+from orderwire.broker.replication.aliases import released_names
+from orderwire.broker.replication.durable_state import DurableState, batch_boundary
 from orderwire.broker.replication.effects import Advance, Effects, Note, Sync, Tell, Truncated
 from orderwire.broker.replication.standby.messages import (
     Follow,
@@ -16,25 +17,26 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 
-_NOTE_NS = 5 * NS_PER_S
+_CHECKPOINT_NS = 5 * NS_PER_S
 """Least interval between checkpoints of the high watermark, from which a restart serves reads."""
 
 
-class Own:
+@released_names(kept="state")
+class LocalLog:
     """How far the local log is durable, and how far it is committed."""
 
-    def __init__(self, log: PartitionLog, kept: Kept, flush: Flush, now: Instant) -> None:
+    def __init__(self, log: PartitionLog, kept: DurableState, flush: Flush, now: Instant) -> None:
         self.log = log
-        self.kept = kept
+        self.state = kept
         self.flush = flush
         self.waits_for_disk = flush is not Flush.NONE
-        noted = min(kept.high_watermark, log.end_offset)
-        self.high_watermark = behind_batch(log, max(noted, log.start_offset))
+        checkpointed = min(kept.high_watermark, log.end_offset)
+        self.high_watermark = batch_boundary(log, max(checkpointed, log.start_offset))
         """The offset after the last committed record; on a batch boundary."""
         self.doubtful = flush is Flush.NONE and not log.recovery.clean
         """Whether the log may have lost acknowledged records: it is not synced and was not closed
         cleanly. A doubtful replica delays its candidacy, and runs `Recovery` if it is elected."""
-        self._noted_at = now
+        self._checkpoint_at = now
 
     @property
     def durable_end(self) -> int:
@@ -52,18 +54,18 @@ class Own:
         if high_watermark <= self.high_watermark:
             return []
         self.high_watermark = high_watermark
-        self.kept.moved()
-        if now - self._noted_at >= _NOTE_NS:
-            self._noted_at = now
-            self.kept.note_high_watermark(high_watermark)
+        self.state.moved()
+        if now - self._checkpoint_at >= _CHECKPOINT_NS:
+            self._checkpoint_at = now
+            self.state.note_high_watermark(high_watermark)
         return [Advance(high_watermark)]
 
 
 class Following:
     """A follower's session with its leader: report the position, truncate, then append."""
 
-    def __init__(self, own: Own) -> None:
-        self._own = own
+    def __init__(self, own: LocalLog) -> None:
+        self._local = own
         self.leader: BrokerId | None = None
         """The leader of the known epoch, from its `Lead` until the connection or epoch ends."""
         self.assigned_end = own.log.end_offset
@@ -83,27 +85,27 @@ class Following:
         if isinstance(message, Lead):
             self.leader, self._follows = source, False
             self.attempt = message.attempt
-            own = self._own
+            local = self._local
             position = Position(
                 message.epoch,
                 message.attempt,
-                own.log.start_offset,
-                own.log.end_offset,
-                own.high_watermark,
-                own.log.epochs.entries,
-                max(own.high_watermark, own.kept.high_watermark),
-                own.doubtful,
+                local.log.start_offset,
+                local.log.end_offset,
+                local.high_watermark,
+                local.log.epochs.entries,
+                max(local.high_watermark, local.state.high_watermark),
+                local.doubtful,
             )
             return [Tell(source, position)]
         if source != self.leader or message.attempt != self.attempt:
             return []  # From an earlier attempt.
         if isinstance(message, Follow):
             return self.begin(source, message, now)
-        return self._take(source, message, now) if self._follows else []
+        return self._append(source, message, now) if self._follows else []
 
     def begin(self, source: BrokerId, message: Follow, now: Instant) -> Effects:
         """Truncate the log where it diverges from the leader's, and acknowledge. [KIP-101]"""
-        own, log = self._own, self._own.log
+        local, log = self._local, self._local.log
         effects: Effects = []
         before = log.end_offset
         emptied = message.anew and before > log.start_offset
@@ -114,15 +116,15 @@ class Following:
         if log.end_offset < before or emptied:
             effects.append(Note(Truncated(before, log.end_offset)))
         self._follows = True
-        own.high_watermark = min(own.high_watermark, log.end_offset)  # Any loss is on record.
-        effects += own.advance(max(log.start_offset, own.high_watermark), now)
+        local.high_watermark = min(local.high_watermark, log.end_offset)  # Any loss is on record.
+        effects += local.advance(max(log.start_offset, local.high_watermark), now)
         effects.append(Tell(source, self._stored()))
-        if own.waits_for_disk and log.synced_offset < log.end_offset:
+        if local.waits_for_disk and log.synced_offset < log.end_offset:
             effects.append(Sync())
         return effects
 
-    def _take(self, source: BrokerId, message: Records, now: Instant) -> Effects:
-        own, log = self._own, self._own.log
+    def _append(self, source: BrokerId, message: Records, now: Instant) -> Effects:
+        local, log = self._local, self._local.log
         if message.records:
             log.accept_copy(log.end_offset, message.compacted, message.purged)
             done = log.append_placed(message.records, now // NS_PER_MS)
@@ -130,16 +132,16 @@ class Following:
                 raise RemoteProtocolError(f"rejected records from broker {source}: {done.message}")
         self.assigned_end = message.end
         if message.end <= log.end_offset:
-            own.doubtful = False  # The log now has every committed record.
-            own.kept.settle()
-        effects = own.advance(min(message.high_watermark, log.end_offset), now)
+            local.doubtful = False  # The log now has every committed record.
+            local.state.clear_blank()
+        effects = local.advance(min(message.high_watermark, log.end_offset), now)
         if message.log_start > log.start_offset:
-            log.follow_start(min(message.log_start, own.high_watermark), now // NS_PER_MS)
+            log.follow_start(min(message.log_start, local.high_watermark), now // NS_PER_MS)
         if not message.records:
             return effects
-        if own.flush is Flush.MESSAGE:
+        if local.flush is Flush.MESSAGE:
             log.sync()
-        elif own.waits_for_disk:
+        elif local.waits_for_disk:
             return [*effects, Sync()]
         return [*effects, Tell(source, self._stored())]
 
@@ -150,5 +152,10 @@ class Following:
         return [Tell(self.leader, self._stored())]
 
     def _stored(self) -> Stored:
-        own = self._own
-        return Stored(own.kept.known_epoch, self.attempt, own.log.end_offset, own.durable_end)
+        local = self._local
+        return Stored(
+            local.state.known_epoch, self.attempt, local.log.end_offset, local.durable_end
+        )
+
+
+Own = LocalLog  # a released name

@@ -17,7 +17,7 @@ from orderwire.broker.log import (
     StorageError,
     SyncJob,
 )
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import (
     Answer,
     ChangeIsr,
@@ -33,10 +33,10 @@ from orderwire.broker.replication.effects import (
     Tell,
 )
 from orderwire.broker.replication.gaps import retriable
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.replica import MARKER_CONNECTION, SyncWork
 from orderwire.broker.replication.settings import ReplicationSettings
-from orderwire.broker.replication.standby.following import Following, Own
+from orderwire.broker.replication.standby.following import Following, LocalLog
 from orderwire.broker.replication.standby.messages import (
     Contend,
     Fenced,
@@ -73,45 +73,45 @@ class ActiveStandby:
         self.me = me
         self.log = PartitionLog.open(storage, log, now // NS_PER_MS, cuts_damage=False)
         self.settings = settings
-        self._kept = Kept(storage)
+        self._state = DurableState(storage)
         self._connected: set[BrokerId] = set()
         self._ended: set[BrokerId] = set()
         """Brokers whose process is known to have exited. Shared with `Term`."""
-        self._office = Office(
+        self._leadership = Leadership(
             me,
             settings.round_timeout_ns,
-            self._kept,
+            self._state,
             self._connected.__contains__,
             self._confirms,
             self._min_insync_replicas,
         )
-        self._own = Own(self.log, self._kept, settings.flush, now)
+        self._local = LocalLog(self.log, self._state, settings.flush, now)
         self._waiting = Waiting()
         # Leader state. `_term` is set exactly while this replica leads.
         self._term: Term | None = None
         self._recovery: Recovery | None = None
         """Set while a new leader checks for missing committed records. It refuses writes then."""
-        self._called = False
+        self._is_successor = False
         """Whether a leader resigned because this log is newer, so that no election delay applies.
         """
         self._yield_until = now
         """After resigning for a newer log, a doubtful replica delays its candidacy until then."""
-        self._asked_isr: tuple[BrokerId, ...] = ()
+        self._requested_isr: tuple[BrokerId, ...] = ()
         """The ISR last requested. ZooKeeper may have applied it before a view shows it."""
-        self._following = Following(self._own)
-        self._contend_at: Instant | None = None
+        self._following = Following(self._local)
+        self._campaign_at: Instant | None = None
 
     # State.
 
     @property
     def high_watermark(self) -> int:
         """The offset after the last committed record. [S004:R6]"""
-        return self._own.high_watermark
+        return self._local.high_watermark
 
     @property
     def view(self) -> PartitionView | None:
         """The newest view received."""
-        return self._office.view
+        return self._leadership.view
 
     @property
     def takes_produce(self) -> bool:
@@ -121,12 +121,12 @@ class ActiveStandby:
     @property
     def is_blank(self) -> bool:
         """Whether the log may lack committed records."""
-        return self._kept.is_blank
+        return self._state.is_blank
 
     @property
     def serves_fetch(self) -> bool:
         """Whether consumers may read here."""
-        return self._office.in_sync
+        return self._leadership.in_sync
 
     @property
     def assigned_end(self) -> int:
@@ -145,16 +145,16 @@ class ActiveStandby:
             }
         return {
             "role": "original" if term is not None else "standby",
-            "epoch": self._kept.known_epoch,
-            "isr": list(self._office.isr),
-            "sync_start": self._own.high_watermark - 1,
+            "epoch": self._state.known_epoch,
+            "isr": list(self._leadership.isr),
+            "sync_start": self._local.high_watermark - 1,
             "sync_end": end - 1,
             "rounds": 0,
             "sealed": 0,
             "orphans": 0,
             "pending_bytes": 0,
-            "is_blank": self._kept.is_blank,
-            "doubtful": self._own.doubtful,
+            "is_blank": self._state.is_blank,
+            "doubtful": self._local.doubtful,
             "waiting": len(self._waiting),
             "lag": lag,
         }
@@ -163,21 +163,21 @@ class ActiveStandby:
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Apply a view: begin or end a term, and follow changes of the replicas. [S004:R5, R7]"""
-        before, old = self._office.isr, self._office.view
-        answer = self._office.viewed(view, now)
+        before, old = self._leadership.isr, self._leadership.view
+        answer = self._leadership.viewed(view, now)
         if answer is None:
             return []
         effects: Effects = []
-        floor = self._office.floor(self._own.high_watermark, self.log)
+        floor = self._leadership.apply_losses(self._local.high_watermark, self.log)
         if floor is not None:
-            self._own.go_back(floor, now)
-        if self._term is not None and self._office.epoch != self._term.epoch:
+            self._local.go_back(floor, now)
+        if self._term is not None and self._leadership.epoch != self._term.epoch:
             effects += self._end_term("a new leader epoch has begun")
-        effects += self._doubted(answer, now)
-        if view.original is not None or self.me not in view.isr:
-            self._contend_at = None
-        if self._office.epoch is not None and self._term is None:
-            return effects + self._begin_term(self._office.epoch, view, now)
+        effects += self._delay_if_doubtful(answer, now)
+        if view.leader is not None or self.me not in view.isr:
+            self._campaign_at = None
+        if self._leadership.epoch is not None and self._term is None:
+            return effects + self._begin_term(self._leadership.epoch, view, now)
         if self._term is not None:
             if old is not None and old.switched != view.switched:
                 self._term.narrow(view.isr)
@@ -193,20 +193,20 @@ class ActiveStandby:
                 Note(MemberJoined(self._term.epoch, member))
                 for member in sorted({*view.isr} - {*before})
             ]
-            effects += self._recover(now) + self._move(now) + self._tend(now)
+            effects += self._recover(now) + self._advance_commit(now) + self._update_isr(now)
         return effects
 
-    def _doubted(self, effects: Effects, now: Instant) -> Effects:
+    def _delay_if_doubtful(self, effects: Effects, now: Instant) -> Effects:
         """Delay `Elect` if the log may have lost its tail, so that an intact replica wins."""
         left: Effects = []
         for effect in effects:
             if isinstance(effect, Elect) and effect.epoch < 0:
-                self._own.doubtful = False  # Nothing was ever committed.
-            alone = self._office.view is not None and self._office.view.unclean
-            waits = self._own.doubtful and not self._called and not alone
+                self._local.doubtful = False  # Nothing was ever committed.
+            unclean = self._leadership.view is not None and self._leadership.view.unclean
+            waits = self._local.doubtful and not self._is_successor and not unclean
             if isinstance(effect, Elect) and waits:
                 due = Instant(now + self.settings.round_timeout_ns)
-                self._contend_at = self._contend_at or max(due, self._yield_until)
+                self._campaign_at = self._campaign_at or max(due, self._yield_until)
             else:
                 left.append(effect)
         return left
@@ -214,44 +214,44 @@ class ActiveStandby:
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
         """Apply new settings, which may advance the high watermark or change the ISR at once."""
         self.settings = self.settings.changed_to(settings)
-        self._office.retry_ns = self.settings.round_timeout_ns
+        self._leadership.retry_ns = self.settings.round_timeout_ns
         if self._term is not None:
             self._term.settings = self.settings
-        return self._move(now) + self._tend(now)
+        return self._advance_commit(now) + self._update_isr(now)
 
     def session_lost(self, now: Instant) -> Effects:
         """Step down at once. [S004:4.6]"""
-        self._office.lose()
-        self._contend_at = None
+        self._leadership.step_down()
+        self._campaign_at = None
         return self._end_term("the ZooKeeper session has ended, or may have")
 
     def _begin_term(self, epoch: int, view: PartitionView, now: Instant) -> Effects:
         """Start leading: query the followers, and recover if this log may be short. [S004:R7]"""
-        if epoch <= self._kept.known_epoch:  # A later leader has already been elected.
-            return self._office.resign()
-        self._kept.raise_epoch(epoch)  # [S004:R2]
-        self._called = False
+        if epoch <= self._state.known_epoch:  # A later leader has already been elected.
+            return self._leadership.resign()
+        self._state.raise_epoch(epoch)  # [S004:R2]
+        self._is_successor = False
         self._following.end()
         others = [each for each in view.replicas if each != self.me]
         term = self._term = Term(
-            epoch, self.log, self.settings, others, now, self._ended, self._office.postponed
+            epoch, self.log, self.settings, others, now, self._ended, self._leadership.postponed
         )
-        if self._office.unclean or Recovery.is_needed(self._own, view):
+        if self._leadership.unclean or Recovery.is_needed(self._local, view):
             timeout = self.settings.round_timeout_ns
-            self._recovery = Recovery(epoch, self._own, self._office, timeout, now)
+            self._recovery = Recovery(epoch, self._local, self._leadership, timeout, now)
         effects: Effects = [Note(Elected(epoch))]
         if self._recovery is None:
             effects += self._recovered(view)
         for follower in term.followers.values():
             if follower.broker in self._connected:
                 effects += term.ask(follower, now)
-        if self._own.waits_for_disk and self.log.synced_offset < self.log.end_offset:
+        if self._local.waits_for_disk and self.log.synced_offset < self.log.end_offset:
             effects.append(Sync())
-        return effects + self._recover(now) + self._move(now)
+        return effects + self._recover(now) + self._advance_commit(now)
 
     def _recovered(self, view: PartitionView) -> Effects:
         """Make this log the reference for the followers."""
-        self._own.doubtful = False
+        self._local.doubtful = False
         if view.losses:
             self.log.producers.may_lack()
         assert self._term is not None
@@ -259,19 +259,19 @@ class ActiveStandby:
 
     def _recover(self, now: Instant) -> Effects:
         """Advance recovery with the positions received so far. [S004:4.8]"""
-        recovery, term, view = self._recovery, self._term, self._office.view
+        recovery, term, view = self._recovery, self._term, self._leadership.view
         if recovery is None or term is None or view is None:
             return []
         over, effects = recovery.go_on(now)
         if not over:
             return effects
-        if self._office.epoch is None:  # Recovery has resigned.
+        if self._leadership.epoch is None:  # Recovery has resigned.
             self._yield_until = Instant(now + 4 * self.settings.round_timeout_ns)
             return effects + self._end_term("another replica has a longer log")
         self._recovery = None
         effects += self._recovered(view)
         for source, position in recovery.positions.items():
-            effects += term.place(term.followers[source], position, self._own.high_watermark)
+            effects += term.place(term.followers[source], position, self._local.high_watermark)
         return effects
 
     def _end_term(self, reason: str) -> Effects:
@@ -293,7 +293,7 @@ class ActiveStandby:
         """Announce this replica. A leader responds by querying its log position."""
         self._connected.add(broker)
         self._ended.discard(broker)
-        return [Tell(broker, Here(self._kept.known_epoch))]
+        return [Tell(broker, Here(self._state.known_epoch))]
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
         """Forget the peer's position, because messages in flight are lost."""
@@ -304,12 +304,12 @@ class ActiveStandby:
         if self._recovery is not None:
             self._recovery.positions.pop(broker, None)
         if self._term is not None and follower is not None:
-            self._term.lose(follower, now)
+            self._term.disconnected(follower, now)
         return []
 
     def congested(self, now: Instant) -> Effects:
         """Wait longer for connected members."""
-        self._office.congested(now)
+        self._leadership.congested(now)
         return []
 
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
@@ -324,7 +324,7 @@ class ActiveStandby:
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
         """Append, push to the followers, and respond once `acks` is satisfied. [S004:4.4]"""
-        term, view = self._term, self._office.view
+        term, view = self._term, self._leadership.view
         if term is None or view is None:
             return [
                 _refused(token, ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
@@ -332,7 +332,7 @@ class ActiveStandby:
         if self._recovery is not None:
             reason = "committed records are being recovered"
             return [_refused(token, ErrorCode.NOT_LEADER_OR_FOLLOWER, reason)]
-        if self._office.leaving is not None:
+        if self._leadership.transfer is not None:
             return [
                 _refused(
                     token, ErrorCode.NOT_LEADER_OR_FOLLOWER, "a leadership transfer is in progress"
@@ -366,18 +366,18 @@ class ActiveStandby:
             end = result.last_offset + 1
             if self.settings.flush is Flush.MESSAGE:
                 self.log.sync()
-            elif self._own.waits_for_disk:
+            elif self._local.waits_for_disk:
                 effects.append(Sync())
             effects += term.appended(
-                bytes(owned), result.base_offset, end, self._own.high_watermark, now
+                bytes(owned), result.base_offset, end, self._local.high_watermark, now
             )
-        if acks == 1 and not self._own.waits_for_disk:
+        if acks == 1 and not self._local.waits_for_disk:
             effects.append(Answer(token, result))
         else:
             self._waiting.add(token, acks, result)
             if acks != 1 and len(view.isr) > 1 and not result.duplicate:
                 return effects  # Nothing can commit before a follower acknowledges.
-        return effects + self._move(now)
+        return effects + self._advance_commit(now)
 
     def forget(self, token: int) -> None:
         """Drop the response to a request whose client no longer waits."""
@@ -393,18 +393,18 @@ class ActiveStandby:
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
         """Start a leadership transfer, which completes once every write is committed."""
-        return self._leave(now) if self._office.leave(to, now) else []
+        return self._finish_transfer(now) if self._leadership.begin_transfer(to, now) else []
 
-    def _leave(self, now: Instant) -> Effects:
+    def _finish_transfer(self, now: Instant) -> Effects:
         if (
             self._term is None
-            or not self._office.leaves(now)
-            or self._office.changing
+            or not self._leadership.transfer_pending(now)
+            or self._leadership.changing
             or len(self._waiting)
-            or self._own.high_watermark < self.log.end_offset
+            or self._local.high_watermark < self.log.end_offset
         ):
             return []
-        return self._office.hand_over() + self._end_term("leadership was transferred")
+        return self._leadership.hand_over() + self._end_term("leadership was transferred")
 
     def _min_insync_replicas(self) -> int:
         return self.settings.min_insync_replicas
@@ -432,9 +432,9 @@ class ActiveStandby:
         """Handle a message from another replica. Raises RemoteProtocolError, StorageError."""
         match message:
             case Stored() | Position():
-                return self._answered(source, message, now)
+                return self._on_follower_message(source, message, now)
             case Records() | Lead() | Follow():
-                return self._led(source, message, now)
+                return self._on_leader_message(source, message, now)
             case Here(epoch):
                 term = self._term
                 if term is None:
@@ -445,7 +445,7 @@ class ActiveStandby:
                 # A newly assigned replica may announce itself before a view lists it.
                 return [] if follower is None else term.ask(follower, now)
             case Contend(epoch):
-                self._called = epoch >= self._kept.known_epoch
+                self._is_successor = epoch >= self._state.known_epoch
                 return []
             case Fenced(epoch):
                 return self._depose(epoch)
@@ -455,12 +455,14 @@ class ActiveStandby:
         """Step down if a peer reports a later epoch."""
         if self._term is None or epoch <= self._term.epoch:
             return []
-        self._office.lose()
+        self._leadership.step_down()
         return self._end_term(f"epoch {epoch} has begun")
 
     # Leader.
 
-    def _answered(self, source: BrokerId, message: Position | Stored, now: Instant) -> Effects:
+    def _on_follower_message(
+        self, source: BrokerId, message: Position | Stored, now: Instant
+    ) -> Effects:
         term = self._term
         if term is None or message.epoch != term.epoch:
             return []
@@ -469,77 +471,79 @@ class ActiveStandby:
             return []  # From a removed replica or an earlier attempt.
         if isinstance(message, Position) and self._recovery is not None:
             self._recovery.positions[source] = message
-            return self._recover(now) + self._move(now) + self._tend(now)
+            return self._recover(now) + self._advance_commit(now) + self._update_isr(now)
         if isinstance(message, Position):
             if self.view is not None and term.lacks_committed(message, self.view.losses):
-                return self._spare(term, source)
-            return term.place(follower, message, self._own.high_watermark) + self._tend(now)
+                return self._on_follower_ahead(term, source)
+            return term.place(follower, message, self._local.high_watermark) + self._update_isr(now)
         term.stored(follower, message, now)
-        effects = self._move(now)
-        effects += term.push(follower, self._own.high_watermark)
-        if source not in self._office.isr:
-            effects += self._tend(now)
+        effects = self._advance_commit(now)
+        effects += term.push(follower, self._local.high_watermark)
+        if source not in self._leadership.isr:
+            effects += self._update_isr(now)
         return effects
 
-    def _spare(self, term: Term, follower: BrokerId) -> Effects:
+    def _on_follower_ahead(self, term: Term, follower: BrokerId) -> Effects:
         """Handle a follower with committed records that this leader lacks, without truncating them.
 
         Stale metadata or a disk restored from a backup can elect such a leader. It steps down if
         the follower can take over and this term has committed no new record.
         """
         reason = f"broker {follower} has committed records that the leader lacks"
-        if follower in self._office.isr and self._own.high_watermark <= term.floor:
-            self._kept.lose_log()
-            return self._office.resign() + self._end_term(reason)
+        if follower in self._leadership.isr and self._local.high_watermark <= term.floor:
+            self._state.become_blank()
+            return self._leadership.resign() + self._end_term(reason)
         advice = "stop all brokers and run `orderwire cluster recover --dry-run`"
         return [Note(MemberRemoved(term.epoch, follower, f"{reason}; {advice}"))]
 
-    def _move(self, now: Instant) -> Effects:
+    def _advance_commit(self, now: Instant) -> Effects:
         """Advance the high watermark, unless the ISR is too small, and send the responses that are
         due. [S004:R6, 4.4]"""
-        term, view = self._term, self._office.view
+        term, view = self._term, self._leadership.view
         if term is None or view is None or self._recovery is not None:
             return []
         effects: Effects = []
-        mine = self._own.durable_end
+        durable_end = self._local.durable_end
         if len(view.isr) >= self.settings.min_insync_replicas:
             # While an ISR change is in flight, either set may be the real one, so both must have a
             # record before it commits.
-            members = (*view.isr, *self._asked_isr) if self._office.changing else view.isr
-            effects += self._own.advance(term.everybody_has(members, mine), now)
+            members = (*view.isr, *self._requested_isr) if self._leadership.changing else view.isr
+            effects += self._local.advance(term.lowest_ack(members, durable_end), now)
             if effects:
                 effects += self._push_all(term)
-        effects += self._waiting.due(self._own.high_watermark, mine)
-        return effects if self._office.leaving is None else effects + self._leave(now)
+        effects += self._waiting.due(self._local.high_watermark, durable_end)
+        return (
+            effects if self._leadership.transfer is None else effects + self._finish_transfer(now)
+        )
 
-    def _tend(self, now: Instant, *, woken: bool = False) -> Effects:
+    def _update_isr(self, now: Instant, *, woken: bool = False) -> Effects:
         """Shrink or expand the ISR. [S004:R5, R8]
 
         Lagging members are removed only on a timer (`woken`): while messages are being handled, the
         next one may be the missing acknowledgement.
         """
-        term, view = self._term, self._office.view
-        if term is None or view is None or self._office.changing or self._recovery is not None:
+        term, view = self._term, self._leadership.view
+        if term is None or view is None or self._leadership.changing or self._recovery is not None:
             return []
         isr = term.remaining(view.isr, now if woken else None)
         if isr == view.isr:
-            isr = term.joining(isr, self._own.high_watermark, now)
-        effects = self._office.change(isr, now)
+            isr = term.joining(isr, self._local.high_watermark, now)
+        effects = self._leadership.change(isr, now)
         for effect in effects:
             if isinstance(effect, ChangeIsr):
-                self._asked_isr = effect.isr
+                self._requested_isr = effect.isr
         return effects
 
     # Follower.
 
-    def _led(self, source: BrokerId, message: ToFollower, now: Instant) -> Effects:
-        known = self._kept.known_epoch
+    def _on_leader_message(self, source: BrokerId, message: ToFollower, now: Instant) -> Effects:
+        known = self._state.known_epoch
         if message.epoch < known:  # [S004:R2]
             return [Tell(source, Fenced(known))]
         effects: Effects = []
         if message.epoch > known:
             effects += self._depose(message.epoch)
-            self._kept.raise_epoch(message.epoch)
+            self._state.raise_epoch(message.epoch)
             self._following.end()
         elif self._term is not None:
             raise RemoteProtocolError(
@@ -559,25 +563,27 @@ class ActiveStandby:
         if error is not None:
             return []
         if self._term is not None:
-            return self._move(now)
+            return self._advance_commit(now)
         return self._following.synced()
 
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
-        effects = self._doubted(self._office.wake(now), now) + self._leave(now)
-        view = self._office.view
-        if self._contend_at is not None and self._contend_at <= now and view is not None:
-            self._contend_at = None
+        effects = self._delay_if_doubtful(self._leadership.wake(now), now) + self._finish_transfer(
+            now
+        )
+        view = self._leadership.view
+        if self._campaign_at is not None and self._campaign_at <= now and view is not None:
+            self._campaign_at = None
             effects.append(Elect(view.epoch))
         effects += self._recover(now)
         if self._term is not None:
             effects += self._push_all(self._term)
-        return effects + self._move(now) + self._tend(now, woken=True)
+        return effects + self._advance_commit(now) + self._update_isr(now, woken=True)
 
     def _push_all(self, term: Term) -> Effects:
         effects: Effects = []
         for follower in term.followers.values():
-            effects += term.push(follower, self._own.high_watermark)
+            effects += term.push(follower, self._local.high_watermark)
         return effects
 
     def next_deadline(self) -> Instant | None:
@@ -585,13 +591,13 @@ class ActiveStandby:
         due = None
         if self._recovery is not None:
             due = self._recovery.next_deadline()
-        elif self._term is not None and not self._office.changing:
-            due = self._term.next_late(self._office.isr)
-        return earliest(self._office.next_deadline(), self._contend_at, due)
+        elif self._term is not None and not self._leadership.changing:
+            due = self._term.next_late(self._leadership.isr)
+        return earliest(self._leadership.next_deadline(), self._campaign_at, due)
 
     def close(self) -> None:
         """Checkpoint the high watermark and close the log."""
-        self._kept.note_high_watermark(self._own.high_watermark)
+        self._state.note_high_watermark(self._local.high_watermark)
         self.log.close()
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.log.epochs import EpochHistory
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.messages import (
@@ -92,6 +93,7 @@ class Follower:
         self.mark, self.mark_at = end, now
 
 
+@released_names(lose="disconnected", everybody_has="lowest_ack")
 class Term:
     """The leader's replication state for one epoch."""
 
@@ -137,7 +139,7 @@ class Term:
         follower.begin(self._attempts)
         return [Tell(follower.broker, Lead(self.epoch, self._attempts))]
 
-    def lose(self, follower: Follower, now: Instant) -> None:
+    def disconnected(self, follower: Follower, now: Instant) -> None:
         """Record that a follower's connection has closed, and forget its progress."""
         if follower.connected:
             follower.connected = False
@@ -204,7 +206,7 @@ class Term:
                     end,
                     records,
                 )
-            self._sent(follower, end, high_watermark)
+            self._record_sent(follower, end, high_watermark)
             effects.append(Tell(follower.broker, message))
         return effects
 
@@ -228,19 +230,19 @@ class Term:
             assert not isinstance(records, Refused), records
             end = _end_of(records)
             effects.append(self._message(follower, follower.sent, high_watermark, records))
-            self._sent(follower, end, high_watermark)
-        news = follower.told < high_watermark or follower.told_start < log.start_offset
-        if news and not follower.flights:
+            self._record_sent(follower, end, high_watermark)
+        moved = follower.told < high_watermark or follower.told_start < log.start_offset
+        if moved and not follower.flights:
             effects.append(self._message(follower, follower.sent, high_watermark, b""))
-            self._told(follower, high_watermark)
+            self._record_watermarks(follower, high_watermark)
         return effects
 
-    def _sent(self, follower: Follower, end: int, high_watermark: int) -> None:
+    def _record_sent(self, follower: Follower, end: int, high_watermark: int) -> None:
         follower.sent = end
         follower.flights.append(end)
-        self._told(follower, high_watermark)
+        self._record_watermarks(follower, high_watermark)
 
-    def _told(self, follower: Follower, high_watermark: int) -> None:
+    def _record_watermarks(self, follower: Follower, high_watermark: int) -> None:
         follower.told = high_watermark
         follower.told_start = self._log.start_offset
 
@@ -264,7 +266,7 @@ class Term:
 
     # ISR membership.
 
-    def everybody_has(self, members: Iterable[BrokerId], mine: int) -> int:
+    def lowest_ack(self, members: Iterable[BrokerId], mine: int) -> int:
         """Return the lowest offset acknowledged by `members`; `mine` is the leader's own."""
         least = mine
         for member in members:
@@ -293,21 +295,21 @@ class Term:
             follower = self.followers.get(member)
             if follower is None:
                 continue
-            due = self._late_at(follower)
+            due = self._removable_at(follower)
             late = due is not None and now is not None and due <= now
-            if follower.lacks or (late and self._may_go(len(left))):
+            if follower.lacks or (late and self._may_shrink(len(left))):
                 left.remove(member)
         return tuple(left)
 
     def next_late(self, isr: tuple[BrokerId, ...]) -> Instant | None:
         """Return when the next member becomes removable for lag or a lost connection."""
-        if not self._may_go(len(isr)):
+        if not self._may_shrink(len(isr)):
             return None
         dues = [
             due
             for member in isr
             if member in self.followers
-            and (due := self._late_at(self.followers[member])) is not None
+            and (due := self._removable_at(self.followers[member])) is not None
         ]
         return min(dues, default=None)
 
@@ -326,24 +328,26 @@ class Term:
             if follower.broker not in isr
             and follower.follows
             and follower.acked >= least
-            and (self._in_step(follower) or follower.in_step_at >= oldest)
+            and (self._is_caught_up(follower) or follower.in_step_at >= oldest)
         ]
         for broker in new:
             self.followers[broker].lacks = False
         return tuple(sorted({*isr, *new}))
 
-    def _may_go(self, count: int) -> bool:
+    def _may_shrink(self, count: int) -> bool:
         return count > max(self.settings.min_insync_replicas, 1)
 
-    def _late_at(self, follower: Follower) -> Instant | None:
+    def _removable_at(self, follower: Follower) -> Instant | None:
         if not follower.connected:
             grace = 0 if follower.broker in self._ended else self.settings.link_grace_ns
             return Instant(follower.since + grace)
-        if self._in_step(follower) or not self._log.end_offset:  # It may still be creating its log.
+        if (
+            self._is_caught_up(follower) or not self._log.end_offset
+        ):  # It may still be creating its log.
             return None
         return self._postponed(Instant(follower.in_step_at + self.settings.round_timeout_ns))
 
-    def _in_step(self, follower: Follower) -> bool:
+    def _is_caught_up(self, follower: Follower) -> bool:
         return follower.follows and follower.acked >= self._log.end_offset
 
 

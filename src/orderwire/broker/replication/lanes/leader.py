@@ -12,6 +12,7 @@ from the leader's log. [S004:4.3]
 from enum import Enum
 
 from orderwire.broker.flush import Flush
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import (
     Committed,
     Effects,
@@ -55,7 +56,8 @@ class Phase(Enum):
     ORDERING = "ordering"
 
 
-class LaneOriginal:
+@released_names(is_done="record_done")
+class LaneLeader:
     """The leader's state for one epoch."""
 
     def __init__(self, replica: LaneReplica, epoch: int, now: Instant) -> None:
@@ -80,7 +82,7 @@ class LaneOriginal:
         """Replicas outside the ISR that have copied the log and now receive cuts."""
         self._joining: set[BrokerId] = set()
         """Learners that rounds wait for, until they join the ISR or time out."""
-        self._asked_for: tuple[BrokerId, ...] = ()
+        self._requested_isr: tuple[BrokerId, ...] = ()
         """The ISR last requested from ZooKeeper."""
         self._since = now
         """When the current phase or round began. Members' deadlines count from here."""
@@ -94,14 +96,14 @@ class LaneOriginal:
         """The replicas whose Done a commit needs: the ISR, joining learners, and a requested ISR,
         which ZooKeeper may have applied already."""
         members = set(self._replica.isr) | self._joining
-        if self._replica.office.changing:
-            members.update(self._asked_for)
+        if self._replica.leadership.changing:
+            members.update(self._requested_isr)
         return members
 
     def _others(self) -> list[BrokerId]:
         return sorted((self.members | self._learners) - {self._me})
 
-    def _tell_all(self, message: LaneCut | LaneCommit) -> Effects:
+    def _broadcast(self, message: LaneCut | LaneCommit) -> Effects:
         links = self._replica.links
         return [Tell(each, message) for each in self._others() if each in links]
 
@@ -153,13 +155,13 @@ class LaneOriginal:
             return []
         return self._remove({source}, now, "its log ends before what is committed")
 
-    def is_done(self, source: BrokerId, message: LaneDone, now: Instant) -> Effects:
+    def record_done(self, source: BrokerId, message: LaneDone, now: Instant) -> Effects:
         """Record a replica's Done. A learner that is close enough starts joining. [S004:R5]"""
         if message.round <= self.done.get(source, 0) and source in self._replica.isr:
             return []
         self.done[source] = message.round
-        learns = source in self._learners and source not in self._replica.isr
-        if learns and message.round + _JOIN_LAG_ROUNDS >= self.round:
+        is_learner = source in self._learners and source not in self._replica.isr
+        if is_learner and message.round + _JOIN_LAG_ROUNDS >= self.round:
             self._joining.add(source)
         return self.go_on(now)
 
@@ -199,12 +201,12 @@ class LaneOriginal:
 
     def check_members(self, now: Instant) -> Effects:
         """Run a round even if it is empty, so that members that cannot store it leave the ISR."""
-        is_idle = self._complete and self.recovered and self._replica.office.leaving is None
+        is_idle = self._complete and self.recovered and self._replica.leadership.transfer is None
         return self._order(now) if is_idle else []
 
     def start_moved(self) -> Effects:
         """Send the new log start offset, unless the epoch's first commit has yet to carry it."""
-        return self._tell_all(self._commit()) if self.committed_round else []
+        return self._broadcast(self._commit()) if self.committed_round else []
 
     def taken(self, now: Instant) -> Effects:
         """Start a round for new bytes in the local lane, if one may start now."""
@@ -233,15 +235,15 @@ class LaneOriginal:
             effects += self._finish_round(now)
             effects += self._admit(now)
             effects += self._maybe_round(now)
-            effects += self._leave(now)
+            effects += self._finish_transfer(now)
         return effects
 
-    def _leave(self, now: Instant) -> Effects:
+    def _finish_transfer(self, now: Instant) -> Effects:
         """Complete a pending leadership transfer once every proposed cut is committed."""
-        office = self._replica.office
+        leadership = self._replica.leadership
         if (
-            not office.leaves(now)
-            or office.changing
+            not leadership.transfer_pending(now)
+            or leadership.changing
             or not (self._complete and self.recovered)
             or self.committed_round < self.round
         ):
@@ -270,8 +272,8 @@ class LaneOriginal:
     def _take_over(self, now: Instant) -> Effects:
         """Record any loss, then propose the adopted log as this epoch's first cut. [S004:R7]"""
         self._replica.member.stop_fetching(now)
-        told, effects = self._tell_loss(now)
-        if not told:
+        recorded, effects = self._record_any_loss(now)
+        if not recorded:
             self.phase = Phase.LOSING
             return effects
         self.phase = Phase.ORDERING
@@ -282,36 +284,36 @@ class LaneOriginal:
                 effects.append(Tell(member, LaneResend(self._store.copy(member).end)))
         return effects + self._replica.member.put_on_disk(now)
 
-    def _known(self) -> int:
+    def _highest_watermark(self) -> int:
         """Return the highest high watermark known to ZooKeeper or to any member."""
         view = self._replica.view
         assert view is not None
         known = [state.known for state in self._states.values()]
         return max(view.sync_start, self._replica.known_committed, *known)
 
-    def _tell_loss(self, now: Instant) -> tuple[bool, Effects]:
+    def _record_any_loss(self, now: Instant) -> tuple[bool, Effects]:
         """Return whether recovery may continue: nothing is lost, or the loss is on record.
 
         All members have responded. If all are doubtful, records may be lost that no checkpoint
         covers, so a loss is recorded then, too. [S004:4.8]
         """
-        reach, known = self._store.last.end_offset, self._known()
+        reach, known = self._store.last.end_offset, self._highest_watermark()
         doubtful = (
             self.epoch > 0
             and self._store.doubtful
             and all(each.doubtful for each in self._states.values())
         )
-        told = True
+        recorded = True
         effects: Effects = []
-        unclean = self._replica.office.unclean
+        unclean = self._replica.leadership.unclean
         if unclean:  # Records above the high watermark may differ from the committed ones.
             reach = min(reach, self._replica.high_watermark)
         if known > reach or doubtful or unclean:
-            told, effects = self._replica.office.tell_loss(reach, known, now)
+            recorded, effects = self._replica.leadership.record_loss(reach, known, now)
         view = self._replica.view
         if view is not None and view.losses:
             self._store.log.producers.may_lack()
-        return told, effects
+        return recorded, effects
 
     @property
     def _needs_all(self) -> bool:
@@ -322,7 +324,7 @@ class LaneOriginal:
         if self._replica.settings.flush is Flush.NONE:
             return False
         ends = [state.end_offset for state in self._states.values() if state.whole]
-        return self._known() > max(self._store.last.end_offset, *ends, 0)
+        return self._highest_watermark() > max(self._store.last.end_offset, *ends, 0)
 
     def _finish_round(self, now: Instant) -> Effects:
         effects: Effects = []
@@ -337,7 +339,7 @@ class LaneOriginal:
             self.committed_round = self.round
             last = self._store.last
             effects += replica.committed(last.stamp, last.end_offset)
-            effects += self._tell_all(self._commit())
+            effects += self._broadcast(self._commit())
             effects.append(Note(Committed(self.epoch, self.round, last.end_offset)))
             effects.append(SetSync(last.end_offset, last.end_offset, self.epoch, self.round))
         if self._complete and not self.recovered:
@@ -356,7 +358,7 @@ class LaneOriginal:
 
     def _admit(self, now: Instant) -> Effects:
         """Add the joining learners that have every committed cut to the ISR. [S004:R8]"""
-        if not self._joining or self._replica.office.changing or not self.recovered:
+        if not self._joining or self._replica.leadership.changing or not self.recovered:
             return []
         view = self._replica.view
         assert view is not None
@@ -371,9 +373,9 @@ class LaneOriginal:
 
     def _change(self, members: set[BrokerId], now: Instant) -> Effects:
         isr = tuple(sorted(members))
-        effects = self._replica.office.change(isr, now)
+        effects = self._replica.leadership.change(isr, now)
         if effects:
-            self._asked_for = isr
+            self._requested_isr = isr
         return effects
 
     def _pending(self) -> bool:
@@ -388,7 +390,7 @@ class LaneOriginal:
         """Start a round if the last one is complete and a lane has new bytes. [S004:R9]"""
         if not self._complete or not self.recovered or now < self._next_round:
             return []
-        if not self._pending() or self._replica.office.leaving is not None:
+        if not self._pending() or self._replica.leadership.transfer is not None:
             return []
         return self._order(now)
 
@@ -444,7 +446,7 @@ class LaneOriginal:
         self._cut = cut
         store.close_cut(cut)
         effects: Effects = [Note(RoundOpened(self.epoch, self.round, 0, start, end))]
-        return [*effects, *self._tell_all(cut)]
+        return [*effects, *self._broadcast(cut)]
 
     @property
     def cut(self) -> LaneCut | None:
@@ -453,7 +455,7 @@ class LaneOriginal:
 
     # Timers.
 
-    def _late(self) -> list[BrokerId]:
+    def _awaited(self) -> list[BrokerId]:
         """Return the replicas that the current phase or round is waiting for."""
         isr = self._replica.isr
         if self.phase is Phase.COLLECTING:
@@ -472,14 +474,14 @@ class LaneOriginal:
             if each != self._me and self.done.get(each, 0) < self.round
         )
 
-    def _limit(self, member: BrokerId) -> Instant:
+    def _deadline(self, member: BrokerId) -> Instant:
         """Return when a replica that has not responded counts as failed."""
         timeout = self._replica.settings.round_timeout_ns
         if member in self._replica.gone:
             return self._since
         lost_at = self._replica.lost_at.get(member)
         if member in self._replica.links:
-            return self._replica.office.postponed(Instant(self._since + timeout))
+            return self._replica.leadership.postponed(Instant(self._since + timeout))
         if lost_at is None:
             return Instant(self._since + timeout)
         return Instant(max(self._since, lost_at) + timeout // GRACE_DIVISOR)
@@ -487,8 +489,8 @@ class LaneOriginal:
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
         effects: Effects = []
-        if not self._replica.office.changing:
-            late = {each for each in self._late() if self._limit(each) <= now}
+        if not self._replica.leadership.changing:
+            late = {each for each in self._awaited() if self._deadline(each) <= now}
             if late:
                 self._joining -= late
                 late &= set(self._replica.isr)
@@ -508,9 +510,9 @@ class LaneOriginal:
     def next_deadline(self) -> Instant | None:
         """Return when `wake` is next due."""
         due: list[Instant] = []
-        if not self._replica.office.changing and not self._needs_all:
-            due = [self._limit(each) for each in self._late()]
-        loss_due = self._replica.office.loss_due
+        if not self._replica.leadership.changing and not self._needs_all:
+            due = [self._deadline(each) for each in self._awaited()]
+        loss_due = self._replica.leadership.loss_due
         if self.phase is Phase.LOSING and loss_due is not None:
             due.append(loss_due)
         if (
@@ -518,7 +520,10 @@ class LaneOriginal:
             and self._complete
             and self.recovered
             and self._pending()
-            and self._replica.office.leaving is None
+            and self._replica.leadership.transfer is None
         ):
             due.append(self._next_round)
         return min(due, default=None)
+
+
+LaneOriginal = LaneLeader  # a released name

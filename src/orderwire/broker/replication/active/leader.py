@@ -24,9 +24,10 @@ from orderwire.broker.replication.active.messages import (
     RelayAppend,
 )
 from orderwire.broker.replication.active.spans import Span
+from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Answer
 from orderwire.broker.replication.gaps import retriable
-from orderwire.broker.replication.leadership import Office
+from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Links
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import (
@@ -58,14 +59,15 @@ class _Session:
         """The number of its requests that are in doubt until a round resolves them."""
 
 
-class Original:
+@released_names(office="leadership")
+class Leader:
     """The leader's produce path for one epoch."""
 
     def __init__(
         self,
         epoch: int,
         member: Member,
-        office: Office,
+        office: Leadership,
         links: Links,
         settings: ReplicationSettings,
         out: Outbox,
@@ -73,7 +75,7 @@ class Original:
         self.epoch = epoch
         self.member = member
         self.files = member.files
-        self.office = office
+        self.leadership = office
         self.links = links
         self.settings = settings
         self.out = out
@@ -89,24 +91,24 @@ class Original:
         """Whether a trigger has requested a round that has not opened yet. [S004:R9]"""
         self._round_bytes = _ROUND_FACTOR * settings.sync_max_bytes
         """The size limit of a round. It halves after a timeout and doubles after a commit."""
-        self._parked_at = -1
+        self._fetch_waits_at = -1
         """The high watermark at which a fetch last waited. While it is current, writes trigger a
         round."""
         self._sessions: dict[SessionKey, _Session] = {}
         self._streams: dict[BrokerId, int] = {}
-        self._turn = 0
+        self._next_owner = 0
         self._orphans: dict[tuple[int, int], int] = {}
         """(old offset, old epoch) → new offset, for orphans that are placed but not committed."""
 
     @property
     def me(self) -> BrokerId:
         """This broker's id."""
-        return self.office.me
+        return self.leadership.me
 
     def begin(self) -> None:
         """Start accepting writes, now that recovery has fixed the log. [S004:R7]"""
         self.active = True
-        if self.office.view is not None and self.office.view.losses:
+        if self.leadership.view is not None and self.leadership.view.losses:
             self.files.log.producers.may_lack()
         self.next_offset = self.recovered_end = self.files.log.end_offset
         self.producers = AssignedProducers(self.files.log)
@@ -130,14 +132,14 @@ class Original:
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> None:
         """Assign offsets and forward the batches to their owner. [S004:R1]"""
-        result = self._take(token, connection, records, acks, now)
+        result = self._accept(token, connection, records, acks, now)
         if result is not None:
             self.out.add(Answer(token, result))
 
-    def _take(
+    def _accept(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Appended | Refused | None:
-        refused = self._unready(len(records), acks)
+        refused = self._refusal(len(records), acks)
         if refused is not None:
             return refused
         # The caller's buffer is borrowed and may be read-only.
@@ -152,7 +154,7 @@ class Original:
             now_ms=now // NS_PER_MS,
         )
         if isinstance(admitted, Appended):
-            return self._again(token, acks, admitted)
+            return self._on_retry(token, acks, admitted)
         first = read_header(data) if len(data) >= BATCH_HEADER.size else None
         idempotent = first is not None and first.producer_id >= 0 and first.base_sequence >= 0
         key: SessionKey = ("connection", connection)
@@ -172,27 +174,27 @@ class Original:
         owner = self._owner(session, sticky=idempotent or acks == _ALL)
         entry = Assigned(base, admitted.next_offset, owner, key, len(data), now)
         eager = acks == _ALL and self.settings.eager_copy
-        refused = self._hand_over(entry, data, now, eager=eager)
+        refused = self._distribute(entry, data, now, eager=eager)
         if refused is not None:
             return refused
         self._assign(entry, admitted, now)
         self.assigned.wait(entry, token, acks)
-        if acks == _ALL or self._parked_at == self.files.committed:
+        if acks == _ALL or self._fetch_waits_at == self.files.committed:
             self.round_wanted = True
         if entry.stored and acks == 1:
             self._stored(entry)
         return None
 
-    def _unready(self, size: int, acks: int) -> Refused | None:
+    def _refusal(self, size: int, acks: int) -> Refused | None:
         """Return why a write must be refused now, or None."""
         if not self.active:
             return Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the partition is being recovered")
-        if self.office.leaving is not None:
+        if self.leadership.transfer is not None:
             return Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "a leadership transfer is in progress")
-        if acks == _ALL and len(self.office.isr) < self.settings.min_insync_replicas:
+        if acks == _ALL and len(self.leadership.isr) < self.settings.min_insync_replicas:
             return Refused(
                 ErrorCode.NOT_ENOUGH_REPLICAS,
-                f"{len(self.office.isr)} replicas are in sync; min.insync.replicas is "
+                f"{len(self.leadership.isr)} replicas are in sync; min.insync.replicas is "
                 f"{self.settings.min_insync_replicas}",
             )
         if self.assigned.pending_bytes + size > self.settings.pending_bytes_max:
@@ -209,7 +211,7 @@ class Original:
             )
         return None
 
-    def _again(self, token: int, acks: int, first: Appended) -> Appended | Refused | None:
+    def _on_retry(self, token: int, acks: int, first: Appended) -> Appended | Refused | None:
         """Handle a retry of an assigned batch: it gets the outcome of the first request."""
         entry = self.assigned.at(first.base_offset)
         if entry is None and acks == _ALL and first.last_offset >= self.files.committed:
@@ -234,17 +236,17 @@ class Original:
     def _owner(self, session: _Session, *, sticky: bool) -> BrokerId:
         """Choose the owner: the session's current one, or else the next by round-robin.
         [S004:R1, G16]"""
-        usable = [each for each in self.office.isr if each == self.me or self.links.up(each)]
+        usable = [each for each in self.leadership.isr if each == self.me or self.links.up(each)]
         sticky = sticky or self.settings.distribution is Distribution.SESSION
         if sticky and session.member in usable:
             assert session.member is not None
             return session.member
-        owner = usable[self._turn % len(usable)]
-        self._turn += 1
+        owner = usable[self._next_owner % len(usable)]
+        self._next_owner += 1
         session.member = owner
         return owner
 
-    def _hand_over(
+    def _distribute(
         self, entry: Assigned, data: bytearray, now: Instant, *, eager: bool
     ) -> Refused | None:
         """Store a request locally or send it to its owner; if `eager`, to the whole ISR.
@@ -268,7 +270,7 @@ class Original:
         if eager:
             # On the same links as the round's `SyncClose`, so the copies arrive first.
             copy = Copied(self.epoch, records)
-            for peer in self.office.isr:
+            for peer in self.leadership.isr:
                 if peer not in (self.me, entry.owner) and self.links.up(peer):
                     self.out.tell(peer, copy)
         return None
@@ -282,9 +284,9 @@ class Original:
 
     def _assign(self, entry: Assigned, admitted: Admitted, now: Instant) -> None:
         self.next_offset = admitted.next_offset
-        for noted in admitted.sequenced:
-            entry.producer = noted
-            self.producers.note(*noted, now // NS_PER_MS)
+        for sequence in admitted.sequenced:
+            entry.producer = sequence
+            self.producers.note(*sequence, now // NS_PER_MS)
         self.assigned.add(entry)
         if self.assigned.pending_bytes >= self.settings.sync_max_bytes:
             self.round_wanted = True
@@ -309,15 +311,15 @@ class Original:
             self._streams[source] = stream + 1
         entry = self.assigned.at(base)
         if entry is not None and entry.owner == source and not entry.stored:
-            self._doubt(entry)
+            self._put_in_doubt(entry)
 
     def lost(self, member: BrokerId) -> None:
         """Put a member's requests in doubt, because it is unreachable or has left the ISR."""
         for entry in list(self.assigned):
             if entry.owner == member and not entry.doubt:
-                self._doubt(entry)
+                self._put_in_doubt(entry)
 
-    def _doubt(self, entry: Assigned) -> None:
+    def _put_in_doubt(self, entry: Assigned) -> None:
         """Take over a request if the leader has a copy. Otherwise leave it to the next round."""
         self.round_wanted = True
         if entry.here:
@@ -330,7 +332,7 @@ class Original:
         if entry.session is not None:
             self._session(entry.session).doubts += 1
 
-    def _decided(self, entry: Assigned) -> None:
+    def _resolve(self, entry: Assigned) -> None:
         if entry.doubt:
             entry.doubt = False
             if entry.session is not None:
@@ -341,7 +343,7 @@ class Original:
         """Resolve requests once a round has its plan; fail the sealed ones. [S004:R4]"""
         failed: list[Assigned] = []
         for entry in self.assigned.below(end):
-            if any(first < entry.end and entry.base < behind for first, behind in seals):
+            if any(first < entry.end and entry.base < seal_end for first, seal_end in seals):
                 failed.append(entry)
             elif entry.stored or self.settings.flush is not Flush.MESSAGE:
                 # `doubt` remains, because the holder may still fail before others copy it.
@@ -352,16 +354,16 @@ class Original:
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             "the only replica that holds the batch is unreachable",
         )
-        back: set[int] = set()
+        rewind: set[int] = set()
         for entry in failed:
-            self._decided(entry)
+            self._resolve(entry)
             # Rewind the producer's sequence only if it will retry. After an acknowledgement it
             # sends the next batch instead.
             if entry.producer is not None and not entry.answered:
-                back.add(entry.producer[0])
+                rewind.add(entry.producer[0])
             self._answer(entry, (1, _ALL), refused)
             self.assigned.remove(entry)
-        for producer_id in back:
+        for producer_id in rewind:
             stay = self.assigned.of_producer(producer_id)
             self.producers.go_back(producer_id, stay, now // NS_PER_MS)
 
@@ -373,7 +375,7 @@ class Original:
             most = _ROUND_FACTOR * self.settings.sync_max_bytes
             self._round_bytes = min(2 * self._round_bytes, most)
         for entry in below:
-            self._decided(entry)
+            self._resolve(entry)
             if entry.producer is not None:
                 producers.add(entry.producer[0])
             self._answer_all(entry)
@@ -389,14 +391,14 @@ class Original:
     def give_up(self) -> None:
         """Resign because this log lacks committed records. The replica becomes blank, so that it is
         not elected again before it has caught up. [S004:R7, 9.10]"""
-        self.files.kept.lose_log()
-        self.out.extend(self.office.resign())
+        self.files.state.become_blank()
+        self.out.extend(self.leadership.resign())
 
     def too_few(self) -> None:
         """Fail the acks=all requests, because the ISR is too small to commit them. [S004:4.4]"""
         refused = Refused(
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
-            f"{len(self.office.isr)} replicas are in sync; min.insync.replicas is "
+            f"{len(self.leadership.isr)} replicas are in sync; min.insync.replicas is "
             f"{self.settings.min_insync_replicas}",
         )
         for entry in list(self.assigned):
@@ -431,7 +433,7 @@ class Original:
     def wanted(self) -> None:
         """Request a round for a waiting fetch: now, or with the next write. [S004:R9]"""
         if self.settings.sync_on_fetch:
-            self._parked_at = self.files.committed
+            self._fetch_waits_at = self.files.committed
             if self.next_offset > self.files.committed:
                 self.round_wanted = True
 
@@ -440,7 +442,7 @@ class Original:
         oldest = self.assigned.oldest_open
         if oldest is None:
             return None
-        return self.office.postponed(Instant(oldest.at + self.settings.round_timeout_ns))
+        return self.leadership.postponed(Instant(oldest.at + self.settings.round_timeout_ns))
 
     def slow(self, now: Instant) -> set[BrokerId]:
         """Return the owners that have not confirmed a request within the round timeout."""
@@ -486,18 +488,18 @@ class Original:
         if (
             identity in self._orphans
             or not self.active
-            or source not in self.office.isr
+            or source not in self.leadership.isr
             # Rule out a duplicate: the member has searched the committed log, and this leader knows
             # what it assigned. Neither covers recovered, uncommitted records.
             or offer.committed != committed
             or committed < self.recovered_end
             or (header.base_offset >= committed and start > committed)
-            or self._unready(header.size_bytes, 1) is not None
+            or self._refusal(header.size_bytes, 1) is not None
         ):
             return None
-        noted = sequenced(header, base + 1)
-        if noted is not None:
-            producer_id, producer_epoch, batch = noted
+        sequence = sequenced(header, base + 1)
+        if sequence is not None:
+            producer_id, producer_epoch, batch = sequence
             verdict = self.producers.check(
                 producer_id, producer_epoch, batch.first_sequence, batch.last_sequence
             )
@@ -509,7 +511,7 @@ class Original:
         end = base + 1 + header.last_offset_delta + 1
         entry = Assigned(base, end, source, None, header.size_bytes, now)
         self._orphans[identity] = base
-        self._assign(entry, Admitted([], end, [] if noted is None else [noted]), now)
+        self._assign(entry, Admitted([], end, [] if sequence is None else [sequence]), now)
         return base
 
     def _is_at(self, header: BatchHeader, base: int) -> bool:
@@ -519,3 +521,6 @@ class Original:
             (found.producer_id, found.producer_epoch, found.base_sequence)
             == (header.producer_id, header.producer_epoch, header.base_sequence)
         )
+
+
+Original = Leader  # a released name
