@@ -11,10 +11,8 @@ _CHECKPOINT = "replica-notes"
 
 
 def batch_boundary(log: PartitionLog, offset: int) -> int:
-    """Round an offset up to a batch boundary.
-
-    A log may start inside a batch, but the high watermark never lies inside one.
-    """
+    """Round an offset up to a batch boundary. A log may start inside a batch, but the high
+    watermark never lies inside one."""
     first = next(log.batches(offset, offset + 1), None)
     return offset if first is None or first.base_offset == offset else first.last_offset + 1
 
@@ -82,10 +80,7 @@ class DurableState:
         self._checkpoint()
 
     def clear_blank(self) -> None:
-        """Durably clear the blank flag: the log has all committed records, or need not have them.
-
-        Raises StorageError.
-        """
+        """Durably clear the blank flag: no committed record is missing. Raises StorageError."""
         if self.is_blank:
             self._storage.replace_file(REPLICA, seal(_ReplicaFile(self.known_epoch)))
             self.is_blank = False

@@ -59,10 +59,8 @@ class Evict(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChangeIsr(msgspec.Struct, frozen=True, gc=False):
-    """Replace the ISR if it still has this version and this replica leads this epoch.
-
-    `viewed` follows, whatever the outcome.
-    """
+    """Replace the ISR if it still has this version and this replica leads this epoch. `viewed`
+    follows, whatever the outcome."""
 
     isr: tuple[BrokerId, ...]
     version: int
@@ -82,9 +80,7 @@ class Switch(msgspec.Struct, frozen=True, gc=False):
 
 class SetSync(msgspec.Struct, frozen=True, gc=False):
     """Write `syncStart` or `syncEnd` with its epoch and round. None leaves a znode unchanged.
-
-    Writes are lazy and may be coalesced, except with `Coordination.ZOOKEEPER`.
-    """
+    Writes are lazy and may be coalesced, except with `Coordination.ZOOKEEPER`."""
 
     start: int | None
     end: int | None
@@ -94,9 +90,7 @@ class SetSync(msgspec.Struct, frozen=True, gc=False):
 
 class RecordLoss(msgspec.Struct, frozen=True, gc=False):
     """As leader of `epoch`, record that no ISR member has the committed offsets [start, end).
-
-    `syncStart` becomes `start`, and `viewed` follows. [S004:4.8]
-    """
+    `syncStart` becomes `start`, and `viewed` follows. [S004:4.8]"""
 
     epoch: int
     start: int
@@ -216,10 +210,8 @@ class Truncated(msgspec.Struct, frozen=True, tag=True):
 
 
 class LostRange(msgspec.Struct, frozen=True, tag=True):
-    """No ISR member has the committed offsets [start, end), for example after a power failure.
-
-    The high watermark falls to `start`. If `end <= start`, no record is known to be lost.
-    """
+    """No ISR member has the committed offsets [start, end), for example after a power failure. The
+    high watermark falls to `start`. If `end <= start`, no record is known to be lost."""
 
     epoch: int
     start: int

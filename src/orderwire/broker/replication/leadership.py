@@ -58,8 +58,7 @@ class Leadership:
         min_insync: Callable[[], int] = lambda: 1,
     ) -> None:
         """`reaches` returns whether a broker is connected. `confirms` returns whether a recovered
-        leader knows that an ISR member, possibly itself, is running and has the committed records.
-        """
+        leader knows that a member, possibly itself, is running and has the committed records."""
         self.me = me
         self._confirms = confirms
         self._min_insync = min_insync
@@ -80,8 +79,7 @@ class Leadership:
         self._pending_change: ChangeIsr | Switch | None = None
         self._requested_at: Instant = Instant(0)
         self._defer_until: Instant | None = None
-        """When this replica stops deferring to the preferred leader; None if it is not deferring.
-        """
+        """When this replica stops deferring to the preferred leader; None if not deferring."""
         self._first_until: Instant | None = None
         """When the preferred leader's precedence in the first election ends."""
         self._deferred_epoch = -2
@@ -188,10 +186,8 @@ class Leadership:
         return [Elect(view.epoch)]
 
     def _defers_to_preferred(self, view: PartitionView, now: Instant) -> bool:
-        """Return whether to leave this election to the preferred leader for now.
-
-        This restores the planned placement of leaders, at the cost of a bounded delay.
-        """
+        """Return whether to leave this election to the preferred leader for now. This restores the
+        planned placement of leaders, at the cost of a bounded delay."""
         preferred = view.preferred
         if (
             preferred is None
@@ -242,11 +238,9 @@ class Leadership:
         )
 
     def record_loss(self, start: int, end: int, now: Instant) -> tuple[bool, Effects]:
-        """As leader, request a durable record that the offsets [start, end) are lost.
-
-        Return whether the view has the record, and the effects: then the `LostRange` event,
-        otherwise the request, at most once per `retry_ns`.
-        """
+        """As leader, request a durable record that the offsets [start, end) are lost. Return
+        whether the view has the record, and the effects: then the `LostRange` event, otherwise the
+        request, at most once per `retry_ns`."""
         assert self.epoch is not None
         for loss in () if self.view is None else self.view.losses:
             if loss.epoch == self.epoch and loss.start <= start and loss.end >= end:
@@ -267,10 +261,8 @@ class Leadership:
         self._pending_loss = self._switch_at = None
 
     def begin_transfer(self, to: BrokerId, now: Instant) -> bool:
-        """Start a transfer to a connected ISR member; return False if that is not possible.
-
-        The caller completes it with `hand_over` once everything is committed.
-        """
+        """Start a transfer to a connected ISR member; return False if that is not possible. The
+        caller completes it with `hand_over` once everything is committed."""
         if self.epoch is None or to == self.me or to not in self.isr or not self._reaches(to):
             return False
         self.transfer = Transfer(to, Instant(now + self.retry_ns // 2))
@@ -303,11 +295,9 @@ class Leadership:
     # Reassignment.  [S004:4.9]
 
     def _switch(self, *, resigns: bool) -> Switch | None:
-        """Return the switch to the reassignment's target, if it is safe now.
-
-        The target may include a failed old replica, but only if that costs no redundancy and stops
-        no write that the ISR accepts now.
-        """
+        """Return the switch to the reassignment's target, if it is safe now. The target may include
+        a failed old replica, but only if that costs no redundancy and stops no write that the ISR
+        accepts now."""
         view = self.view
         if view is None or view.move is None or self.epoch is None or self.changing:
             return None
@@ -356,8 +346,7 @@ class Leadership:
         return [self._pending_change]
 
     def wake(self, now: Instant) -> Effects:
-        """Stand for election once the precedence ends, advance a reassignment, and repeat an
-        unanswered ISR change."""
+        """Stand for a deferred election, advance a reassignment, or repeat an ISR change."""
         view = self.view
         if self._defer_until is not None and now >= self._defer_until and view is not None:
             if view.epoch < 0 and view.preferred is not None:

@@ -72,10 +72,8 @@ class Links:
     def silent_until(
         self, broker: BrokerId, now: Instant, settings: ReplicationSettings
     ) -> Instant:
-        """Return when a member that is down counts as failed.
-
-        A connected broker gets a round timeout, because it opens its replicas one by one.
-        """
+        """Return when a member that is down counts as failed. A connected broker gets a round
+        timeout, because it opens its replicas one by one."""
         grace = 0 if broker in self._ended else settings.link_grace_ns
         if broker in self._connected:
             grace = max(grace, settings.round_timeout_ns)

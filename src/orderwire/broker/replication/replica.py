@@ -58,8 +58,7 @@ class Replica(Protocol):
 
     @property
     def assigned_end(self) -> int:
-        """The offset after the last one known to be assigned, committed or not. A fetch beyond it
-        is out of range."""
+        """The offset after the last one known to be assigned. A fetch beyond is out of range."""
         ...
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:

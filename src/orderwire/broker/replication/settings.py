@@ -82,7 +82,7 @@ class ReplicationSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     round_timeout_ns: int = 2 * NS_PER_S
     """A member that takes longer to respond is removed from the ISR. [S004:R5]"""
     link_grace_ns: int = 200 * NS_PER_MS
-    """A member that is disconnected for this long is removed from the ISR. [S004:R5]"""
+    """A member disconnected for this long leaves the ISR. Lanes ignore this. [S004:R5]"""
     hole_timeout_ns: int = 0
     """How long a hole waits for its owner before it is sealed."""
     hole_policy: HolePolicy = HolePolicy.SEAL

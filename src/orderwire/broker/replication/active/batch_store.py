@@ -160,10 +160,7 @@ class BatchStore:
         return self.read_all([place])
 
     def read_all(self, places: list[Place]) -> bytes:
-        """Read and concatenate live batches, with one read per adjacent run.
-
-        Raises BesideDamaged.
-        """
+        """Read and concatenate live batches, one read per adjacent run. Raises BesideDamaged."""
         if len(places) == 1:  # Avoids a copy.
             number, position = places[0].file, places[0].position
             header = self._files[number].kept[position]

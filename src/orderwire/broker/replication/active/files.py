@@ -69,8 +69,7 @@ class ReplicaFiles:
         self.committed = batch_boundary(log, max(checkpointed, log.start_offset))
         """The high watermark; never above the log end. [S004:R6]"""
         self.doubtful = not self._waits_for_disk and not log.recovery.clean
-        """Whether the log may have lost committed records: it is not synced and was not closed
-        cleanly. [S004:4.8]"""
+        """Whether committed records may be lost: no fsync and no clean shutdown. [S004:4.8]"""
         self._checkpoint_size = log.size_bytes
         self._checkpoint_at: Instant = Instant(0)
 
@@ -88,8 +87,6 @@ class ReplicaFiles:
     def end(self) -> int:
         """The offset after the last batch in the log or the journal."""
         return max(self.log.end_offset, self.pending.end_offset)
-
-    # Held batches.
 
     def held(self, start: int, end: int | None = None) -> list[Held]:
         """Return the runs of batches in [start, end), split by epoch, ascending."""
@@ -125,11 +122,9 @@ class ReplicaFiles:
             return self.pending.append_all(view, new) if new else None
 
     def take(self, records: Buffer, now: Instant) -> Refused | None:
-        """Store eagerly copied batches, all or none. Raises StorageError.
-
-        If they continue the log, they are appended directly, which saves a write. That is safe
-        because uncommitted batches in the log can be orphaned just like those in the journal.
-        """
+        """Store eagerly copied batches, all or none. Raises StorageError. If they continue the log,
+        they are appended directly, which saves a write. That is safe because uncommitted batches in
+        the log can be orphaned just like those in the journal."""
         log = self.log
         if self._bypasses_journal and not len(self.pending):
             with memoryview(records) as view:
@@ -140,16 +135,12 @@ class ReplicaFiles:
 
     def read(self, span: Span, bytes_max: int) -> bytes:
         """Read consecutive whole batches from the start of `span`; empty if that is not held.
-
-        Raises LogDamaged.
-        """
+        Raises LogDamaged."""
         start, end = span
         if start < self.log.end_offset:
             data = self.log.copy(start, bytes_max, end)
             return b"" if isinstance(data, Refused) else data
         return self.pending.read_run(start, end, bytes_max)
-
-    # The log.
 
     def settle(self, records: Buffer, now: Instant) -> Refused | None:
         """Append batches that continue the log. Raises StorageError."""
@@ -162,10 +153,8 @@ class ReplicaFiles:
             raise LogDamaged(f"cannot settle at offset {self.log.end_offset}: {refused.message}")
 
     def settle_pending(self, end: int, now: Instant) -> None:
-        """Append the journal's batches to the log, up to `end` or the first gap.
-
-        Raises LogDamaged if the log ends inside one of them.
-        """
+        """Append the journal's batches to the log, up to `end` or the first gap. Raises LogDamaged
+        if the log ends inside one of them."""
         first = start = self.log.end_offset
         while start < end and (data := self.read((start, end), 1 << 20)):
             self._append_or_raise(data, now)
@@ -174,11 +163,8 @@ class ReplicaFiles:
             raise LogDamaged(f"the log ends at {start}, inside a batch of the journal")
 
     def settle_seal(self, end: int, epoch: int, reason: Seal, at_ms: int, now: Instant) -> None:
-        """Append a seal for a hole. [S004:R4]
-
-        Its header has `epoch`, that of the next batch, because epochs must not decrease along a
-        log. Its record has the epoch that found the hole.
-        """
+        """Append a seal for a hole. Its header has `epoch`, that of the next batch, because epochs
+        must not decrease along a log. Its record has the epoch that found the hole. [S004:R4]"""
         batch = make_seal(reason, at_ms)
         header = read_header(batch)
         assert header.last_offset + 1 == end
@@ -236,8 +222,6 @@ class ReplicaFiles:
         if log_start > self.log.start_offset:
             self.log.follow_start(min(log_start, self.committed), now // NS_PER_MS)
 
-    # Orphans.
-
     def set_aside_above(self, offset: int, now: Instant) -> list[BatchHeader]:
         """Orphan all batches from `offset` on, truncate the log, and return the new orphans.
         [S004:R8]
@@ -280,8 +264,6 @@ class ReplicaFiles:
         if waits and pending:
             self.pending.sync()
         return found
-
-    # Markers of republished orphans.
 
     def name_of(self, orphan: BatchHeader, base: int, epoch: int, now: Instant) -> bytearray:
         """Build the control batch that precedes a republished orphan and identifies it."""

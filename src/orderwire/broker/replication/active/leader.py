@@ -1,7 +1,5 @@
-"""The leader of an active-active partition: assign offsets, forward batches and respond.
-
-This state is in memory only. A successor rebuilds it from the ISR. [S004:R1, R6, R7, G16]
-"""
+"""The leader of an active-active partition: assign offsets, forward batches and respond. Its state
+is in memory only; a successor rebuilds it from the ISR. [S004:R1, R6, R7, G16]"""
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
@@ -92,8 +90,7 @@ class Leader:
         self._round_bytes = _ROUND_FACTOR * settings.sync_max_bytes
         """The size limit of a round. It halves after a timeout and doubles after a commit."""
         self._fetch_waits_at = -1
-        """The high watermark at which a fetch last waited. While it is current, writes trigger a
-        round."""
+        """The high watermark at which a fetch waits. Until it moves, writes trigger a round."""
         self._sessions: dict[SessionKey, _Session] = {}
         self._streams: dict[BrokerId, int] = {}
         self._next_owner = 0
@@ -115,18 +112,14 @@ class Leader:
 
     def end(self) -> None:
         """Fail the pending requests on losing leadership. Their batches may still commit.
-
         NOT_LEADER_OR_FOLLOWER would imply that they are not stored, and clients would duplicate
-        them.
-        """
+        them."""
         self.active = False
         refused = Refused(
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "this broker is no longer the leader"
         )
         for entry in list(self.assigned):
             self._answer(entry, (1, _ALL), refused)
-
-    # Requests.
 
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
@@ -234,8 +227,7 @@ class Leader:
         return session
 
     def _owner(self, session: _Session, *, sticky: bool) -> BrokerId:
-        """Choose the owner: the session's current one, or else the next by round-robin.
-        [S004:R1, G16]"""
+        """Choose the owner: the session's, or else the next by round-robin. [S004:R1, G16]"""
         usable = [each for each in self.leadership.isr if each == self.me or self.links.up(each)]
         sticky = sticky or self.settings.distribution is Distribution.SESSION
         if sticky and session.member in usable:
@@ -249,8 +241,7 @@ class Leader:
     def _distribute(
         self, entry: Assigned, data: bytearray, now: Instant, *, eager: bool
     ) -> Refused | None:
-        """Store a request locally or send it to its owner; if `eager`, to the whole ISR.
-        [S004:R1, R10]"""
+        """Store a request at its owner and, if `eager`, at the whole ISR. [S004:R1, R10]"""
         mine = entry.owner == self.me
         if mine or eager:
             reason = self.member.store(data, now, eager=eager)
@@ -290,8 +281,6 @@ class Leader:
         self.assigned.add(entry)
         if self.assigned.pending_bytes >= self.settings.sync_max_bytes:
             self.round_wanted = True
-
-    # Outcomes of requests.
 
     def stored(self, source: BrokerId, base: int) -> None:
         """Handle the owner's confirmation, which answers acks=1. [S004:4.4]"""
@@ -451,8 +440,6 @@ class Leader:
             return set()
         late = now - self.settings.round_timeout_ns
         return {entry.owner for entry in self.assigned.open_since(late)} - {self.me}
-
-    # Orphans.
 
     def orphan(self, source: BrokerId, offer: OrphanOffer, now: Instant) -> None:
         """Assign new offsets to orphans, up to the first that is or may be in the log. [S004:R8]"""

@@ -1,7 +1,5 @@
-"""Every active-active replica's part: store batches, promise, copy, and send `Done`.
-
-The leader is a member too, and sends itself the same messages. [S004:R2, R3, R4, R5, R10]
-"""
+"""Every active-active replica's part: store batches, promise, copy, and send `Done`. The leader is
+a member too, and sends itself the same messages. [S004:R2, R3, R4, R5, R10]"""
 
 from collections import deque
 
@@ -112,17 +110,13 @@ class Member:
         if copying is not None and broker in copying.sources and copying.sources[broker].left:
             self._fail(copying, broker)
 
-    # Storing.
-
     def promised(self, base: int) -> bool:
         """Return whether the promise forbids a new batch at this offset. [S004:R3]"""
         return self.closed is not None and base < self.closed
 
     def store(self, records: Buffer, now: Instant, *, eager: bool = False) -> str | None:
-        """Store batches that have offsets; return None, or the reason for refusing them.
-
-        `eager` batches go to every member, and may bypass the journal.
-        """
+        """Store batches that have offsets; return None, or the reason for refusing them. `eager`
+        batches go to every member, and may bypass the journal."""
         base = read_header(records).base_offset
         if self.promised(base):
             return f"offset {base} is below {self.closed}, the end of a closed round"
@@ -171,10 +165,8 @@ class Member:
             self._copied.note(*sequence, 0)
 
     def _has_predecessor(self, sequence: tuple[int, int, ProducerBatch]) -> bool:
-        """Return whether this replica has the producer's previous batch. [S004:I9]
-
-        Otherwise, if the leader and the owner both failed, this copy would commit after a gap.
-        """
+        """Return whether this replica has the producer's previous batch. Otherwise, if the leader
+        and the owner both failed, this copy would commit after a gap. [S004:I9]"""
         producer_id, epoch, batch = sequence
         first = batch.first_sequence
         if first == 0:
@@ -190,8 +182,6 @@ class Member:
             sequence = sequenced(header, header.base_offset)
             if sequence is not None:
                 self._copied.note(*sequence, 0)
-
-    # Rounds.
 
     def collect(self, source: BrokerId, message: Collect) -> None:
         """List the uncommitted batches for a new leader. Older epochs are fenced. [S004:R7]"""
@@ -326,8 +316,7 @@ class Member:
         self.out.tell(copying.leader, message)
 
     def _write(self, copying: _Copying, now: Instant) -> None:
-        """Append seals, pending and fetched batches up to the first gap; then fetch more.
-        [S004:R4, R5]"""
+        """Append seals, pending and fetched batches up to a gap; then fetch more. [S004:R4, R5]"""
         files, plan = self.files, copying.plan
         while (at := files.log.end_offset) < plan.end:
             sealed = copying.seals.get(at)

@@ -68,11 +68,8 @@ class PendingJournal:
         return len(self._bases)
 
     def append(self, batch: Buffer) -> BatchHeader | Refused:
-        """Store one batch that has its offset and epoch.
-
-        It is refused if it is corrupt, overlaps another or exceeds the size limit. On StorageError,
-        nothing is stored.
-        """
+        """Store one batch that has its offset and epoch. It is refused if it is corrupt, overlaps
+        another or exceeds the size limit. On StorageError, nothing is stored."""
         if len(batch) < HEADER_BYTES:
             return _torn(len(batch))
         header = read_header(batch)

@@ -1,7 +1,5 @@
-"""Catch-up of a replica outside the ISR. [S004:R8, G13]
-
-It fetches the committed log, keeps the batches that match, orphans the rest, and asks to join.
-"""
+"""Catch-up of a replica outside the ISR: fetch the committed log, keep the batches that match,
+orphan the rest, and ask to join. [S004:R8, G13]"""
 
 from orderwire.broker.log import LogDamaged
 from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler, is_placeholder

@@ -107,8 +107,6 @@ class ActiveActiveReplica:
         self._wanted_at: Instant | None = None
         self._locked_at: Instant = now
 
-    # Factories, which mutation tests override.
-
     def open_files(self, storage: Storage) -> ReplicaFiles:
         """Open the journal, the orphans and the checkpoint."""
         return ReplicaFiles(storage, self.log, self.settings)
@@ -128,8 +126,6 @@ class ActiveActiveReplica:
     def is_over(self, epoch: int) -> bool:
         """Return whether an epoch is fenced by a later one. [S004:R2]"""
         return epoch < self.files.known_epoch
-
-    # State.
 
     @property
     def high_watermark(self) -> int:
@@ -161,8 +157,6 @@ class ActiveActiveReplica:
         """The offset after the last one known to be assigned."""
         known = max(self.files.end, self.member.assigned_end)
         return known if self.leader is None else max(known, self.leader.next_offset)
-
-    # ZooKeeper.
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Apply a view: its epoch, recorded losses, leader and ISR."""
@@ -234,8 +228,6 @@ class ActiveActiveReplica:
             self.out.extend(self.leadership.resign())
             self._depose(f"another replica has seen epoch {epoch}")
 
-    # Connections.
-
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
         """Start the handshake. The peer's replica may not be open yet."""
         self.links.connected(broker)
@@ -262,8 +254,6 @@ class ActiveActiveReplica:
         """As leader, stop waiting for a broker whose process has exited."""
         self.links.ended(broker)
         return self._run_to_idle(now, woken=True)
-
-    # Requests.
 
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
@@ -348,8 +338,6 @@ class ActiveActiveReplica:
             start = self.files.committed
             self._receive(leader, SyncClose(epoch, round_number, 0, start, end), now)
         return self._run_to_idle(now)
-
-    # Messages.
 
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
         """Handle a message from another replica. Raises RemoteProtocolError."""
@@ -451,8 +439,6 @@ class ActiveActiveReplica:
                     f"unexpected replication message {type(message).__name__}"
                 )
 
-    # Disk.
-
     def begin_sync(self, now: Instant) -> FilesSync | None:
         """Return the writes that are not durable yet."""
         return self.files.begin_sync()
@@ -464,8 +450,6 @@ class ActiveActiveReplica:
             self.member.synced(now)
             self.rejoining.synced(now)
         return self._run_to_idle(now)
-
-    # Timers.
 
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
@@ -496,10 +480,8 @@ class ActiveActiveReplica:
         return None
 
     def _run_to_idle(self, now: Instant, *, steps: bool = True, woken: bool = False) -> Effects:
-        """Handle messages to this replica and run each part, until none has more to do.
-
-        With `steps` False the parts are not run, because a stale message enables nothing.
-        """
+        """Handle messages to this replica and run each part, until none has more to do. With
+        `steps` False the parts are not run, because a stale message enables nothing."""
         self._now = max(self._now, now)
         lock_at = self._lock_at()
         if lock_at is not None and now >= lock_at:

@@ -217,11 +217,9 @@ class Republisher:
             self._scanned = files.committed
 
     def _find_committed(self, header: BatchHeader) -> tuple[int, bool] | None:
-        """Return where an orphan is committed and whether it was republished, or None.
-
-        An orphan below the log start counts as committed, because retention would have deleted it,
-        unless this epoch's leader has already given it new offsets.
-        """
+        """Return where an orphan is committed and whether it was republished, or None. An orphan
+        below the log start counts as committed, because retention would have deleted it, unless
+        this epoch's leader has already given it new offsets."""
         published = self._published.get((header.base_offset, header.leader_epoch))
         if published is not None and published[1] == header.crc:
             return published[0], True
@@ -238,10 +236,8 @@ class Republisher:
         return None if base < 0 else (base, False)
 
     def _finish(self, done: list[tuple[Place, BatchHeader, int, bool]]) -> None:
-        """Remove and report committed orphans, given as (location, header, offset, duplicate).
-
-        No sync is needed: if a power failure revives one, the log still shows it as committed.
-        """
+        """Remove and report committed orphans, given as (location, header, offset, duplicate). No
+        sync is needed: if a power failure revives one, the log still shows it as committed."""
         for at, header, _, _ in done:
             self.files.orphans.take_off(at, header)
             self._placed.discard((header.base_offset, header.leader_epoch))

@@ -1,7 +1,4 @@
-"""The leader's record of one round: promises, held batches and the copy plan.
-
-`rounds` decides when each step happens. [S004:R3, R4, R5, R6, R7]
-"""
+"""The leader's record of one round: promises, held batches and copy plan. [S004:R3, R4, R5]"""
 
 import msgspec
 
@@ -66,11 +63,9 @@ class Round:
         """(member, source) pairs for which a fetch has failed."""
 
     def asked(self, now: Instant, settings: ReplicationSettings) -> None:
-        """Start the timer that repeats the request for promises. [S004:G14]
-
-        A watch can be missed. A message is dropped only by a replica that is briefly closed, so RPC
-        repeats later. Repeats back off, because each adds work for a slow member.
-        """
+        """Start the timer that repeats the request for promises. A watch can be missed. A message
+        is dropped only by a replica that is briefly closed, so RPC repeats later. Repeats back off,
+        because each adds work for a slow member. [S004:G14]"""
         self.repeat_ns = _REPEAT_NS
         if settings.coordination is Coordination.RPC:
             self.repeat_ns = max(_REPEAT_NS, settings.round_timeout_ns // _REPEATS)
@@ -115,11 +110,9 @@ class Round:
         return max([self.start, *(held[-1][1] for held in self.closed.values() if held)])
 
     def sift(self) -> None:
-        """Move superseded batches from `closed` to `stale`.
-
-        A batch is superseded if it ends above the start of a later epoch's batch, because that
-        epoch's leader recovered without it. A power failure can revive it in an unsynced journal.
-        """
+        """Move superseded batches from `closed` to `stale`. A batch is superseded if it ends above
+        the start of a later epoch's batch, because that epoch's leader recovered without it. A
+        power failure can revive it in an unsynced journal."""
         least: dict[int, int] = {}
         for held in self.closed.values():
             for first, _, epoch in held:

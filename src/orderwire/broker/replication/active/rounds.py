@@ -1,7 +1,5 @@
 """The leader's round coordinator: open and commit rounds, and shrink and expand the ISR.
-
-[S004:R3, R4, R5, R6, R7, R8, R9, G1, G2, G3, G6, G19]
-"""
+[S004:R3, R4, R5, R6, R7, R8, R9, G1, G2, G3, G6, G19]"""
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.active.leader import Leader
@@ -167,8 +165,7 @@ class Rounds:
         )
 
     def _may_open(self, now: Instant) -> bool:
-        """Return whether a round is due. Joining replicas delay it, so that they catch up.
-        [S004:R9]"""
+        """Return whether a round is due. A joining replica delays it to catch up. [S004:R9]"""
         if not self._has_work() or now < self._next_at:
             return False
         if any(now < each.until for each in self._joining.values()):
@@ -179,11 +176,9 @@ class Rounds:
     # Opening.
 
     def _drained(self) -> bool:
-        """Return whether the next round's batches have all reached their owners or failed.
-
-        A ZooKeeper watch can overtake a batch, which its owner would then refuse. A `SyncClose` on
-        the same connection cannot. [S004:G1]
-        """
+        """Return whether the next round's batches have all reached their owners or failed. A
+        ZooKeeper watch can overtake a batch, which its owner would then refuse. A `SyncClose` on
+        the same connection cannot. [S004:G1]"""
         if self.settings.coordination is Coordination.RPC:
             return True
         if self._drain_end is None:
@@ -342,11 +337,9 @@ class Rounds:
         return max(view.sync_start, running.start, *running.known.values(), 0)
 
     def _record_any_loss(self, running: Round, now: Instant) -> bool:
-        """Return whether recovery may continue: nothing is lost, or the loss is on record.
-
-        All members have responded. If all are doubtful, records may be lost that no checkpoint
-        covers, so a loss is recorded then, too. [S004:4.8]
-        """
+        """Return whether recovery may continue: nothing is lost, or the loss is on record. All
+        members have responded. If all are doubtful, records may be lost that no checkpoint covers,
+        so a loss is recorded then, too. [S004:4.8]"""
         unclean = self.leadership.unclean  # Then uncommitted records cannot be trusted.
         reach, known = (
             running.start if unclean else running.reach(),
@@ -373,8 +366,7 @@ class Rounds:
         )
 
     def _may_seal(self, running: Round, now: Instant) -> bool:
-        """Return whether holes may be sealed, rather than wait for a replica outside the ISR.
-        [S004:R4]"""
+        """Return whether to stop waiting for replicas outside the ISR to fill holes. [S004:R4]"""
         view = self.leadership.view
         assert view is not None
         outside = set(view.replicas) - set(view.isr) - self._reported

@@ -1,8 +1,5 @@
-"""The seal: a control batch of Orderwire's own type that fills offsets without records.
-
-Every tested client skips it, even at the end of a log. All replicas build identical bytes.
-[S004:R4, 8.3]
-"""
+"""The seal: a control batch of Orderwire's own type that fills offsets without records. Every
+tested client skips it, even at a log's end. All replicas build identical bytes. [S004:R4, 8.3]"""
 
 from struct import Struct
 
@@ -30,10 +27,8 @@ class Seal(msgspec.Struct, frozen=True, gc=False):
 
 
 def make_seal(seal: Seal, at_ms: int) -> bytearray:
-    """Build a seal with the timestamp `at_ms`, in milliseconds since 1970.
-
-    Its record has the last offset, because kafkajs resumes after the last record that it sees.
-    """
+    """Build a seal with the timestamp `at_ms`, in milliseconds since 1970. Its record has the last
+    offset, because kafkajs resumes after the last record that it sees."""
     assert seal.first <= seal.last, f"a seal of {seal.first} … {seal.last}"
     value = _VALUE.pack(seal.epoch, seal.round) + seal.reason.encode()
     return build_batch(

@@ -1,7 +1,5 @@
-"""The in-memory copy of the unordered part of a peer's lane.
-
-The owner bounds its size by sending at most `message_bytes_max` beyond the last cut that it knows.
-"""
+"""The in-memory copy of the unordered part of a peer's lane. The owner bounds its size by sending
+at most `message_bytes_max` beyond the last cut that it knows."""
 
 from collections import deque
 

@@ -44,10 +44,8 @@ class Lane:
     """The lane's segment files. All calls come from one thread."""
 
     def __init__(self, storage: Storage, ordered: int, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Open the lane, which is already ordered below `ordered`. Raises StorageError.
-
-        A torn tail is truncated, together with any later segments of the same stay.
-        """
+        """Open the lane, which is already ordered below `ordered`. Raises StorageError. A torn tail
+        is truncated, together with any later segments of the same stay."""
         self._storage = storage
         self._segment_bytes = segment_bytes
         self._segments: list[_Segment] = []
@@ -92,11 +90,9 @@ class Lane:
         return pending
 
     def back_to(self, ordered: int) -> None:
-        """Verify the bytes above `ordered`, and truncate each stay at its first corrupt batch.
-
-        The current stay is verified only when read, because peers may be waiting for its bytes.
-        Raises StorageError.
-        """
+        """Verify the bytes above `ordered`, and truncate each stay at its first corrupt batch. The
+        current stay is verified only when read, because peers may be waiting for its bytes. Raises
+        StorageError."""
         self._cache.clear()
         self._cache_bytes = 0
         torn_stay = -1
@@ -179,9 +175,7 @@ class Lane:
 
     def read(self, position: int, length: int) -> tuple[int, bytes]:
         """Read up to `length` bytes of one segment, at or after `position`; return (start, bytes).
-
-        Raises BesideDamaged if a batch is corrupt.
-        """
+        Raises BesideDamaged if a batch is corrupt."""
         for segment in self._segments:
             if segment.end > position:
                 start = max(position, segment.base)

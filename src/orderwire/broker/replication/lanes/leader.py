@@ -89,8 +89,6 @@ class LaneLeader:
         self._next_round = now
         self._isr = replica.isr
 
-    # Membership.
-
     @property
     def members(self) -> set[BrokerId]:
         """The replicas whose Done a commit needs: the ISR, joining learners, and a requested ISR,
@@ -106,8 +104,6 @@ class LaneLeader:
     def _broadcast(self, message: LaneCut | LaneCommit) -> Effects:
         links = self._replica.links
         return [Tell(each, message) for each in self._others() if each in links]
-
-    # Events.
 
     def begin(self, now: Instant) -> Effects:
         """Start recovery by requesting each member's last cut. [S004:R7]"""
@@ -214,8 +210,6 @@ class LaneLeader:
             return []
         return self.go_on(now)
 
-    # Progress.
-
     def go_on(self, now: Instant) -> Effects:
         """Make all possible progress in recovery, commits, ISR changes and new rounds."""
         effects: Effects = []
@@ -292,11 +286,9 @@ class LaneLeader:
         return max(view.sync_start, self._replica.known_committed, *known)
 
     def _record_any_loss(self, now: Instant) -> tuple[bool, Effects]:
-        """Return whether recovery may continue: nothing is lost, or the loss is on record.
-
-        All members have responded. If all are doubtful, records may be lost that no checkpoint
-        covers, so a loss is recorded then, too. [S004:4.8]
-        """
+        """Return whether recovery may continue: nothing is lost, or the loss is on record. All
+        members have responded. If all are doubtful, records may be lost that no checkpoint covers,
+        so a loss is recorded then, too. [S004:4.8]"""
         reach, known = self._store.last.end_offset, self._highest_watermark()
         doubtful = (
             self.epoch > 0
@@ -452,8 +444,6 @@ class LaneLeader:
     def cut(self) -> LaneCut | None:
         """The last cut proposed; None until recovery has adopted a log."""
         return self._cut
-
-    # Timers.
 
     def _awaited(self) -> list[BrokerId]:
         """Return the replicas that the current phase or round is waiting for."""

@@ -60,8 +60,6 @@ class LaneMember:
         self._cut = self._missing_until = None
         self._source = self._fetch_deadline = None
 
-    # Following a leader.
-
     def viewed(self, now: Instant) -> Effects:
         """Handle a view with another leader: if outside the ISR, fetch its log. [S004:R8]"""
         replica = self._replica
@@ -123,8 +121,7 @@ class LaneMember:
     # Cuts.
 
     def cut(self, source: BrokerId, cut: LaneCut, now: Instant) -> Effects:
-        """Apply a cut once its slices arrive. After a missed cut, copy the log instead.
-        [S004:R5]"""
+        """Apply a cut once its slices arrive, or copy the log after a missed cut. [S004:R5]"""
         effects = self._follow(source, cut.epoch, now)
         if effects is None:
             return [Tell(source, LaneFenced(self._replica.known_epoch))]
@@ -367,8 +364,7 @@ class LaneMember:
         return [note, *self.fetch(source, now)]
 
     def log_part(self, source: BrokerId, message: LaneLog, now: Instant) -> Effects:
-        """Append fetched batches. The last response carries the cut that completes the copy.
-        [S004:R8]"""
+        """Append fetched batches. The last response has the cut that completes them. [S004:R8]"""
         replica = self._replica
         if source != self._source or message.epoch < replica.known_epoch:
             return []

@@ -46,10 +46,8 @@ class SequenceJudge:
         self, broker: int, producer_id: int, epoch: int, batch: ProducerBatch, *, old: bool
     ) -> tuple[int, int] | None:
         """Return None if the batch is accepted, otherwise (error code, offset of the first copy).
-
         The offset is −1 unless the code is NONE. `broker` owns the batch's lane, and `old` is
-        whether the batch precedes that owner's current stay in the ISR.
-        """
+        whether the batch precedes that owner's current stay in the ISR."""
         first, last = batch.first_sequence, batch.last_sequence
         if producer_id in self._overlay:
             found = self._overlay.check(producer_id, epoch, first, last)

@@ -137,8 +137,6 @@ class ActiveActiveLanes:
             LaneFenced: self._fenced,
         }
 
-    # State.
-
     @property
     def view(self) -> PartitionView | None:
         """The newest view received."""
@@ -178,8 +176,6 @@ class ActiveActiveLanes:
     def assigned_end(self) -> int:
         """The offset after the last one that a cut has assigned."""
         return self.log.end_offset
-
-    # Views.
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Apply a view: its epoch, recorded losses, leader and ISR."""
@@ -288,8 +284,6 @@ class ActiveActiveLanes:
         self.leadership.step_down()
         return self._depose(f"epoch {epoch} has started")
 
-    # Links.
-
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
         """Resynchronise with a peer over a new connection."""
         self.links.add(broker)
@@ -331,8 +325,6 @@ class ActiveActiveLanes:
             self.gone.add(broker)
         return self.wake(now)
 
-    # Produce.
-
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
@@ -348,8 +340,6 @@ class ActiveActiveLanes:
     def pending_bytes(self) -> int:
         """The bytes of the local lane that are not known to be committed."""
         return self.store.lane.uncommitted_bytes
-
-    # Lanes.
 
     def orderable(self, broker: int) -> int:
         """Return the position up to which a lane can be ordered now; always a request boundary."""
@@ -401,8 +391,6 @@ class ActiveActiveLanes:
         effects = [] if self.leader is None else self.leader.repeat_commit(source)
         return effects + self.push(now)
 
-    # Cuts.
-
     def count_traffic(self, slices: tuple[LaneSlice, ...], now: Instant) -> None:
         """Account for a written cut in the window and the route of the local lane."""
         self.sender.ordered(slices, now)
@@ -453,8 +441,6 @@ class ActiveActiveLanes:
     def fetch(self, source: BrokerId, now: Instant) -> Effects:
         """Copy a peer's log from the end of the local one."""
         return self.member.fetch(source, now)
-
-    # The rest of `Replica`.
 
     def wanted(self, now: Instant) -> Effects:
         """Do nothing: a round starts as soon as any lane has new batches."""

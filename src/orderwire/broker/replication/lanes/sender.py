@@ -111,11 +111,9 @@ class LaneSender:
         return min(max(self._own_bytes, WINDOW_BYTES_MIN), self._replica.settings.message_bytes_max)
 
     def _credit(self, now: Instant) -> int:
-        """Return how many new bytes each cut releases.
-
-        On a saturated link it is a part of the window, but at least two round trips' worth, so that
-        the rate can grow. Otherwise it is the whole window, which slow disks need.
-        """
+        """Return how many new bytes each cut releases. On a saturated link it is a part of the
+        window, but at least two round trips' worth, so that the rate can grow. Otherwise it is the
+        whole window, which slow disks need."""
         window = self._window
         if now >= self._saturated_until:
             return window

@@ -68,8 +68,7 @@ class LaneStore:
         self.log = log
         self.state = DurableState(storage)
         self.doubtful = not waits_for_disk and not log.recovery.clean
-        """Whether the log may have lost committed records: it is not synced and was not closed
-        cleanly. [S004:4.8]"""
+        """Whether committed records may be lost: no fsync and no clean shutdown. [S004:4.8]"""
         self.cuts = CutHistory(
             storage,
             log.end_offset,
@@ -127,10 +126,8 @@ class LaneStore:
         )
 
     def apply(self, cut: LaneCut, now_ms: int) -> dict[int, Placed] | None:
-        """Append a cut that follows the last one; return None if bytes are missing.
-
-        Raises RemoteProtocolError if a slice does not consist of whole batches.
-        """
+        """Append a cut that follows the last one; return None if bytes are missing. Raises
+        RemoteProtocolError if a slice does not consist of whole batches."""
         assert cut.previous == self.last.stamp
         assert cut.start_offset == self.log.end_offset
         if not self.has(cut):
@@ -195,11 +192,9 @@ class LaneStore:
         self._undone(record)
 
     def take_as_whole(self, others: Iterable[BrokerId]) -> None:
-        """For an unclean election, durably accept a partial copy as the whole log.
-
-        Its lane positions are unknown, so all bytes now in any lane are skipped. Ordering them
-        could duplicate records.
-        """
+        """For an unclean election, durably accept a partial copy as the whole log. Its lane
+        positions are unknown, so all bytes now in any lane are skipped. Ordering them could
+        duplicate records."""
         last = self.last
         if last.whole:
             return
@@ -217,8 +212,6 @@ class LaneStore:
         for broker, copy in self.copies.items():
             copy.restart(record.end_of(broker))
 
-    # Syncing.
-
     @property
     def durable(self) -> Stamp:
         """The last cut that survives a power failure or, with `flush=none`, a crash."""
@@ -230,11 +223,9 @@ class LaneStore:
         return self.durable == self.last.stamp
 
     def begin_sync(self) -> LaneSync | None:
-        """Return the pending fsync, or None if the last cut is known to be durable.
-
-        An empty cut may be on disk through a rewrite of the cuts file. It still gets a job, so that
-        `end_sync` triggers its Done.
-        """
+        """Return the pending fsync, or None if the last cut is known to be durable. An empty cut
+        may be on disk through a rewrite of the cuts file. It still gets a job, so that `end_sync`
+        triggers its Done."""
         job = self.log.begin_sync()
         cuts = self.cuts
         dirty = cuts.synced < cuts.changes

@@ -78,10 +78,8 @@ class Following:
         self.leader, self._follows = None, False
 
     def led(self, source: BrokerId, message: ToFollower, now: Instant) -> Effects:
-        """Handle a message from the leader. The caller has checked its epoch.
-
-        Raises RemoteProtocolError, StorageError.
-        """
+        """Handle a message from the leader. The caller has checked its epoch. Raises
+        RemoteProtocolError, StorageError."""
         if isinstance(message, Lead):
             self.leader, self._follows = source, False
             self.attempt = message.attempt

@@ -92,16 +92,13 @@ class ActiveStandby:
         self._recovery: Recovery | None = None
         """Set while a new leader checks for missing committed records. It refuses writes then."""
         self._is_successor = False
-        """Whether a leader resigned because this log is newer, so that no election delay applies.
-        """
+        """Whether a leader resigned in favour of this newer log, so no election delay applies."""
         self._yield_until = now
         """After resigning for a newer log, a doubtful replica delays its candidacy until then."""
         self._requested_isr: tuple[BrokerId, ...] = ()
         """The ISR last requested. ZooKeeper may have applied it before a view shows it."""
         self._following = Following(self._local)
         self._campaign_at: Instant | None = None
-
-    # State.
 
     @property
     def high_watermark(self) -> int:
@@ -158,8 +155,6 @@ class ActiveStandby:
             "waiting": len(self._waiting),
             "lag": lag,
         }
-
-    # ZooKeeper.
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Apply a view: begin or end a term, and follow changes of the replicas. [S004:R5, R7]"""
@@ -279,15 +274,12 @@ class ActiveStandby:
         self._recovery = None
         if term is None:
             return []
-        # NOT_LEADER_OR_FOLLOWER would imply that the batch is not stored, and clients would
-        # duplicate it.
+        # NOT_LEADER_OR_FOLLOWER would imply "not stored", and clients would duplicate the batch.
         answers = self._waiting.fail(
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             f"this broker is no longer the leader: {reason}",
         )
         return [*answers, Note(Deposed(term.epoch, reason))]
-
-    # Connections.
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
         """Announce this replica. A leader responds by querying its log position."""
@@ -317,8 +309,6 @@ class ActiveStandby:
         if broker not in self._connected:
             self._ended.add(broker)
         return self.wake(now)
-
-    # Clients.
 
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
@@ -426,8 +416,6 @@ class ActiveStandby:
         """Do nothing: this mode has no rounds."""
         return []
 
-    # Messages.
-
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
         """Handle a message from another replica. Raises RemoteProtocolError, StorageError."""
         match message:
@@ -485,10 +473,8 @@ class ActiveStandby:
 
     def _on_follower_ahead(self, term: Term, follower: BrokerId) -> Effects:
         """Handle a follower with committed records that this leader lacks, without truncating them.
-
         Stale metadata or a disk restored from a backup can elect such a leader. It steps down if
-        the follower can take over and this term has committed no new record.
-        """
+        the follower can take over and this term has committed no new record."""
         reason = f"broker {follower} has committed records that the leader lacks"
         if follower in self._leadership.isr and self._local.high_watermark <= term.floor:
             self._state.become_blank()
@@ -497,8 +483,7 @@ class ActiveStandby:
         return [Note(MemberRemoved(term.epoch, follower, f"{reason}; {advice}"))]
 
     def _advance_commit(self, now: Instant) -> Effects:
-        """Advance the high watermark, unless the ISR is too small, and send the responses that are
-        due. [S004:R6, 4.4]"""
+        """Commit, unless the ISR is too small, and send the responses that are due. [S004:R6]"""
         term, view = self._term, self._leadership.view
         if term is None or view is None or self._recovery is not None:
             return []
@@ -517,10 +502,8 @@ class ActiveStandby:
         )
 
     def _update_isr(self, now: Instant, *, woken: bool = False) -> Effects:
-        """Shrink or expand the ISR. [S004:R5, R8]
-
-        Lagging members are removed only on a timer (`woken`): while messages are being handled, the
-        next one may be the missing acknowledgement.
+        """Shrink or expand the ISR. Lagging members are removed only on a timer (`woken`): while
+        messages are being handled, the next one may be the missing acknowledgement. [S004:R5, R8]
         """
         term, view = self._term, self._leadership.view
         if term is None or view is None or self._leadership.changing or self._recovery is not None:

@@ -118,8 +118,6 @@ class Term:
         self.settings = settings
         self._attempts = 0
 
-    # Finding a follower's position.
-
     def widen(self, others: Iterable[BrokerId], now: Instant) -> list[Follower]:
         """Add followers for newly assigned replicas, and return them."""
         new = [Follower(other, now) for other in others if other not in self.followers]
@@ -179,8 +177,6 @@ class Term:
             follower.mark, follower.mark_at = self._log.end_offset, now
         follower.heard(message.counts, self._log.end_offset, now)
 
-    # Sending records.
-
     def appended(
         self, records: bytes, base: int, end: int, high_watermark: int, now: Instant
     ) -> Effects:
@@ -211,10 +207,7 @@ class Term:
         return effects
 
     def push(self, follower: Follower, high_watermark: int) -> Effects:
-        """Send a follower the batches that it lacks, or else any watermark that has moved.
-
-        Raises LogDamaged.
-        """
+        """Send a follower its missing batches, or else new watermarks. Raises LogDamaged."""
         effects: Effects = []
         log = self._log
         if not follower.follows:
@@ -263,8 +256,6 @@ class Term:
                 *log.compaction.marks,
             ),
         )
-
-    # ISR membership.
 
     def lowest_ack(self, members: Iterable[BrokerId], mine: int) -> int:
         """Return the lowest offset acknowledged by `members`; `mine` is the leader's own."""
@@ -316,10 +307,8 @@ class Term:
     def joining(
         self, isr: tuple[BrokerId, ...], high_watermark: int, now: Instant
     ) -> tuple[BrokerId, ...]:
-        """Return the ISR plus the followers that have caught up. [S004:R8]
-
-        They must also reach `floor`, because a new leader's high watermark may be stale.
-        """
+        """Return the ISR plus the followers that have caught up. They must also reach `floor`,
+        because a new leader's high watermark may be stale. [S004:R8]"""
         least = max(high_watermark, self.floor)
         oldest = now - self.settings.round_timeout_ns
         new = [
@@ -355,9 +344,7 @@ def common_end(
     mine: EpochHistory, my_end: int, theirs: list[tuple[int, int]], their_end: int, *, empty: bool
 ) -> int | None:
     """Return where two logs diverge: the end of their newest common epoch. [KIP-101, KIP-279]
-
-    Return None if they have no epoch in common. An `empty` follower log agrees with any.
-    """
+    Return None if they have no epoch in common. An `empty` follower log agrees with any."""
     if empty:
         return their_end
     for number in range(len(theirs) - 1, -1, -1):
