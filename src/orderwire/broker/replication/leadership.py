@@ -76,7 +76,9 @@ class Leadership:
         self.retry_ns = retry_ns
         """Interval at which an unanswered ZooKeeper request is repeated."""
         self._candidate_epoch: int | None = None
+        """The epoch in the `Elect` that is in flight. Winning it gives the next epoch."""
         self._pending_change: ChangeIsr | Switch | None = None
+        """The only ISR change in flight. It is repeated until a view decides it."""
         self._requested_at: Instant = Instant(0)
         self._defer_until: Instant | None = None
         """When this replica stops deferring to the preferred leader; None if not deferring."""
