@@ -171,8 +171,6 @@ class BootstrapServer:
         """Return None: the server has no timers."""
         return None
 
-    # -- ids --------------------------------------------------------------------------------
-
     def _account_response(self, response: Message, now: Instant) -> None:
         wire_ns = nominal_bytes(response) * NS_PER_S // ANSWERS_BYTES_PER_S
         self._busy_until = max(self._busy_until, now) + wire_ns
@@ -300,8 +298,6 @@ class BootstrapServer:
     @staticmethod
     def _ms_until(due_ns: int, now: Instant) -> int:
         return max(1, -(-(due_ns - now) // NS_PER_MS))
-
-    # -- leases -----------------------------------------------------------------------------
 
     def _renew(self, message: Renew, now: Instant) -> RenewOk | RenewNo:
         if message.id >= self.settings.id_space:

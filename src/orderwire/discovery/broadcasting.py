@@ -90,8 +90,6 @@ class Broadcasts:
         self.muted = False
         """Fault injection for simulations: forward nothing."""
 
-    # -- sending ----------------------------------------------------------------------------
-
     def originate(self, message: Broadcast, now: Instant) -> DiscoveryEffects:
         """Originate a broadcast, filling in the routing fields for each first-hop target."""
         roster = self._roster
@@ -242,8 +240,6 @@ class Broadcasts:
             self._recent_bytes -= nominal_bytes(kept[1])
         return kept
 
-    # -- acknowledgements -------------------------------------------------------------------
-
     def acknowledged(self, key: Key, ack_bytes: int, now: Instant) -> None:
         """Complete one hop, and update the bandwidth estimate."""
         pending = self.pending.get(key)
@@ -273,8 +269,6 @@ class Broadcasts:
             probe("fdp: sent again")
             return self._send(copy, now, pending.sends + 1, late=True)
         return self.fail(to, now) + self._reroute(copy, now, late=True)
-
-    # -- rerouting --------------------------------------------------------------------------
 
     def targets_at(self, address: Address) -> set[int]:
         """Return the ids at this address that owe an acknowledgement."""

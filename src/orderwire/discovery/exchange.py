@@ -61,8 +61,6 @@ class Exchange:
         self.busy = False
         """A broadcast delivered a MAP since the anti-entropy timer last fired."""
 
-    # -- receiving -------------------------------------------------------------------------
-
     def merge(self, row: Row, via: Address, now: Instant, wait_ns: int = 0) -> None:
         """Merge a header, and schedule a pull if it shows a newer MAP than the stored one."""
         roster = self._roster
@@ -119,8 +117,6 @@ class Exchange:
 
     changed = apply_delta  # Released name.
 
-    # -- pull responses --------------------------------------------------------------------
-
     def on_pull(
         self, source: Address, to: int, wanted: tuple[Have, ...], now: Instant
     ) -> DiscoveryEffects:
@@ -169,8 +165,6 @@ class Exchange:
                 effects += self.apply_delta(row, ver - 1, delta, 0, source, now)
             self.merge(chain.row, source, now)
         return effects
-
-    # -- pull requests ---------------------------------------------------------------------
 
     def want_contacts(self, due: Instant) -> None:
         """Schedule a pull from each contact; it is dropped if the MAP arrives first. [FDP/1 R9]"""

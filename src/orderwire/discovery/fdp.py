@@ -84,8 +84,6 @@ class FdpNode(Node):
             return self._exchange.fetch(now)
         return super()._on_timer(name, now)
 
-    # -- joining ----------------------------------------------------------------------------
-
     def _announce_join(self, now: Instant) -> DiscoveryEffects:
         self._exchange.joining = True
         self._joined_at = now
@@ -109,8 +107,6 @@ class FdpNode(Node):
         if roster.learn_contact(contact, now) is Merge.NOTHING and not roster.has_expired(contact):
             return []
         return [Post(contact.addr, self._anti_entropy.message(contact.id, now))]
-
-    # -- originating broadcasts ------------------------------------------------------------
 
     def _announce_update(self, now: Instant) -> DiscoveryEffects:
         own = self.own
@@ -138,8 +134,6 @@ class FdpNode(Node):
     @property
     def _is_leave_acked(self) -> bool:
         return not self.broadcasts.pending
-
-    # -- messages from peers ---------------------------------------------------------------
 
     def _on_peer_message(
         self, source: Address, message: Addressed, now: Instant
@@ -281,8 +275,6 @@ class FdpNode(Node):
         assert self.roster.me is not None
         ack = LeaveAck(message.frm, self.roster.me, row.id, row.inc, message.seq, message.direction)
         return [Post(source, ack), *self.broadcasts.relay(message, now)]
-
-    # -- failures --------------------------------------------------------------------------
 
     def _on_not_me(self, identity: int, now: Instant) -> DiscoveryEffects:
         return self.broadcasts.fail(identity, now)

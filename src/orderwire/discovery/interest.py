@@ -116,8 +116,6 @@ class InterestNode:
             if each.told is not None
         }
 
-    # -- local endpoints -------------------------------------------------------------------
-
     def _set_local_map(self, decoded: Map) -> None:
         self._participant = decoded.participant
         self._summary = summary_of(
@@ -135,8 +133,6 @@ class InterestNode:
         ver = self._summary.ver
         detail = Detail(me, self._inc, ver, 0, data)
         return [Post(source, Details(message.frm, me, self._inc, message.number, ver, (detail,)))]
-
-    # -- remote endpoints ------------------------------------------------------------------
 
     def _translate(self, effects: DiscoveryEffects, now: Instant) -> DiscoveryEffects:
         """Pass on the inner node's effects, replacing each `Learnt` summary with its details."""

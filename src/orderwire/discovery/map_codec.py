@@ -146,9 +146,6 @@ _head_decoder = msgspec.msgpack.Decoder(_MapHead)
 _delta_decoder = msgspec.msgpack.Decoder(_DeltaBody)
 
 
-# -- snapshots -----------------------------------------------------------------------------
-
-
 def encode_map(whole: Map) -> bytes:
     """Encode a MAP. Raises LocalProtocolError if it is too large."""
     return _pack(
@@ -166,9 +163,6 @@ def decode_map(data: bytes) -> Map:
 def decode_participant(data: bytes) -> ParticipantData:
     """Decode only a snapshot's participant data. Raises RemoteProtocolError if that is invalid."""
     return _unpack(data, _head_decoder).participant
-
-
-# -- deltas --------------------------------------------------------------------------------
 
 
 def encode_delta(delta: MapDelta) -> bytes:
@@ -206,9 +200,6 @@ def decode_delta(data: bytes) -> MapDelta:
         foreign_removed=body.foreign_removed,
         own_ver=body.own_ver,
     )
-
-
-# -- records ----------------------------------------------------------------------------------
 
 
 def decode(record: MapRecord) -> Map:
@@ -281,9 +272,6 @@ class CompactMaps:
             return MapRecord(record.ver, b"")
 
 
-# -- compression ---------------------------------------------------------------------------
-
-
 def _pack(body: msgspec.Struct) -> bytes:
     plain = _encode(body)
     if len(plain) > DECODED_BYTES_MAX:
@@ -324,9 +312,6 @@ def _inflate(data: memoryview) -> bytes:
     if unpacker.unused_data:
         raise RemoteProtocolError(f"MAP has {len(unpacker.unused_data)} trailing bytes")
     return plain
-
-
-# -- columns ----------------------------------------------------------------------------------
 
 
 def _steps(keys: Iterable[int]) -> list[int]:

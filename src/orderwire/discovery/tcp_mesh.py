@@ -47,8 +47,6 @@ class MeshNode(Node):
         self._unacknowledged: set[int] = set()
         """Peers that have yet to acknowledge our LEAVE."""
 
-    # -- joining ----------------------------------------------------------------------------
-
     def _announce_join(self, now: Instant) -> DiscoveryEffects:
         self.own.beat()
         roster = self.roster
@@ -76,8 +74,6 @@ class MeshNode(Node):
     def _maps(self, to: int) -> Maps:
         assert self.roster.me is not None
         return Maps(to, self.roster.me, (self.own.carried(),))
-
-    # -- sending to all peers --------------------------------------------------------------
 
     def _announce_update(self, now: Instant) -> DiscoveryEffects:
         return self._send_heartbeat(now)
@@ -116,8 +112,6 @@ class MeshNode(Node):
             assert addr is not None, f"{identity} has no address"
             posts.append(Post(addr, message_to(identity)))
         return posts
-
-    # -- messages ---------------------------------------------------------------------------
 
     def _on_peer_message(
         self, source: Address, message: Addressed, now: Instant
@@ -174,8 +168,6 @@ class MeshNode(Node):
             return []
         entry = self.roster.entries[row.id]
         return [Indicate(Learnt(row.id, entry.inc, record.ver, entry.addr, record, 1))]
-
-    # -- failures --------------------------------------------------------------------------
 
     def _on_not_me(self, identity: int, now: Instant) -> DiscoveryEffects:
         """Mesh nodes never send NOT_ME."""
