@@ -14,10 +14,11 @@ from orderwire.participant.control import DURABILITIES
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.reporting import EndpointReport, Latency, Report
+from orderwire.participant.routing.order_keys import order_name
 from orderwire.web.observer import RESPONSE_S as RESPONSE_S
 from orderwire.web.observer import Member, Observer
 from orderwire.web.polling import Row, Snapshot
-from orderwire.web.topology import Placed, order_name, topology
+from orderwire.web.topology import Placed, topology
 
 HISTORY_MAX = 150
 """Polls that the charts show."""
