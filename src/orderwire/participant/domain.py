@@ -50,12 +50,13 @@ from orderwire.participant.flow.gaps import SkipTotals
 from orderwire.participant.flow.holding import Holding
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.lifetimes import handed_over_within_ns
-from orderwire.participant.matching import Matching, Route, Routes
+from orderwire.participant.matching import Matching
 from orderwire.participant.persistent.meta import observe
 from orderwire.participant.qos import Order
 from orderwire.participant.reader import Reader
 from orderwire.participant.routing.declared_schemas import Postponed, UndeclaredError
 from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.routing.route_table import Route, Routes
 from orderwire.participant.routing.senders import Former, Senders
 from orderwire.participant.samples import Counters, Written
 from orderwire.participant.topic_domain import TopicDomain
@@ -502,7 +503,7 @@ class Domain(TopicDomain):
 
     def _route_by_name(self, source: int, name: str, durability: int, number: int) -> Route | None:
         patient = self._postponed.patient and source != self._me
-        return self.matching.route_by_name(
+        return self.matching.table.route_by_name(
             ProcessId(source), self.key, name, durability, number, patient
         )
 
@@ -599,7 +600,7 @@ class Domain(TopicDomain):
                     recovers[reader] = reader.durability == PERSISTENT or (
                         isinstance(reader, TransientReader)
                         and reader.is_numbered(topic)
-                        and self.matching.is_durable(source, number)
+                        and self.matching.table.is_durable(source, number)
                     )
         delivered = 0 if stamp else self._host.now + 1
         for reader, itself in recovers.items():

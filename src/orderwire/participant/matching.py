@@ -1,28 +1,22 @@
-"""Who reads what: the destination sets of writes, learnt from control messages.
+"""Matches writers with readers by exchanging control messages with the other members.
 
-A member counts as a reader of a topic while its stream stands and it has said so.  Until it has
-answered a declaration, its advertised readers count, and messages name their topic.
+A member is a destination of a topic while it is connected and has responded to the topic's
+declaration. Until it responds, its advertised readers count, and messages name their topic.
 """
 
 import asyncio
 import contextlib
 import logging
 import secrets
-from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Literal, Protocol, assert_never, cast
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Protocol, assert_never
 
-from orderwire.kernel import (
-    Destinations,
-    LocalProtocolError,
-    ProcessId,
-    RemoteProtocolError,
-)
+from orderwire.kernel import Destinations, LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.participant.control import (
     DURABILITIES,
     PERSISTENT,
     PROTOCOL_VERSION,
-    READERS_MAX,
     TOPICS_MAX,
     VOLATILE,
     Batch,
@@ -42,54 +36,17 @@ from orderwire.participant.control import (
     encode,
 )
 from orderwire.participant.qos import SEATED
-from orderwire.participant.routing.declared_schemas import (
-    SharedSchemas,
-    UndeclaredError,
-    resolved,
-    state_parts,
-)
-from orderwire.participant.routing.mismatches import Mismatches, is_compatible
+from orderwire.participant.routing.declared_schemas import SharedSchemas, state_parts
+from orderwire.participant.routing.mismatches import is_compatible
 from orderwire.participant.routing.outlet import Outlet
-from orderwire.participant.routing.topic_index import NameIndex, PatternIndex
-from orderwire.participant.samples import Sample
-from orderwire.participant.subscriptions import ANY_DOMAIN, HAS_SCHEMA, Subscriptions
-from orderwire.participant.topics import Pattern
+from orderwire.participant.routing.route_table import RETIRED_MAX, Routes, RouteTable, Subscriber
+from orderwire.participant.routing.topic_index import NameIndex
+from orderwire.participant.subscriptions import ANY_DOMAIN, Subscriptions
 from orderwire.schemas import Schema
 
+__all__ = ["RETIRED_MAX", "Absences", "Matching", "Outlet", "Routes", "Subscriber"]
+
 _LOG = logging.getLogger(__name__)
-
-RETIRED_MAX = TOPICS_MAX
-"""Withdrawn topics of one member whose last messages are still taken."""
-
-
-class Receiver(Protocol):
-    """The end of a route."""
-
-    def put(self, samples: Sequence[Sample]) -> None:
-        """Queue delivered samples."""
-        ...
-
-
-class Subscriber(Receiver, Protocol):
-    """What the matching must know of a reader."""
-
-    @property
-    def domain_key(self) -> str:
-        """The ordering domain it reads in."""
-        ...
-
-    @property
-    def pattern(self) -> Pattern:
-        """Which topics it reads."""
-        ...
-
-    def wants(self, name: str, *, own: bool) -> bool:
-        """Whether it reads this topic; `own` says that this participant writes it."""
-        ...
-
-    def matches_changed(self) -> None:
-        """The writers that it matches are other ones now."""
-        ...
 
 
 class Absences(Protocol):
@@ -105,14 +62,8 @@ class Absences(Protocol):
         """A member is about to become a destination."""
 
 
-WriterState = Literal["matched", "closed", "disconnected"]
-Route = tuple[str, tuple[Receiver, ...], Schema | None]
-Routes = dict[ProcessId, dict[int, Route]]
-"""Writer's member → topic number → topic name, the readers here and the schema."""
-
-
 class Matching:
-    """All outlets and readers of one participant, and what the other members declared."""
+    """A participant's outlets and control protocol. `table` routes topics to its readers."""
 
     def __init__(
         self,
@@ -137,46 +88,26 @@ class Matching:
         """Domains in which this participant keeps quiet."""
         self._seated: dict[str, frozenset[ProcessId]] = {}
         """Domain → members whose readers count, where members need a seat."""
-        self._declared: dict[ProcessId, dict[int, Declare]] = {me: {}}
-        self._wanted: dict[ProcessId, dict[int, int]] = {me: {}}
-        """Readers here of each declared topic, as last told to its writer's member."""
-        self._retired: dict[ProcessId, OrderedDict[int, Declare]] = {}
-        """Withdrawn topics that still have a route: what was written before may still come."""
-        self._readers: dict[Subscriber, int] = {}
-        """Each with a number of its own."""
-        self._readers_ever = 0
-        self._matches: dict[Subscriber, dict[ProcessId, set[int]]] = {}
-        """The numbers of the declared topics that each reader matches."""
-        self._readers_by_topic: PatternIndex[Subscriber] = PatternIndex()
         self._outlets_by_name: NameIndex[Outlet] = NameIndex()
-        self._declared_by_name: NameIndex[tuple[ProcessId, Declare]] = NameIndex()
-        self._retired_by_name: NameIndex[tuple[ProcessId, Declare]] = NameIndex()
         self._partial_states: dict[ProcessId, list[Declare]] = {}
-        self.mismatches = Mismatches(members)
+        self._subscriptions = {me: Subscriptions(me)}
+        self.table = RouteTable(
+            me, members, self._connected, self._seated, self._subscriptions[me], self._want
+        )
+        self.routes = self.table.routes
         self.on_offers: Callable[[], None] | None = None
         """Called when this participant writes or reads something else than before."""
-        self.routes: dict[str, Routes] = {}
-        """Domain → routes; only topics that are wanted here."""
         self.absences: dict[str, Absences] = {}
         """By domain."""
         self.sent_live: defaultdict[str, Counter[ProcessId]] = defaultdict(Counter)
         """By domain and member: samples for readers without a log, as of `count_sent`."""
         self.logged_domains: set[str] = set()
         """Domains in which this participant has had a persistent writer."""
-        self.inboxes: dict[str, Receiver] = {}
-        """Domain → the receiver of all its messages, for domains without declared topics."""
         self.reached: dict[str, frozenset[ProcessId]] = {}
         """Total-order domain → members that were also sent the writes made while joining it."""
-        self.may_read: Callable[[ProcessId, str], bool] = lambda member, name: True
-        self.may_write: Callable[[ProcessId, str], bool] = lambda member, name: True
         self.connection_failures: Callable[[], list[str]] = list
         """Returns why members could not be connected, for the errors of `wait_matched`."""
-        self._followers: dict[Subscriber, Callable[[ProcessId, Declare], None]] = {}
-        self.watchers: dict[Subscriber, Callable[[ProcessId, Declare, WriterState], None]] = {}
-        """By reader: called when the state of one of its writers may have changed."""
         self.interest_only = self._warned = False
-        self.accepts_volatile: set[Subscriber] = set()
-        """Readers that request history but also match writers that keep none."""
         self.adopted_domain: str | None = None
         """If set, members that adopt any order are sent only this domain's messages."""
         self.on_first_write: Callable[[Outlet], None] | None = None
@@ -186,8 +117,6 @@ class Matching:
         """Called when the connection to a member has ended or is being replaced."""
         self.on_known: Callable[[ProcessId], None] | None = None
         """Called when a member that has connected has sent its topics and readers."""
-        self._advertised: dict[Subscriber, Subscribe] = {}
-        self._subscriptions = {me: Subscriptions(me)}
         self._known = {me}
         """Members whose advertised readers are complete."""
         self._learnt = asyncio.Event()
@@ -243,7 +172,7 @@ class Matching:
                 for each in self._subscriptions[member].of(name):
                     self._check(self._me, declared, member, each)
             self._tell_all(self._schemas.add(declared))
-            self._learn(self._me, declared)
+            self.table.learn(self._me, declared)
             self._offers_changed()
         outlet.writers += 1
         return outlet
@@ -287,7 +216,7 @@ class Matching:
             del self._numbers[outlet.number]
             self._outlets_by_name.remove(outlet.name, outlet)
             self._tell_all(Withdraw(outlet.number))
-            self._retire(self._me, outlet.number)
+            self.table.retire(self._me, outlet.number)
             if self.on_withdrawn is not None:
                 self.on_withdrawn(outlet)
             self._offers_changed()
@@ -303,7 +232,7 @@ class Matching:
         ]
         read = [
             (2 * number + 1, True, reader.pattern.text, reader.domain_key)
-            for reader, number in self._readers.items()
+            for reader, number in self.table.numbers.items()
         ]
         return written + read
 
@@ -317,10 +246,6 @@ class Matching:
             if outlet.domain == domain:
                 outlet.audience.update(outlet.samples, outlet.destinations)
         return self.sent_live[domain]
-
-    def readers(self) -> list[tuple[int, Subscriber, int]]:
-        """Return the local readers, each with its number and the durability that it requires."""
-        return [(number, each, self._requested(each)) for each, number in self._readers.items()]
 
     def _offers_changed(self) -> None:
         if self.on_offers is not None:
@@ -346,59 +271,22 @@ class Matching:
         for outlet in self._numbers.values():
             if outlet.domain == domain:
                 outlet.seat(members)
-        for reader in list(self._readers):
+        for reader in list(self.table.numbers):
             if reader.domain_key == domain:
                 reader.matches_changed()
-                self._report_writers(reader)
-
-    def require_room(self, pattern: str) -> None:
-        """Raise LocalProtocolError if no further reader can be added."""
-        if len(self._readers) >= READERS_MAX:
-            raise LocalProtocolError(
-                f"cannot read {pattern!r}: this participant has reached the limit of {READERS_MAX} "
-                "readers; read several topics with one pattern"
-            )
+                self.table.report_writers(reader)
 
     def add_reader(self, reader: Subscriber, durability: int = VOLATILE) -> None:
-        """Match this reader from now on."""
-        pattern = reader.pattern.text
-        self._advertised[reader] = self.subscribe(pattern, reader.domain_key, durability)
-        self._readers[reader] = self._readers_ever
-        self._readers_ever += 1
-        self._matches[reader] = {}
-        self._readers_by_topic.add(pattern, reader)
-        for member, declared in self._declared_by_name.matching(pattern):
-            if self._accepts(reader, member, declared):
-                self._matches[reader].setdefault(member, set()).add(declared.number)
-                self._route(member, declared, (*self._routed(member, declared), reader))
-        reader.matches_changed()
-        self._report_writers(reader)
+        """Advertise and match a reader."""
+        self.table.add_reader(
+            reader, self.subscribe(reader.pattern.text, reader.domain_key, durability)
+        )
         self._offers_changed()
 
-    def follow(self, reader: Subscriber, found: Callable[[ProcessId, Declare], None]) -> None:
-        """Report each present and future topic of a reader's pattern, before it is matched."""
-        self._followers[reader] = found
-        for member, declared in list(self._declared_by_name.matching(reader.pattern.text)):
-            if self.may_write(member, declared.name):
-                found(member, declared)
-
     def remove_reader(self, reader: Subscriber) -> None:
-        """Match this reader no more."""
-        del self._readers[reader]
-        self._followers.pop(reader, None)
-        self.watchers.pop(reader, None)
-        self.accepts_volatile.discard(reader)
-        self._readers_by_topic.remove(reader.pattern.text, reader)
-        self.unsubscribe(self._advertised.pop(reader).token)
-        for member, numbers in self._matches.pop(reader).items():
-            for number in numbers:
-                declared = self._declared[member][number]
-                self._route(member, declared, _without(self._routed(member, declared), reader))
-        for member, declared in self._retired_by_name.matching(reader.pattern.text):
-            if left := _without(self._routed(member, declared), reader):
-                self.routes[declared.domain][member][declared.number] = _route_to(declared, left)
-            else:
-                self._drop_retired(member, declared.number)
+        """Withdraw and unmatch a reader."""
+        self.unsubscribe(self.table.token_of(reader))
+        self.table.remove_reader(reader)
         self._offers_changed()
 
     def subscribe(self, pattern: str, domain: str, durability: int = VOLATILE) -> Subscribe:
@@ -414,10 +302,6 @@ class Matching:
         self._subscriptions[self._me].remove(token)
         self._tell_all(Unsubscribe(token))
 
-    def token_of(self, reader: Subscriber) -> int:
-        """Return the token under which a local reader is advertised."""
-        return self._advertised[reader].token
-
     def is_known(self, member: ProcessId) -> bool:
         """Return whether a member is connected and has sent its topics and readers."""
         return member == self._me or (member in self._known and member in self._connected)
@@ -425,7 +309,7 @@ class Matching:
     def shares_topics(self, member: ProcessId) -> bool:
         """Return whether a member reads or writes a topic that is matched here."""
         return any(outlet.is_read_by(member) for outlet in self._numbers.values()) or (
-            self.is_known(member) and any(self._wanted.get(member, {}).values())
+            self.is_known(member) and any(self.table.wanted.get(member, {}).values())
         )
 
     def subscribers(self, name: str) -> list[tuple[ProcessId, Subscribe]]:
@@ -434,7 +318,7 @@ class Matching:
             (member, subscribe)
             for member in sorted(self._known)
             for subscribe in self._subscriptions[member].of(name)
-            if self.is_known(member) and self.may_read(member, name)
+            if self.is_known(member) and self.table.may_read(member, name)
         ]
 
     def advertised(self) -> list[Subscribe]:
@@ -469,56 +353,13 @@ class Matching:
         """Wait until the readers of these members are known, or the timeout expires."""
         await self.wait_until(lambda: all(map(self.is_known, members())), timeout_s)
 
-    def route_by_name(
-        self,
-        member: ProcessId,
-        domain: str,
-        name: str,
-        durability: int,
-        number: int = 0,
-        patient: bool = False,
-    ) -> Route | None:
-        """Return the route of a message that names its topic. `patient`: raise UndeclaredError."""
-        if (inbox := self.inboxes.get(domain)) is not None:
-            return name, (inbox,), None
-        declared = Declare(0, name, domain, durability & ~HAS_SCHEMA)
-        readers = tuple(
-            each for each in self.local_readers(name) if self._is_match(each, member, declared)
-        )
-        if readers and durability & HAS_SCHEMA:
-            known = self._declared.get(member, {}).get(number)
-            known = known or self._retired.get(member, OrderedDict()).get(number)
-            if known is not None and known.name == name:
-                declared = known
-            elif patient:
-                raise UndeclaredError
-        return _route_to(declared, readers) if readers else None
-
-    def is_durable(self, member: ProcessId, number: int) -> bool:
-        """Return whether a member's present or withdrawn topic is known to be durable."""
-        declared = self._declared.get(member, {}).get(number)
-        declared = declared or self._retired.get(member, OrderedDict()).get(number)
-        return declared is not None and declared.durability != VOLATILE
-
     def histories_of(self, reader: Subscriber, *, connected: bool = True) -> Collection[int]:
         """Return the ids of the histories that connected, or all, writers keep for a reader."""
         return {
             declared.history
-            for member, declared in self._matched(reader)
+            for member, declared in self.table.matched(reader)
             if declared.history and (self.is_known(member) or not connected)
         }
-
-    def weaker_writers(self, reader: Subscriber) -> list[str]:
-        """Describe the topics that a reader would match if it requested less durability."""
-        requested = self._requested(reader)
-        return sorted(
-            f"{self._members[member]} writes {declared.name!r} with durability "
-            f"{DURABILITIES[declared.durability]}, but this reader requests "
-            f"{DURABILITIES[requested]}"
-            for member, declared in self._declared_by_name.matching(reader.pattern.text)
-            if declared.durability < requested
-            and reader.wants(declared.name, own=member == self._me)
-        )
 
     def stronger_readers(self, outlet: Outlet) -> list[str]:
         """Describe the readers that request more durability than an outlet offers."""
@@ -533,39 +374,16 @@ class Matching:
         """Return member and name of every topic that this reader reads, ascending."""
         return sorted(
             (member, declared.name)
-            for member, declared in self._matched(reader)
+            for member, declared in self.table.matched(reader)
             if member in self._seated.get(declared.domain, (member,))
         )
-
-    def live_writers(self, reader: Subscriber) -> list[tuple[ProcessId, Declare]]:
-        """Return the matched topics of connected members, and with total order of the view."""
-        return [each for each in self._matched(reader) if self._state_of(*each) == "matched"]
-
-    def _state_of(self, member: ProcessId, declared: Declare) -> WriterState:
-        connected = member == self._me or member in self._connected
-        seated = member in self._seated.get(declared.domain, (member,))
-        return "matched" if connected and seated else "disconnected"
-
-    def _report_writers(self, reader: Subscriber, only: ProcessId | None = None) -> None:
-        if (watcher := self.watchers.get(reader)) is not None:
-            for member, numbers in self._matches.get(reader, {}).items():
-                for number in sorted(numbers) if only in (None, member) else ():
-                    declared = self._declared[member][number]
-                    watcher(member, declared, self._state_of(member, declared))
-
-    def count_matches(self, reader: Subscriber) -> int:
-        """Return `len(matches_of(reader))` without listing the topics."""
-        matches, seated = self._matches.get(reader, {}), self._seated.get(reader.domain_key)
-        if seated is None:
-            return sum(map(len, matches.values()))
-        return sum(len(numbers) for member, numbers in matches.items() if member in seated)
 
     def incompatible_with(self, reader: Subscriber) -> list[tuple[ProcessId, str, str]]:
         """Return member, name and domain of topics it would read if their order were the same."""
         matched = set(self.matches_of(reader))
         return sorted(
             (member, declared.name, declared.domain)
-            for member, declared in self._declared_by_name.matching(reader.pattern.text)
+            for member, declared in self.table.declared_by_name.matching(reader.pattern.text)
             if reader.domain_key not in (declared.domain, ANY_DOMAIN)
             and reader.wants(declared.name, own=member == self._me)
             and (member, declared.name) not in matched
@@ -582,7 +400,7 @@ class Matching:
         self._subscriptions[member] = Subscriptions(member)
         for subscribe in self._subscriptions[self._me]:
             self._send(member, encode(subscribe))
-        parts = list(state_parts(self._declared[self._me].values()))
+        parts = list(state_parts(self.table.declared[self._me].values()))
         for count, part in enumerate(parts, 1):
             continues = count < len(parts)
             self._send(member, encode(State(PROTOCOL_VERSION, self._group, part, continues)))
@@ -609,19 +427,19 @@ class Matching:
         self._known.discard(member)
         self._subscriptions.pop(member, None)
         self._forget_readers(member)
-        for number in list(self._declared.get(member, {})):
-            self._retire(member, number)
+        for number in list(self.table.declared.get(member, {})):
+            self.table.retire(member, number)
 
     def revoke(self, member: ProcessId) -> None:
         """Discard all routes of a member id that now belongs to another certificate."""
         self.forget(member)
-        for number in list(self._retired.get(member, ())):
-            self._drop_retired(member, number)
+        for number in list(self.table.retired.get(member, ())):
+            self.table.drop_retired(member, number)
 
     def _forget_readers(self, member: ProcessId, but: Sequence[str] = ()) -> None:
         self._partial_states.pop(member, None)
-        for reader in self.watchers:
-            self._report_writers(reader, member)
+        for reader in self.table.watchers:
+            self.table.report_writers(reader, member)
         for outlet in self._numbers.values():
             if outlet.is_read_by(member) and outlet.domain not in but:
                 absences = self.absences.get(outlet.domain)
@@ -650,9 +468,9 @@ class Matching:
             case Declare() | Want() if member in self._refused:
                 pass
             case Declare():
-                self._learn(member, message)
+                self.table.learn(member, message)
             case Withdraw():
-                self._retire(member, message.number)
+                self.table.retire(member, message.number)
             case Want():
                 outlet = self._numbers.get(message.number)
                 if outlet is not None:  # else: withdrawn while the message was under way
@@ -678,16 +496,16 @@ class Matching:
             )
         topics = self._partial_states.pop(member, [])
         topics += state.topics
-        if state.continues and len(topics) <= TOPICS_MAX:  # else `_learn` refuses them
+        if state.continues and len(topics) <= TOPICS_MAX:  # else `learn` refuses them
             self._partial_states[member] = topics
             return
         kept = {declared.number for declared in topics}
-        for number in [n for n in self._declared.get(member, {}) if n not in kept]:
-            self._retire(member, number)
+        for number in [n for n in self.table.declared.get(member, {}) if n not in kept]:
+            self.table.retire(member, number)
         # It may remember what an earlier life of ours wanted of topics with seats: tell them all.
-        self._wanted[member] = {d.number: -1 for d in topics if d.domain.startswith(SEATED)}
+        self.table.wanted[member] = {d.number: -1 for d in topics if d.domain.startswith(SEATED)}
         for declared in topics:
-            self._learn(member, declared)
+            self.table.learn(member, declared)
         if member in self._connected:
             self._known.add(member)
             for absences in self.absences.values():
@@ -714,7 +532,7 @@ class Matching:
     def _review(self, member: ProcessId, outlet: Outlet, new: Iterable[Subscribe]) -> None:
         """React to a change in a member's readers of this topic."""
         for each in new:
-            self._check(self._me, self._declared[self._me][outlet.number], member, each)
+            self._check(self._me, self.table.declared[self._me][outlet.number], member, each)
         # All histories for a reader are sent together, so they do not wait for each Want.
         if outlet.history or member in outlet.expected:
             reads = self._advertises(member, outlet)
@@ -739,7 +557,7 @@ class Matching:
     def _check(
         self, writer: ProcessId, topic: Declare, member: ProcessId, reader: Subscribe
     ) -> None:
-        self.mismatches.check(writer, topic, member, reader, self._subscriptions[member])
+        self.table.mismatches.check(writer, topic, member, reader, self._subscriptions[member])
 
     def _advertises(self, member: ProcessId, outlet: Outlet) -> bool:
         return (
@@ -752,148 +570,17 @@ class Matching:
         )
 
     def _serves(self, member: ProcessId, outlet: Outlet) -> bool:
-        return self.may_read(member, outlet.name) and (
+        return self.table.may_read(member, outlet.name) and (
             self.adopted_domain in (None, outlet.domain) or member not in self.adopters(outlet.name)
         )
 
-    def _learn(self, member: ProcessId, declared: Declare) -> None:
-        if self._followers and self.may_write(member, declared.name):
-            for reader in self.local_readers(declared.name):
-                if (found := self._followers.get(reader)) is not None:
-                    found(member, declared)
-        topics = self._declared.setdefault(member, {})
-        declared = resolved(declared, topics)
-        self._drop_retired(member, declared.number)
-        if topics.get(declared.number, declared) != declared:  # a new incarnation's
-            self._forget(member, declared.number)
-        if declared.number not in topics and len(topics) >= TOPICS_MAX:
-            raise RemoteProtocolError(
-                f"{self._members[member]} declares more than {TOPICS_MAX} topics"
-            )
-        topics[declared.number] = declared
-        self._declared_by_name.add(declared.name, (member, declared))
-        if any(self._subscriptions[self._me].of(declared.name)):  # the writer may expect readers
-            self._wanted.setdefault(member, {})[declared.number] = -1
-        before = self._unmatch(member, declared)  # it is declared again after a reconnection
-        readers = tuple(
-            each
-            for each in self.local_readers(declared.name)
-            if self._accepts(each, member, declared)
-        )
-        for reader in readers:
-            self._matches[reader].setdefault(member, set()).add(declared.number)
-        self._route(member, declared, readers)
-        for reader in dict.fromkeys((*before, *readers)):
-            reader.matches_changed()
-            if (watcher := self.watchers.get(reader)) is not None:
-                state = self._state_of(member, declared) if reader in readers else "closed"
-                watcher(member, declared, state)
-
-    def _forget(self, member: ProcessId, number: int) -> None:
-        declared = self._declared[member].pop(number)
-        self._declared_by_name.remove(declared.name, (member, declared))
-        self._wanted.get(member, {}).pop(number, None)
-        readers = self._unmatch(member, declared)
-        self.routes[declared.domain][member].pop(number, None)
-        for reader in readers:
-            reader.matches_changed()
-            if (watcher := self.watchers.get(reader)) is not None:
-                watcher(member, declared, "closed")
-
-    def _retire(self, member: ProcessId, number: int) -> None:
-        """A topic was withdrawn, which may be heard of before the last that was written to it."""
-        declared = self._declared.get(member, {}).get(number)
-        if declared is None:
-            return
-        readers = self._routed(member, declared)
-        self._forget(member, number)
-        if readers:
-            self.routes[declared.domain][member][number] = _route_to(declared, readers)
-            retired = self._retired.setdefault(member, OrderedDict())
-            retired[number] = declared
-            self._retired_by_name.add(declared.name, (member, declared))
-            if len(retired) > RETIRED_MAX:
-                self._drop_retired(member, next(iter(retired)))
-
-    def _drop_retired(self, member: ProcessId, number: int) -> None:
-        if number in self._retired.get(member, ()):
-            declared = self._retired[member].pop(number)
-            self._retired_by_name.remove(declared.name, (member, declared))
-            del self.routes[declared.domain][member][number]
-
-    # Matching.
-
-    def local_readers(self, name: str) -> list[Subscriber]:
-        """Return the readers whose pattern matches a topic, in order of creation."""
-        return sorted(self._readers_by_topic.matching(name), key=self._readers.__getitem__)
-
-    def _matched(self, reader: Subscriber) -> Iterator[tuple[ProcessId, Declare]]:
-        for member, numbers in self._matches.get(reader, {}).items():
-            for number in numbers:
-                yield member, self._declared[member][number]
-
-    def _accepts(self, reader: Subscriber, member: ProcessId, declared: Declare) -> bool:
-        """Like `_is_match`, and log a difference in quality of service."""
-        if self._is_match(reader, member, declared):
-            return True
-        if reader.wants(declared.name, own=member == self._me):
-            self._check(member, declared, self._me, self._advertised[reader])
-        return False
-
-    def _is_match(self, reader: Subscriber, member: ProcessId, declared: Declare) -> bool:
-        return (
-            declared.domain == reader.domain_key
-            and reader.wants(declared.name, own=member == self._me)
-            and declared.durability >= self._requested(reader)
-            and self.may_write(member, declared.name)
-            and self.may_read(self._me, declared.name)
-        )
-
-    def _requested(self, reader: Subscriber) -> int:
-        advertised = self._advertised.get(reader)
-        if advertised is None or reader in self.accepts_volatile:
-            return VOLATILE
-        return advertised.durability
-
-    def _routed(self, member: ProcessId, declared: Declare) -> tuple[Subscriber, ...]:
-        route = self.routes.get(declared.domain, {}).get(member, {}).get(declared.number)
-        return () if route is None else cast("tuple[Subscriber, ...]", route[1])
-
-    def _unmatch(self, member: ProcessId, declared: Declare) -> tuple[Subscriber, ...]:
-        """Remove a topic from the matches of its readers, and return them."""
-        readers = self._routed(member, declared)
-        for reader in readers:
-            self._matches[reader][member].discard(declared.number)
-        return readers
-
-    def _route(self, member: ProcessId, declared: Declare, readers: tuple[Subscriber, ...]) -> None:
-        """Deliver a topic to these readers, and report a new count to its writer."""
-        routes = self.routes.setdefault(declared.domain, {}).setdefault(member, {})
-        if readers:
-            routes[declared.number] = _route_to(declared, readers)
-        else:
-            routes.pop(declared.number, None)
-        wanted = self._wanted.setdefault(member, {})
-        if wanted.get(declared.number, 0) == len(readers):
-            return
-        wanted[declared.number] = len(readers)
+    def _want(self, member: ProcessId, number: int, readers: int) -> None:
         if member == self._me:
-            self._numbers[declared.number].set_readers(member, len(readers))
+            self._numbers[number].set_readers(member, readers)
         elif member in self._connected:
-            self._send(member, encode(Want(declared.number, len(readers))))
+            self._send(member, encode(Want(number, readers)))
 
     def _tell_all(self, message: Message) -> None:
         data = encode(message)
         for member in sorted(self._connected):
             self._send(member, data)
-
-
-def _route_to(declared: Declare, readers: tuple[Subscriber, ...]) -> Route:
-    return declared.name, readers, cast("Schema | None", declared.schema)
-
-
-def _without(readers: tuple[Subscriber, ...], reader: Subscriber) -> tuple[Subscriber, ...]:
-    if reader not in readers:
-        return readers
-    at = readers.index(reader)
-    return readers[:at] + readers[at + 1 :]

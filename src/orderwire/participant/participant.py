@@ -4,11 +4,11 @@ import asyncio
 import contextlib
 import errno
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -20,18 +20,15 @@ from orderwire.aio.net.impairment import Fates, Impairment
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
 from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.discovery.maps import EndpointData, EndpointKind
 from orderwire.kernel import (
-    NS_PER_S,
     ClosedError,
     LocalProtocolError,
     MembershipLostError,
     PersistenceError,
     ProcessId,
-    RemoteProtocolError,
 )
 from orderwire.ordering.clock_sync import PeerClock
-from orderwire.participant.clocks import READING_PREFIX, Clocks
+from orderwire.participant.clocks import Clocks
 from orderwire.participant.discovery.backbone import Backbone, checked
 from orderwire.participant.discovery.discovering import (
     AddressInUseError,
@@ -39,7 +36,6 @@ from orderwire.participant.discovery.discovering import (
     JoinRefusedError,
 )
 from orderwire.participant.discovery.domain_settings import JOIN_S, DomainSettings
-from orderwire.participant.discovery.first_writes import FirstWrites
 from orderwire.participant.discovery.late_join import FIRST_ATTEMPT_S, LateJoin, offline_settings
 from orderwire.participant.discovery.locating import (
     locate,
@@ -51,31 +47,25 @@ from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
 from orderwire.participant.durability import Persistent, TransientLocal, spool_settings
 from orderwire.participant.flow.flushing import report_losses
-from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members, listed
 from orderwire.participant.metrics import serve_metrics
-from orderwire.participant.permissions import (
-    Permissions,
-    require_name,
-    require_publish,
-)
+from orderwire.participant.permissions import require_name, require_publish
 from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.endpoints import CLOSE_LINGERS, PersistentEndpoints
 from orderwire.participant.persistent.spooling import Spooling
 from orderwire.participant.persistent.writer import CausalWriter
 from orderwire.participant.process.exits import Unclosed, flush_at_exit
 from orderwire.participant.process.log_records import call_before_handlers
+from orderwire.participant.process.recorders import Recorders
 from orderwire.participant.process.waits import Waits
 from orderwire.participant.process.write_queue import WriteQueue
 from orderwire.participant.qos import Order
-from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
-from orderwire.participant.reader import (
-    Reader,
-)
+from orderwire.participant.reader import Reader
 from orderwire.participant.readers.subscribing import Subscribing
 from orderwire.participant.reporting import Reporter
+from orderwire.participant.routing.control_plane import ControlPlane
 from orderwire.participant.routing.outbox import Outbox
 from orderwire.participant.samples import Counters, add_counters, add_rejected
 from orderwire.participant.services.exchange import REQUESTS, Exchange
@@ -85,9 +75,6 @@ from orderwire.participant.tracing import Trace
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.transient.writer import TransientWriter
 from orderwire.participant.writer import Writer
-
-if TYPE_CHECKING:
-    from orderwire.trace.sinks import Sink
 
 _LOG = logging.getLogger(__name__)
 
@@ -239,7 +226,6 @@ class Participant(Subscribing, Requesting, Spooling):
         self._credentials = credentials
         self._identity = Identity() if credentials is None else credentials.identity
         require_name(self._identity, self.name)
-        self._permissions: Permissions | None = None
         self._brokers = Brokers(
             brokers, broker_config, secured=credentials is not None and not insecure
         )
@@ -249,21 +235,16 @@ class Participant(Subscribing, Requesting, Spooling):
         self._spool_settings = spool_settings(spool, spool_bytes_max)
         self._excluded = ""
         """Why a participant that started without its discovery domain cannot join it."""
-        self._trace = trace
+        self._recorders = Recorders(trace, record)
         self._impairment = impairment
         self._clock = clock
         self._settings = settings
         self._endpoint: Endpoint | None = None
         self._matching: Matching | None = None
         self._exchange: Exchange | None = None
-        self._first_writes: FirstWrites | None = None
-        self._quiet: Quiet | None = None
-        self._restarted = restarted
-        self._on_member = on_member
+        self._control = ControlPlane(restarted, on_member)
         self._on_drop = on_drop
         self._drops: DropWatch | None = None
-        self._record = record
-        self._inputs: InputRecorder | None = None
         self._domains: Domains | None = None
         self._zookeeper = zookeeper
         self._zookeeper_access = zookeeper_access
@@ -276,14 +257,9 @@ class Participant(Subscribing, Requesting, Spooling):
         self._write_queues: dict[WriteQueue, None] = {}
         self._lost_id = ""
         self._losing: list[asyncio.Future[None]] = []
-        self._reached: dict[ProcessId, str] = {}
-        """What those are called that can be reached."""
-        self._sink: Sink | None = None
         self.http = http
         self._components: contextlib.AsyncExitStack | None = None
         self._linger_s = 0.0
-        self.malformed = 0
-        """Number of invalid control messages received."""
 
     # Life.
 
@@ -298,8 +274,8 @@ class Participant(Subscribing, Requesting, Spooling):
             outputs = await stack.enter_async_context(contextlib.AsyncExitStack())
             transport = await stack.enter_async_context(contextlib.AsyncExitStack())
             outputs.callback(call_before_handlers(self._leave_fast_path))
-            if self._trace is not None:
-                self._trace.load()  # before the others know us
+            if self._recorders.trace is not None:
+                self._recorders.trace.load()  # before the others know us
             if self._discovery is not None:
                 stack.push_async_callback((await self._join_or_defer(self._discovery)).close)
             origin_ns = shared_origin_ns() if self._members.on_one_machine else None
@@ -384,7 +360,7 @@ class Participant(Subscribing, Requesting, Spooling):
             found=self._found,
             lost=self._lost,
             failed=self._failed,
-            traced=self._trace is not None,
+            traced=self._recorders.trace is not None,
         )
         # A reader's permissions are known only once it is connected.
         secured = self._credentials is not None
@@ -407,13 +383,8 @@ class Participant(Subscribing, Requesting, Spooling):
         stack.callback(outbox.flush)
         matching = Matching(self.id, self._members.names, self._members.group, outbox.send)
         matching.on_reset.append(outbox.discard)
-        matching.mismatches.ignored.add(REQUESTS.key)
+        matching.table.mismatches.ignored.add(REQUESTS.key)
         self._matching = matching
-        matching.connection_failures = self._connection_failures
-        if self._credentials is not None:
-            permissions = Permissions(self.id, self._identity, endpoint.connections.identities)
-            self._permissions = permissions
-            matching.may_read, matching.may_write = permissions.may_read, permissions.may_write
         self._transfers = Transfers(self.id, matching, outbox.send)
         self._connect_by = asyncio.get_running_loop().time() + CONNECT_S
         self._clocks = clocks = Clocks(
@@ -422,36 +393,27 @@ class Participant(Subscribing, Requesting, Spooling):
             trusted=self._clock is None and (self._members.on_one_machine or is_synchronised()),
             clock_id=origin_ns if self._clock is None else None,
         )
-        clocks.on_refused = matching.revoke
         self._persistent.time_limit_ns = clocks.time_limit_ns
         self._transfers.catch_up = clocks.catch_up
         if isinstance(self._members, Discovering):
             # Peers ignore acknowledgements from a member that has left the discovery domain.
             stack.callback(endpoint.acknowledge)
-        self._quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
-        stack.callback(self._quiet.close)
-        endpoint.connections.name_of = self._members.names.__getitem__
+        self._control.open(endpoint, self._members, matching, clocks)
+        stack.callback(self._control.quiet.close)
+        if self._credentials is not None:
+            self._control.enforce_permissions(self.id, self._identity)
         self._reporter = Reporter(
             self._identity, matching, clocks, lambda: self.counters, self._writers
         )
         endpoint.connections.on_statistics = self._reporter.respond
-        endpoint.on_connected(self._connected)
-        endpoint.on_disconnected(self._disconnected)
-        endpoint.on_control(self._control)
         return matching
 
     def _open_recorders(self, origin_ns: int | None, stack: contextlib.AsyncExitStack) -> None:
-        if self._record is not None:
-            self._inputs = InputRecorder(self._record, self.name)
-            stack.callback(self._inputs.close)
-        if (trace := self._trace) is None:
-            return
-        self._sink = trace.open(self.name, self._trace_config(trace))
-        if trace.sink is None:
-            stack.push_async_callback(asyncio.to_thread, self._sink.close)
-        if isinstance(self._members, Discovering):
+        self._recorders.open(self.name, self._identity, self._brokers, stack)
+        trace, sink = self._recorders.trace, self._recorders.sink
+        if trace is not None and sink is not None and isinstance(self._members, Discovering):
             start = partial(
-                self._members.trace, trace.run, self._sink, timer_slack_ns=trace.timer_slack_ns
+                self._members.trace, trace.run, sink, timer_slack_ns=trace.timer_slack_ns
             )
             if self._members.on_one_machine:
                 start(GroupClock(origin_ns=origin_ns))
@@ -461,7 +423,6 @@ class Participant(Subscribing, Requesting, Spooling):
     def _open_domains(
         self, endpoint: Endpoint, matching: Matching, stack: contextlib.AsyncExitStack
     ) -> Domains:
-        assert self._quiet is not None
         self._endpoint = endpoint
         self._domains = domains = Domains(
             Surroundings(
@@ -470,10 +431,10 @@ class Participant(Subscribing, Requesting, Spooling):
                 members=self._members,
                 endpoint=endpoint,
                 matching=matching,
-                quiet=self._quiet,
-                inputs=self._inputs,
-                trace=self._trace,
-                sink=self._sink,
+                quiet=self._control.quiet,
+                inputs=self._recorders.inputs,
+                trace=self._recorders.trace,
+                sink=self._recorders.sink,
                 zookeeper=self._zookeeper,
                 access=self._zookeeper_access,
                 insecure=self._insecure,
@@ -484,22 +445,11 @@ class Participant(Subscribing, Requesting, Spooling):
         if isinstance(discovering := self._members, Discovering):
             assert self._discovery is not None
             matching.on_offers = self._offer
-            discovering.list_endpoints = self._endpoints_offered
-            discovering.is_in_use = matching.shares_topics
-            discovering.on_goodbye = matching.close_readers
-            matching.interest_only = self._discovery.interest_only and self._permissions is not None
-            self._first_writes = FirstWrites(
-                discovering, endpoint, matching, self._settle, secured=self._permissions is not None
-            )
-            stack.callback(self._first_writes.close)
-            discovering.offer_tunnels(endpoint)
-            discovering.tell_address(endpoint.address)
+            self._control.advertise(discovering, self._discovery.interest_only, self._settle, stack)
         stack.push_async_callback(lambda: domains.close(self._linger_s))
         stack.callback(self._clocks.close)
         stack.push_async_callback(lambda: self._persistent.close(self._linger_s))
-        if self._trace is not None:
-            self._arm_flush()
-            stack.callback(lambda: self._flush_timer.cancel())
+        self._recorders.flush_periodically(self._flush_traces, stack)
         return domains
 
     async def __aexit__(
@@ -592,7 +542,7 @@ class Participant(Subscribing, Requesting, Spooling):
         await self._transfers.sent()
 
     async def _linger(self, linger_s: float) -> None:
-        """Let what is under way arrive and be handed over, for so long at most."""
+        """Wait for in-flight messages and for callbacks, for at most `linger_s` per step."""
         if self._exchange is not None:
             await self._exchange.finish(linger_s)
         try:
@@ -743,7 +693,7 @@ class Participant(Subscribing, Requesting, Spooling):
             LocalProtocolError: This participant has no trace or uses static membership.
         """
         self._opened_domains()
-        if self._trace is None:
+        if self._recorders.trace is None:
             raise LocalProtocolError(f"{self.name!r} has no trace; create it with trace=…")
         self._domain_of_others().trace_gone(member)
         for domain in self._opened_domains():
@@ -834,6 +784,11 @@ class Participant(Subscribing, Requesting, Spooling):
         """Total bytes of ordering metadata sent."""
         return self.counters.control_bytes
 
+    @property
+    def malformed(self) -> int:
+        """Number of invalid control messages received."""
+        return self._control.malformed
+
     # Inside.
 
     def _opened(self) -> Endpoint:
@@ -870,15 +825,6 @@ class Participant(Subscribing, Requesting, Spooling):
             map(self._matching.is_known, self._members.present)
         )
 
-    def _connection_failures(self) -> list[str]:
-        assert self._endpoint is not None
-        connections = self._endpoint.connections
-        failures = [*connections.incompatible.values(), *connections.refusals.recent()]
-        failures += [*connections.failures(), *self._clocks.refused.values()]
-        if isinstance(self._members, Discovering):
-            failures += self._members.connection_failures()
-        return failures
-
     def _found(self, peer: Peer) -> None:
         if self._endpoint is not None and not self._closed and not self._lost_id:
             assert peer.address is not None
@@ -891,11 +837,11 @@ class Participant(Subscribing, Requesting, Spooling):
             assert self._matching is not None
             self._matching.forget(peer)
             self._endpoint.remove_peer(peer)
-            if self._quiet is not None and peer not in self._members.present:
-                self._quiet.departed(peer)
+            if peer not in self._members.present:
+                self._control.quiet.departed(peer)
 
     def _failed(self, why: str) -> None:
-        """Fall silent at once: what we said now under our number would be another's word."""
+        """Stop sending at once, because this participant's id may now belong to another."""
         self._lost_id = why
         if self._exchange is not None:
             self._exchange.end(MembershipLostError(why))
@@ -914,80 +860,10 @@ class Participant(Subscribing, Requesting, Spooling):
             if not waiter.done():
                 waiter.set_exception(MembershipLostError(why))
 
-    def _offer(self) -> None:
-        if not self._closed and not self._lost_id:
-            self._domain_of_others().offers_changed()
-
-    def _endpoints_offered(self) -> Iterator[EndpointData]:
-        assert self._matching is not None
-        assert self._first_writes is not None
-        for key, reads, name, order in self._matching.offers() + self._first_writes.offers():
-            kind = EndpointKind.READER if reads else EndpointKind.WRITER
-            yield EndpointData(key, kind, name, qos=(("order", order),))
-
-    def _connected(self, peer: ProcessId) -> None:
-        assert self._matching is not None
-        assert self._quiet is not None
-        self._clocks.connected(peer)
-        if self._permissions is not None and self._permissions.changed(peer):
-            self._matching.revoke(peer)
-        if self._discovery is not None:
-            self._quiet.send_vacancy(peer)
-        self._matching.connected(peer)
-        if self._first_writes is not None:
-            self._first_writes.connected(peer)
-        self._quiet.met()
-        self._tell_member(peer, True)
-
-    def _disconnected(self, peer: ProcessId) -> None:
-        assert self._matching is not None
-        self._clocks.disconnected(peer)
-        self._matching.disconnected(peer)
-        self._tell_member(peer, False)
-
-    def _tell_member(self, peer: ProcessId, reachable: bool) -> None:
-        name = self._members.names[peer]
-        if reachable:
-            self._reached[peer] = name
-        else:  # Its id may be another's by now.
-            name = self._reached.pop(peer, name)
-        if self._on_member is not None:
-            try:
-                self._on_member(name, reachable)
-            except Exception:
-                _LOG.exception("on_member(%r, %s) failed", name, reachable)
-
-    def _control(self, peer: ProcessId, data: memoryview) -> None:
-        assert self._matching is not None
-        try:
-            if data[:1] == READING_PREFIX:
-                self._clocks.receive(peer, data)
-            elif data[:1] == VACANCY_PREFIX and self._quiet is not None:
-                self._quiet.receive_vacancy(peer, data)
-            elif peer not in self._clocks.refused:
-                self._matching.control(peer, data)
-        except RemoteProtocolError as error:
-            self.malformed += 1
-            _LOG.error("invalid control message from %s: %s", self._members.names[peer], error)
-
-    def _trace_config(self, trace: Trace) -> dict[str, Any]:
-        if trace.brokers is None:
-            return {}
-        try:
-            self._brokers.require_encryption(trace.brokers, "the trace")
-        except LocalProtocolError as error:
-            if self._identity.name is not None:
-                raise
-            _LOG.warning("%s", error)  # release 0.1.0 allowed this with its unnamed certificates
-        return self._brokers.security_for(trace.brokers)
-
-    def _arm_flush(self) -> None:
-        assert self._trace is not None
-        self._flush_timer = asyncio.get_running_loop().call_later(
-            self._trace.flush_interval_ns / NS_PER_S, self._flush_traces
-        )
-
     def _flush_traces(self) -> None:
         if self._domains is not None:
             self._domains.flush_traces()
-        self._arm_flush()
+
+    def _offer(self) -> None:
+        if not self._closed and not self._lost_id:
+            self._domain_of_others().offers_changed()

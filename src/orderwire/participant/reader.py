@@ -27,11 +27,12 @@ from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
 from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
 from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
-from orderwire.participant.matching import Matching, WriterState
+from orderwire.participant.matching import Matching
 from orderwire.participant.process.guest_input import Sleeper
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order
 from orderwire.participant.readers.status import ReaderStatus, WriterEvent
+from orderwire.participant.routing.route_table import WriterState
 from orderwire.participant.samples import MemberChange, Sample
 from orderwire.participant.subscriptions import ANY_DOMAIN
 from orderwire.participant.topics import Decode, Pattern
@@ -181,7 +182,7 @@ class Reader(ReaderBase):
     @property
     def matched(self) -> int:
         """Number of matched (member, topic) pairs, including this participant's own topics."""
-        return sum(map(self._domain.matching.count_matches, (self, *self._parts)))
+        return sum(map(self._domain.matching.table.count_matches, (self, *self._parts)))
 
     @property
     def order(self) -> Order | None:
@@ -197,7 +198,7 @@ class Reader(ReaderBase):
         found = [
             part._writer_event(member, declared, "matched")
             for part in (self, *self._parts)
-            for member, declared in self._domain.matching.live_writers(part)
+            for member, declared in self._domain.matching.table.live_writers(part)
         ]
         return sorted(found, key=lambda each: (each.source, each.topic))
 
@@ -213,7 +214,7 @@ class Reader(ReaderBase):
             f"{self._domain.members[member]} writes {name!r} as {domain}, but this reader "
             f"requests {self.domain_key}"
             for member, name, domain in self._domain.matching.incompatible_with(self)
-        ] + self._domain.matching.weaker_writers(self)
+        ] + self._domain.matching.table.weaker_writers(self)
 
     @property
     def obstacles(self) -> list[str]:
@@ -505,7 +506,7 @@ class Reader(ReaderBase):
             status.arrived(samples)
             type(self).put(self, samples)
 
-        self._domain.matching.watchers[self] = writer_changed
+        self._domain.matching.table.watchers[self] = writer_changed
         if status.deadline_s is not None:
             vars(self)["put"] = put
 

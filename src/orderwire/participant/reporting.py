@@ -167,7 +167,9 @@ class Reporter:
             for outlet in self._matching.outlets()
         ]
         # A reader that follows its writers' orders already counts the samples of its parts.
-        readers = [r for r in self._matching.readers() if getattr(r[1], "_parent", None) is None]
+        readers = [
+            r for r in self._matching.table.readers() if getattr(r[1], "_parent", None) is None
+        ]
         latencies: list[int] = []
         for number, reader, durability in readers[:READERS_MAX]:
             pattern = reader.pattern.text

@@ -368,7 +368,9 @@ async def test_wait_matched_names_mismatched_credentials(own, ca, tmp_path, monk
         Participant("ana", credentials=first) as ana,
         Participant("ben", credentials=second) as ben,
     ):
-        await until(lambda: ana._connection_failures() and ben._connection_failures(), 60)
+        await until(
+            lambda: ana.matching.connection_failures() and ben.matching.connection_failures(), 60
+        )
         for each in (ben.writer(TOPIC), ben.reader(Topic("t", Fifo())), ana.writer(TOPIC)):
             with pytest.raises(TimeoutError, match=r"connection failed .*(credentials|same CA)"):
                 await each.wait_matched(timeout_s=0)

@@ -162,14 +162,14 @@ def test_after_a_broken_stream_all_wants_of_topics_with_seats_are_told() -> None
             network.members[1] = network._member(ProcessId(1), 2)
         else:
             ben = network.members[1]
-            ben.remove_reader(next(iter(ben._readers)))
+            ben.remove_reader(next(iter(ben.table.numbers)))
         network.connect(0, 1)
         network.settle()
         assert outlet.destinations == 0
 
 
 def test_the_readers_of_withdrawn_topics_are_kept_for_a_while(monkeypatch) -> None:
-    monkeypatch.setattr("orderwire.participant.matching.RETIRED_MAX", 100)
+    monkeypatch.setattr("orderwire.participant.routing.route_table.RETIRED_MAX", 100)
     network = Network(2)
     ana, ben = network.members
     network.connect(0, 1)

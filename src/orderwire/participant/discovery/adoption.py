@@ -36,4 +36,4 @@ def watch_writers(
     """Report each present and future writer, in time for a new reader to get its first sample."""
     for interest in map(_Interest, patterns):
         matching.add_reader(interest)
-        matching.follow(interest, lambda _, topic: found(topic))
+        matching.table.follow(interest, lambda _, topic: found(topic))

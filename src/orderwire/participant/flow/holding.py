@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.kernel import BufferFullError, ProcessId, members_of
-from orderwire.participant.matching import Routes
 from orderwire.participant.reader import Reader
 from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.routing.route_table import Routes
 
 _LOG = logging.getLogger(__name__)
 

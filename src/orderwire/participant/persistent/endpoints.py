@@ -197,7 +197,7 @@ class PersistentEndpoints:
         def matches(topic: str) -> bool:
             if (shared := parse_shared(topic)) is not None:
                 return overlap(pattern.text, shared[0])
-            return pattern.matches(topic) and domain.matching.may_read(me, topic)
+            return pattern.matches(topic) and domain.matching.table.may_read(me, topic)
 
         def reads(cause: Cause) -> bool:
             return matches(cause.topic) and cause.stream not in ignored and tail.finds(cause.topic)

@@ -61,7 +61,7 @@ class Following:
         """Advertise the reader, and follow the present and future writers."""
         self._reader = reader
         self.matching.add_reader(reader, reader.durability)
-        self.matching.follow(reader, self._declared)
+        self.matching.table.follow(reader, self._declared)
 
     def forget_reader(self, reader: Reader) -> None:
         """Close the parts of the closed reader."""
@@ -100,7 +100,7 @@ class Following:
             _LOG.warning("reader of %r is outside %s and misses samples", reader.pattern.text, key)
         if lost:
             self._keys -= lost
-            self.matching.follow(reader, self._declared)
+            self.matching.table.follow(reader, self._declared)
 
 
 class LivePart(Reader):

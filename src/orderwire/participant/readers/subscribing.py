@@ -150,7 +150,7 @@ class Subscribing(Finding):
             "queue_bytes_max": queue_bytes_max,
         }
         domains = self._opened_domains()
-        self.matching.require_room(asked.pattern.text)
+        self.matching.table.require_room(asked.pattern.text)
         domain: TopicDomain | Following
         if asked.order is ANY_ORDER:
             part = partial(LivePart if persistent else create, **options)
@@ -195,7 +195,7 @@ class Subscribing(Finding):
     ) -> None:
         """Subscribe in one ordering domain for a reader that follows its writers."""
         domains = self._opened_domains()
-        self.matching.require_room(parent.pattern.text)
+        self.matching.table.require_room(parent.pattern.text)
         known = domains.get(key)  # a key omits some settings of a total-order group
         domain = domains.of(order_from_key(key) if known is None else known.order)
         total = isinstance(domain.order, SelectiveTotal)
@@ -218,7 +218,7 @@ class Subscribing(Finding):
         if parent.durability == PERSISTENT:
             part.durability = PERSISTENT
         else:
-            self.matching.accepts_volatile.add(part)
+            self.matching.table.accepts_volatile.add(part)
         part._parent, part._takes_views = parent, parent._takes_views
         parent._parts.append(part)
         self._subscribe(domain, part, parent._status)

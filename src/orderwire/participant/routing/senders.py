@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from orderwire.kernel import ProcessId
-from orderwire.participant.matching import Route, Routes
+from orderwire.participant.routing.route_table import Route, Routes
 
 FORMER_MAX = 16
 """Ended connections remembered per member id. Messages that still wait from older ones are lost."""

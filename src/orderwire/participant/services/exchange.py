@@ -89,7 +89,7 @@ class Exchange:
         self._early: dict[ProcessId, tuple[list[_Job], asyncio.Task[None]]] = {}
         self._accepted = self._accepted_bytes = 0
         self._idle = asyncio.Event()
-        self._matching.inboxes[domain.key] = self
+        self._matching.table.inboxes[domain.key] = self
         self._matching.on_reset += self.caller.reset, self.courier.reset
 
     def responder(
@@ -110,7 +110,7 @@ class Exchange:
             now=self._domain.clock.now,
         )
         name = responder.pattern.text
-        if "*" not in name and not self._matching.may_read(self._me, name):
+        if "*" not in name and not self._matching.table.may_read(self._me, name):
             raise PermissionDeniedError(f"answering {name!r} needs permission to subscribe to it")
         token = self._matching.subscribe(name, self._domain.key).token
         self._responders[token] = responder
@@ -137,7 +137,7 @@ class Exchange:
         """Send a request, or return false if no responder is known. Raises LocalProtocolError."""
         self._require_open()
         name = request.name
-        if not self._matching.may_write(self._me, name):
+        if not self._matching.table.may_write(self._me, name):
             raise PermissionDeniedError(f"requesting {name!r} needs permission to publish to it")
         if request.deadline is None:
             request.deadline = self._loop.time() + request.timeout_s
@@ -238,7 +238,7 @@ class Exchange:
             self.ended is None
             and matching.is_known(job.member)
             and self._is_from(job.member, job.request)
-            and matching.may_write(job.member, job.name)
+            and matching.table.may_write(job.member, job.name)
         ):
             self.release(job)
         elif job.refused:

@@ -37,7 +37,7 @@ from orderwire.participant.bursts.receiving import Delivery, samples_of
 from orderwire.participant.bursts.sending import count_written
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE, Subscribe
 from orderwire.participant.envelopes import Envelope, pack_envelopes
-from orderwire.participant.matching import Matching, Route
+from orderwire.participant.matching import Matching
 from orderwire.participant.permissions import allows
 from orderwire.participant.persistent.agreed import HANDOVER_TOPIC, AgreedOrder
 from orderwire.participant.persistent.meta import decode_meta
@@ -45,6 +45,7 @@ from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.reader import TURN_S, Reader
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.routing.route_table import Route
 from orderwire.participant.samples import Counters, MemberChange, Sample, Written, add_rejected
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.bursts import OpenBurst
@@ -521,8 +522,10 @@ class TotalDomain(TopicDomain):
         self._routes.clear()
         super().add_reader(reader)
         if self.order.relay is None:  # a static member list never drops a participant
-            token = self.matching.token_of(reader)
-            durability = VOLATILE if reader in self.matching.accepts_volatile else reader.durability
+            token = self.matching.table.token_of(reader)
+            durability = (
+                VOLATILE if reader in self.matching.table.accepts_volatile else reader.durability
+            )
             subscribe = Subscribe(token, reader.pattern.text, "", durability)
             self._announced[reader] = self._unannounced[token] = subscribe
             self._loop.call_soon(self._announce)
@@ -608,7 +611,7 @@ class TotalDomain(TopicDomain):
     def _put(self, reader: Reader, samples: Sequence[Sample], offered: int) -> None:
         if reader.durability == PERSISTENT and not self.agreed.complete:
             return  # the causes are not known yet, so it gets these from the log
-        if reader.durability <= offered or reader in self.matching.accepts_volatile:
+        if reader.durability <= offered or reader in self.matching.table.accepts_volatile:
             reader.put(samples)
             if reader.holds:
                 self._full.add(reader)
@@ -662,11 +665,11 @@ class TotalDomain(TopicDomain):
     def _readers_of(self, topic: str, own: bool) -> tuple[Reader, ...]:
         readers = self._routes.get((topic, own))
         if readers is None:
-            local = cast(list[Reader], self.matching.local_readers(topic))
+            local = cast(list[Reader], self.matching.table.local_readers(topic))
             readers = tuple(
                 each for each in local if each in self.readers and each.wants(topic, own=own)
             )
-            if not self.matching.may_read(self._me, topic):
+            if not self.matching.table.may_read(self._me, topic):
                 readers = ()
             if len(self._routes) >= ROUTES_MAX:
                 self._routes.clear()

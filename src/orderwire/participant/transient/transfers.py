@@ -86,7 +86,7 @@ class Transfers:
 
     def add_reader(self, reader: TransientReader) -> None:
         """Route histories to a reader that has just been advertised."""
-        token = self._matching.token_of(reader)
+        token = self._matching.table.token_of(reader)
         self._readers[token] = reader
         reader.request = partial(self._request, token)
         self.start()
@@ -213,7 +213,7 @@ class Transfers:
         if (
             snapshot is not None
             and reader.wants(snapshot.topic, own=member == self._me)
-            and self._matching.may_write(member, snapshot.topic)
+            and self._matching.table.may_write(member, snapshot.topic)
         ):
             if snapshot.samples and member != self._me:
                 self.catch_up(snapshot.samples[-1].stamp + NS_PER_US)

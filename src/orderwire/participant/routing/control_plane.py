@@ -1,0 +1,130 @@
+"""Dispatches a participant's connection events and control messages."""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack
+
+from orderwire.aio.net.identity import Identity
+from orderwire.aio.pubsub.endpoint import Endpoint
+from orderwire.discovery.maps import EndpointData, EndpointKind
+from orderwire.kernel import ProcessId, RemoteProtocolError
+from orderwire.participant.clocks import READING_PREFIX, Clocks
+from orderwire.participant.discovery.discovering import Discovering
+from orderwire.participant.discovery.first_writes import FirstWrites
+from orderwire.participant.matching import Matching
+from orderwire.participant.members import Members
+from orderwire.participant.permissions import Permissions
+from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
+
+_LOG = logging.getLogger("orderwire.participant.participant")
+
+
+class ControlPlane:
+    """Passes peers' events to the clocks, the matching, the restart wait and `on_member`."""
+
+    def __init__(
+        self, restarted: bool | None, on_member: Callable[[str, bool], None] | None
+    ) -> None:
+        self._restarted, self._on_member = restarted, on_member
+        self._permissions: Permissions | None = None
+        self._first_writes: FirstWrites | None = None
+        self._reached: dict[ProcessId, str] = {}
+        """The names of the connected members."""
+        self.malformed = 0
+
+    def open(
+        self, endpoint: Endpoint, members: Members | Discovering, matching: Matching, clocks: Clocks
+    ) -> None:
+        """Receive the endpoint's events. The caller closes `quiet`."""
+        self._endpoint, self._members = endpoint, members
+        self._matching, self._clocks = matching, clocks
+        self.quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
+        matching.connection_failures = self._connection_failures
+        clocks.on_refused = matching.revoke
+        endpoint.connections.name_of = members.names.__getitem__
+        endpoint.on_connected(self._connected)
+        endpoint.on_disconnected(self._disconnected)
+        endpoint.on_control(self._control)
+
+    def enforce_permissions(self, me: ProcessId, identity: Identity) -> None:
+        """Match only the writers and readers that the members' certificates allow."""
+        self._permissions = allowed = Permissions(
+            me, identity, self._endpoint.connections.identities
+        )
+        self._matching.table.may_read, self._matching.table.may_write = (
+            allowed.may_read,
+            allowed.may_write,
+        )
+
+    def advertise(
+        self,
+        discovering: Discovering,
+        interest_only: bool,
+        settle: Callable[[], Awaitable[None]],
+        stack: AsyncExitStack,
+    ) -> None:
+        """Advertise the data address, writers and readers through discovery."""
+        endpoint, matching, secured = self._endpoint, self._matching, self._permissions is not None
+        discovering.list_endpoints = self._endpoints_offered
+        discovering.is_in_use = matching.shares_topics
+        discovering.on_goodbye = matching.close_readers
+        matching.interest_only = interest_only and secured
+        self._first_writes = FirstWrites(discovering, endpoint, matching, settle, secured=secured)
+        stack.callback(self._first_writes.close)
+        discovering.offer_tunnels(endpoint)
+        discovering.tell_address(endpoint.address)
+
+    def _connection_failures(self) -> list[str]:
+        connections = self._endpoint.connections
+        failures = [*connections.incompatible.values(), *connections.refusals.recent()]
+        failures += [*connections.failures(), *self._clocks.refused.values()]
+        if isinstance(self._members, Discovering):
+            failures += self._members.connection_failures()
+        return failures
+
+    def _endpoints_offered(self) -> Iterator[EndpointData]:
+        assert self._first_writes is not None
+        for key, reads, name, order in self._matching.offers() + self._first_writes.offers():
+            kind = EndpointKind.READER if reads else EndpointKind.WRITER
+            yield EndpointData(key, kind, name, qos=(("order", order),))
+
+    def _connected(self, peer: ProcessId) -> None:
+        self._clocks.connected(peer)
+        if self._permissions is not None and self._permissions.changed(peer):
+            self._matching.revoke(peer)
+        if isinstance(self._members, Discovering):
+            self.quiet.send_vacancy(peer)
+        self._matching.connected(peer)
+        if self._first_writes is not None:
+            self._first_writes.connected(peer)
+        self.quiet.met()
+        self._tell_member(peer, True)
+
+    def _disconnected(self, peer: ProcessId) -> None:
+        self._clocks.disconnected(peer)
+        self._matching.disconnected(peer)
+        self._tell_member(peer, False)
+
+    def _tell_member(self, peer: ProcessId, reachable: bool) -> None:
+        name = self._members.names[peer]
+        if reachable:
+            self._reached[peer] = name
+        else:  # its id may have been reassigned
+            name = self._reached.pop(peer, name)
+        if self._on_member is not None:
+            try:
+                self._on_member(name, reachable)
+            except Exception:
+                _LOG.exception("on_member(%r, %s) failed", name, reachable)
+
+    def _control(self, peer: ProcessId, data: memoryview) -> None:
+        try:
+            if data[:1] == READING_PREFIX:
+                self._clocks.receive(peer, data)
+            elif data[:1] == VACANCY_PREFIX:
+                self.quiet.receive_vacancy(peer, data)
+            elif peer not in self._clocks.refused:
+                self._matching.control(peer, data)
+        except RemoteProtocolError as error:
+            self.malformed += 1
+            _LOG.error("invalid control message from %s: %s", self._members.names[peer], error)
