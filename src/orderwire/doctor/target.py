@@ -7,7 +7,7 @@ from typing import Protocol
 from orderwire.participant import Participant
 
 
-@dataclass(frozen=True)  # makes the attributes read-only for the type checker
+@dataclass(frozen=True, match_args=False)  # makes the attributes read-only for the type checker
 class Target(Protocol):
     """The connection options of `orderwire sub`, in a `msgspec.Struct` that checks may copy."""
 
