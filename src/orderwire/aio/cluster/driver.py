@@ -33,7 +33,7 @@ from orderwire.broker.replication.effects import (
     Elect,
     Evict,
     Lock,
-    Lose,
+    RecordLoss,
     Replace,
     Resign,
     SetSync,
@@ -340,7 +340,7 @@ class ZookeeperDriver:
             case Evict(leader):
                 if (data := self._registered().get(leader)) is not None:
                     self._zookeeper.carry_out(topic, index, Depose(leader, data.incarnation))
-            case Elect() | Resign() | ChangeIsr() | Switch() | Lose() | Lock() | Unlock():
+            case Elect() | Resign() | ChangeIsr() | Switch() | RecordLoss() | Lock() | Unlock():
                 self._zookeeper.carry_out(topic, index, effect)
             case _:
                 raise LocalProtocolError(f"not a ZooKeeper operation: {effect!r}")

@@ -42,7 +42,7 @@ from orderwire.broker.coordination.recovery import known_epoch
 from orderwire.broker.log import DiskStorage, StorageError
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.view import PartitionView
 
 _LOG = logging.getLogger(__name__)
@@ -166,7 +166,7 @@ class LocalMetadata:
         """Keep restored replicas from leading, which would truncate the other replicas."""
         paths = partition_directories(self._directory)
         for topic, index in partitions:
-            Kept.make_blank(DiskStorage(paths[topic.topic_id.hex()][index], self.space))
+            DurableState.make_blank(DiskStorage(paths[topic.topic_id.hex()][index], self.space))
         _LOG.warning(
             "%s was restored from a backup, so its %d replicated partitions must catch up before"
             " they can lead. Those with no other in-sync replica stay offline: start all brokers,"

@@ -30,7 +30,7 @@ from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, Partitio
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
 from orderwire.broker.metadata.dynamic_config import DYNAMIC_FILE
 from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic, TopicSettings, TopicStore
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.settings import BrokerSettings
@@ -107,7 +107,7 @@ class StoppedDirectory:
         summary = self.summary
         for index, path in partitions.items():
             log = summarize_replica(DiskStorage(path) if path.exists() else MemoryStorage())
-            if self.standalone or (log.end and not any(path.glob(f"{Kept.NAME}*"))):
+            if self.standalone or (log.end and not any(path.glob(f"{DurableState.NAME}*"))):
                 self.unreplicated.add(path)
                 log = replace(log, complete=True)
             summary.replicas.setdefault(key, {})[index] = log
@@ -183,9 +183,9 @@ def _adopt(path: Path, records: list[DurableRecord]) -> None:
             batch = build_batch([replace(encode_record(record, keyed=True), timestamp=now_ms)])
             if isinstance(result := log.append(batch, 0, now_ms), Refused):
                 raise RecoveryRefused(f"cannot copy group {record.group_id!r}: {result.message}")
-    kept = Kept(storage)
-    kept.note_high_watermark(log.end_offset)
-    kept.settle()
+    state = DurableState(storage)
+    state.note_high_watermark(log.end_offset)
+    state.clear_blank()
 
 
 def _holds_group_records(partition: Path) -> bool:

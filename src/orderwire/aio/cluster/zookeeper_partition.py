@@ -41,7 +41,7 @@ from orderwire.broker.replication.effects import (
     ChangeIsr,
     Elect,
     Lock,
-    Lose,
+    RecordLoss,
     Replace,
     Resign,
     SetSync,
@@ -68,7 +68,7 @@ class Depose(msgspec.Struct, frozen=True):
 
 
 Coordinated: TypeAlias = (
-    Elect | Resign | ChangeIsr | Switch | SetSync | Lose | Replace | Lock | Unlock | Depose
+    Elect | Resign | ChangeIsr | Switch | SetSync | RecordLoss | Replace | Lock | Unlock | Depose
 )
 
 
@@ -340,7 +340,7 @@ class FollowedPartition(Worker):
             case Depose(broker, incarnation):
                 await self._transact(depose(paths, state, broker, incarnation))
                 self._view_due = True
-            case Lose():
+            case RecordLoss():
                 self._must_report = self._view_due = True
                 self._sync_start = (-1, -1)
                 await self._transact(lose(paths, state, self._me, effect))
