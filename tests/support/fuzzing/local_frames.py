@@ -115,7 +115,7 @@ def _parse(data):
         for _ in range(2 if data[4:5] == bytes([RELEASE]) else 0):
             link.local._send_shared(b"", links.pool.place(b"", PAYLOAD, [link.local]))
         socket.send_fds(theirs, [data], [sealed_slot()] if data[4:5] == bytes([SLOT]) else [])
-        links.part(link)
+        links.disconnect(link)
         links.close()
     if problems or link.malformed or host.malformed:
         raise RemoteProtocolError("malformed frame")
