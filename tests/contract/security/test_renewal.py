@@ -6,7 +6,6 @@ import re
 import shutil
 import socket
 import ssl
-import time
 import urllib.error
 from contextlib import asynccontextmanager, suppress
 
@@ -16,6 +15,7 @@ from broker_harness.cluster_fake import crude_cluster
 from click.testing import CliRunner
 from discovered import in_a_loop, until
 from loopback import free_members
+from polling import Poller
 from protocol_harness.discovery_net import Place
 
 from orderwire import Credentials, Fifo, LocalProtocolError, Participant, SelectiveTotal, Topic
@@ -97,11 +97,7 @@ def serves(address, cert, context):
     return handshake(address, context)[0] == ssl.PEM_cert_to_DER_cert(cert.read_text())
 
 
-def wait(holds):
-    deadline = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+wait = Poller(seconds=60, interval_s=0.05).blocking
 
 
 @pytest.mark.parametrize("revoked", ["ana", "ben"])  # the lower name connects to the higher
