@@ -5,10 +5,10 @@ import selectors
 import socket
 import sys
 import threading
-import time
 
 import pytest
 from loopback import free_members
+from polling import Poller
 
 from orderwire import EndpointSettings, Fifo, Topic, sync
 from orderwire.participant.domain import Domain
@@ -34,11 +34,7 @@ def pair(request, monkeypatch):
         yield ana, ben
 
 
-def until(condition):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+until = Poller(seconds=WAIT_S, interval_s=0.001).blocking
 
 
 def is_polling(participant):
