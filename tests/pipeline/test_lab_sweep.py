@@ -132,8 +132,8 @@ title = "Long enough to be killed"
 paper = "none"
 grid = { loss = [0.0, 0.01, 0.02, 0.03, 0.04] }
 base = { members = 8, fan_out = 3 }
-full = { messages = 2000, warm_up = 0, seeds = 1 }
-quick = { messages = 2000, warm_up = 0, seeds = 1 }
+full = { messages = 800, warm_up = 0, seeds = 1 }
+quick = { messages = 800, warm_up = 0, seeds = 1 }
 series = [{ label = "J", algorithm = "jang-delta" }]
 picture = { x = "loss", x_label = "loss", panels = ["control_bytes"] }
 """

@@ -69,10 +69,16 @@ class Pairing:
         self._paired = paired
         self._loop = asyncio.get_running_loop()
         self._listeners: dict[ProcessId, tuple[socket.socket, asyncio.TimerHandle]] = {}
+        self._closed = False
 
     def invite(self, peer: ProcessId, stream: Stream) -> None:
         """Offer a socket to a member whose address is one of this host's."""
-        if stream.tunnelled or not stream.local_host or not is_assigned(stream.host):
+        if (
+            self._closed
+            or stream.tunnelled
+            or not stream.local_host
+            or not is_assigned(stream.host)
+        ):
             return
         mine, theirs = secrets.token_bytes(TOKEN_BYTES), secrets.token_bytes(TOKEN_BYTES)
         try:
@@ -104,6 +110,8 @@ class Pairing:
         """Connect to a member that has invited this one. Raises RemoteProtocolError."""
         if len(invitation) != 2 * TOKEN_BYTES:
             raise RemoteProtocolError(f"local invitation of {len(invitation)} bytes")
+        if self._closed:
+            return
         with contextlib.ExitStack() as stack:
             try:
                 connected = stack.enter_context(_new_socket(bytes(invitation[TOKEN_BYTES:])))
@@ -125,6 +133,7 @@ class Pairing:
             listener.close()
 
     def close(self) -> None:
-        """Stop listening."""
+        """Stop listening, and pair no more members while the streams close."""
+        self._closed = True
         for peer in list(self._listeners):
             self.withdraw(peer)
