@@ -9,7 +9,8 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
+from typing import Self
 
 CLONE_NEWNET = 0x40000000
 OWN_NAMESPACE = "/proc/thread-self/ns/net"
@@ -86,9 +87,11 @@ class Namespace:
         lines = f"address add {address}/24 dev {interface}", f"link set {interface} up {options}"
         self.run("ip -batch -", "link set lo up", *lines)
 
-    def entered(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def entered(self) -> Iterator[Self]:
         """Move the calling thread into this namespace. Give each host's event loop a thread."""
-        return in_namespace(self.path)
+        with in_namespace(self.path):
+            yield self
 
 
 class Switch(Namespace):
