@@ -369,7 +369,7 @@ async def test_wait_matched_names_mismatched_credentials(own, ca, tmp_path, monk
         Participant("ben", credentials=second) as ben,
     ):
         await until(
-            lambda: ana.matching.connection_failures() and ben.matching.connection_failures(), 60
+            lambda: ana.matching.connection_failures() and ben.matching.connection_failures()
         )
         for each in (ben.writer(TOPIC), ben.reader(Topic("t", Fifo())), ana.writer(TOPIC)):
             with pytest.raises(TimeoutError, match=r"connection failed .*(credentials|same CA)"):
