@@ -124,7 +124,7 @@ class LazyMarks(Worker):
             except MultiRefused as refused:
                 partition = owners[refused.index]
                 partition.refused += 1
-                del batch[partition]
+                batch.pop(partition, None)
                 return False
         for partition, marks in batch.items():
             for effect in marks.effects():
