@@ -22,6 +22,7 @@ from orderwire.ordering.catalog import algorithm
 from orderwire.participant import Participant, Topic, TransientLocal, Writer
 from orderwire.participant.qos import Order
 from orderwire.participant.recording import Recording
+from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.topics import Pattern
 
 _HINT = "; select topics with --topic, or skip the wait with --wait-readers 0"
@@ -92,8 +93,8 @@ async def write_again(
     if left_out:
         order = order or recording.order
         progress(
-            f"ignoring the per-message lifetimes of {left_out} samples: {order.key} does not "
-            "support them"
+            f"ignoring the per-message lifetimes of {left_out} samples: "
+            f"{order_name(order.key)} does not support them"
         )
     await _play(participant, ((writers[row.topic, row.order], row) for row in rows()), speed)
 
@@ -268,7 +269,7 @@ def command(
         async with joined(joining.participant(), stop) as participant:
             if isinstance(recording, Recording):
                 orders = [order] if order else recording.orders.values()
-                keys = ", ".join(each.key for each in orders)
+                keys = ", ".join(order_name(each.key) for each in orders)
                 progress(f"replaying a recording of {recording.table.num_rows} samples as {keys}")
                 writing = write_again(participant, recording, *options)
             else:

@@ -789,6 +789,10 @@ class Participant(Subscribing, Requesting, Spooling):
         """Number of invalid control messages received."""
         return self._control.malformed
 
+    @malformed.setter
+    def malformed(self, count: int) -> None:
+        self._control.malformed = count
+
     # Inside.
 
     def _opened(self) -> Endpoint:
