@@ -189,7 +189,7 @@ def test_a_recording_keeps_lifetimes_and_is_replayed_with_them(tmp_path: Path) -
     assert "per-message lifetimes" not in writing.stderr
     samples, writing = replayed(file, "--order=delta-causal", "--lifetime-ms=20000", count=3)
     assert [s.get("lifetime_ms") for s in samples] == [None] * 3
-    assert "per-message lifetimes of 2 samples: bounded-jang(" in writing.stderr
+    assert "per-message lifetimes of 2 samples: DeltaCausal(" in writing.stderr
 
 
 def test_a_recording_without_lifetimes_still_reads(tmp_path: Path) -> None:

@@ -24,6 +24,7 @@ from broker_harness.logs import batch
 from broker_harness.nodes import fetch_request
 from broker_harness.raw_batches import altered
 
+from orderwire.aio.launch import service
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -328,7 +329,7 @@ def start_limited(data, monkeypatch, soft, hard, *options):
     )
     python.chmod(0o755)
     with monkeypatch.context() as patch:
-        patch.setattr(sys, "executable", os.fspath(python))
+        patch.setattr(service, "ORDERWIRE", (os.fspath(python), *service.ORDERWIRE[1:]))
         return BrokerProcess.start(data, *options, tied=True)
 
 
