@@ -22,6 +22,7 @@ from orderwire import (
 )
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
+from orderwire.participant.total.domain import TotalDomain
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 
@@ -314,3 +315,22 @@ async def test_a_write_after_drain_is_accepted() -> None:
             await writer.drain()
         await writer.flush(60)
         await until(lambda: ben.counters.delivered == 3_000)
+
+
+@in_a_loop
+async def test_a_member_that_got_the_backlog_gets_the_next_samples_before_it_is_known(monkeypatch):
+    greeted_by = TotalDomain._greeted_by
+
+    def ignore_ben(self, group, source, greeting):
+        if (self._place.name, greeting.name) != ("ana", "ben"):
+            greeted_by(self, group, source, greeting)
+
+    monkeypatch.setattr(TotalDomain, "_greeted_by", ignore_ben)
+    async with fixed("ana", "ben") as (order, ana, ben):
+        monkeypatch.setattr(ben._endpoint.connections, "send_control", lambda *_: None)
+        topic = Topic("book", order)
+        own, remote, writer = ana.reader(topic), ben.reader(topic), ana.writer(topic)
+        for data in (b"while joining", b"after joining"):
+            writer.write(data)
+            assert await take(own, 1) == [("book", "ana", data)]
+            assert (await remote.read(timeout_s=10)).data == data

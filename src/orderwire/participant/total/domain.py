@@ -157,6 +157,9 @@ class TotalDomain(TopicDomain):
         """The view's number, and how many durable messages were delivered in it."""
         self._joined = asyncio.Event()
         """Set once the first greeting and the backlog are sent, or joining has failed."""
+        self._sent_to_unidentified: set[str] = set()
+        """Topics with samples for members of the first view that had not greeted us. These stay
+        destinations until they have, or a reader that we do not know yet would see a gap."""
         self._backlog: list[bytes] = []
         self._backlog_bytes = self._backlog_parts = 0
         self._defragmenter = Defragmenter()
@@ -414,13 +417,18 @@ class TotalDomain(TopicDomain):
         group = self._group
         if not self._joined.is_set():
             if outlet.unseated:
+                self._sent_to_unidentified.add(outlet.name)
                 return None, 0
         elif group is not None:
             view = group.view
             mask = self._seats.mask(outlet.destinations, view.number, view.members)
-            if outlet.unseated:
+            if outlet.unseated or outlet.name in self._sent_to_unidentified:
                 ours = [each for each in view.members if each.process not in self._strangers]
-                mask |= self._seats.unidentified(ours)
+                if unidentified := self._seats.unidentified(ours):
+                    self._sent_to_unidentified.add(outlet.name)
+                    mask |= unidentified
+                else:
+                    self._sent_to_unidentified.clear()
             if unmatched := self._interests.mask(outlet.name, outlet.durability) & ~mask:
                 mask |= self._still_reading(outlet, unmatched, view.members)
             if mask:
