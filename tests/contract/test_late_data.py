@@ -333,7 +333,7 @@ def test_both_sides_must_name_the_same_lifetime(order: Order) -> None:
             writer, reader = ana.writer(Topic("t", order)), ben.reader("t", order=other)
             while not reader.incompatible:
                 await asyncio.sleep(0.005)
-            with pytest.raises(TimeoutError, match=f"lifetime_ns={LIFETIME_MS * MS}"):
+            with pytest.raises(TimeoutError, match=f"lifetime_ms={LIFETIME_MS}"):
                 await reader.wait_matched(1, timeout_s=0.1)
             assert len(reader.incompatible) == 1
             assert writer.write(b"nobody") is None

@@ -32,6 +32,7 @@ from orderwire.participant.process.guest_input import Sleeper
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order
 from orderwire.participant.readers.status import ReaderStatus, WriterEvent
+from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.route_table import WriterState
 from orderwire.participant.samples import MemberChange, Sample
 from orderwire.participant.subscriptions import ANY_DOMAIN
@@ -211,8 +212,8 @@ class Reader(ReaderBase):
     def incompatible(self) -> list[str]:
         """Descriptions of topics that match the pattern but differ in order or durability."""
         return [
-            f"{self._domain.members[member]} writes {name!r} as {domain}, but this reader "
-            f"requests {self.domain_key}"
+            f"{self._domain.members[member]} writes {name!r} as {order_name(domain)}, but this "
+            f"reader requests {order_name(self.domain_key)}"
             for member, name, domain in self._domain.matching.incompatible_with(self)
         ] + self._domain.matching.table.weaker_writers(self)
 

@@ -172,7 +172,7 @@ async def test_another_order_does_not_match_and_is_named() -> None:
         ben.reader("t", order=order, own=False)
         await writer.wait_matched(1, 60)
         await until(lambda: bool(reader.incompatible))
-        assert "selective-total(delivery=preack)/group" in reader.incompatible[0]
+        assert "SelectiveTotal(group='group')" in reader.incompatible[0]
         assert (writer.matched, reader.matched) == (1, 0)
 
 
