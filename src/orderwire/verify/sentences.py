@@ -6,12 +6,14 @@ from typing import Any
 import pyarrow.compute as pc
 
 from orderwire.trace.events import EventKind
-from orderwire.trace.locations import Location
-from orderwire.trace.reader import read_trace, trace_files
+from orderwire.trace.locations import Location, files_under
+from orderwire.trace.reader import read_trace
 from orderwire.verify.kernels.lives import LIFE_BITS
 
 Names = Mapping[int, Sequence[str]]
 """For each process id of a run, the name of each of its incarnations, oldest first."""
+FILE_BYTES_MAX = 64 << 20
+"""Finding a name reads its whole file in this process. With a larger one, ids are shown."""
 
 _DELIVERED = "{member} delivered {message}"
 _OVERTAKEN = _DELIVERED + " after {witness}, which was sent later"
@@ -41,16 +43,18 @@ _SENTENCES = {
 
 def member_names(source: Location) -> dict[str, Names]:
     """Return the names by run: `Trace(path=FOLDER)` writes each member to `<name>.arrow`."""
+    found = files_under(source) if source.is_dir() else {}
+    sizes = {file: info.size for file, info in found.items() if file.suffix == ".arrow"}
+    if max(sizes.values(), default=0) > FILE_BYTES_MAX:
+        return {}  # for all members: a missing incarnation would shift the names of the others
     starts = set()
-    for file in trace_files(source) if source.is_dir() else ():
-        if file.suffix == ".arrow":
-            trace = read_trace(file).select(["run_id", "process", "time_ns", "kind"])
-            rows = trace.filter(pc.field("kind") == EventKind.START.value).to_pylist()
-            if len({(row["run_id"], row["process"]) for row in rows}) == len(
-                {row["run_id"] for row in rows}
-            ):
-                name = file.name.removesuffix(".arrow")
-                starts |= {(row["time_ns"], row["run_id"], row["process"], name) for row in rows}
+    for file in sizes:
+        trace = read_trace(file).select(["run_id", "process", "time_ns", "kind"])
+        rows = trace.filter(pc.field("kind") == EventKind.START.value).to_pylist()
+        members = {(row["run_id"], row["process"]) for row in rows}
+        if len(members) == len({run for run, _ in members}):
+            name = file.name.removesuffix(".arrow")
+            starts |= {(row["time_ns"], row["run_id"], row["process"], name) for row in rows}
     names: dict[str, dict[int, list[str]]] = {}
     for _, run, process, name in sorted(starts):
         names.setdefault(run, {}).setdefault(process, []).append(name)

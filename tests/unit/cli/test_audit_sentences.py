@@ -62,6 +62,13 @@ def test_a_file_of_several_members_names_none(tmp_path):
     assert "process 2 delivered message 0 of process 0 after" in audited(tmp_path)
 
 
+def test_large_files_are_not_read_again_for_their_names(tmp_path, monkeypatch):
+    for name, events in MEMBERS.items():
+        write_trace(tmp_path / f"{name}.arrow", events)
+    monkeypatch.setattr("orderwire.verify.sentences.FILE_BYTES_MAX", 1)
+    assert "process 2 delivered message 0 of process 0 after" in audited(tmp_path)
+
+
 def test_a_reused_id_has_the_name_of_its_holder_at_the_time(tmp_path):
     write_trace(tmp_path / "zoe.arrow", timeline(0))
     write_trace(tmp_path / "ana.arrow", timeline(0, start_ns=100))
