@@ -144,13 +144,13 @@ class Round:
     def epoch_after(self, offset: int, epoch: int) -> int:
         """Return the epoch for a seal that ends at `offset`: that of the next batch, else `epoch`.
         Epochs must not decrease along a log."""
-        run_end = [
+        later = [
             (first, of)
             for held in self.closed.values()
             for first, end, of in held
             if end > offset and first < self.end
         ]
-        return min(run_end)[1] if run_end else epoch
+        return min(later)[1] if later else epoch
 
     def plan(self, epoch: int, sealed: list[Span]) -> Plan:
         """Choose a source for every range that a member lacks. `sealed` lists the holes."""
