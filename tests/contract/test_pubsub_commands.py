@@ -104,7 +104,7 @@ def test_record_names_incompatible_writers_and_saves_each_sample_once(ana, start
     file = str(tmp_path / "out.arrow")
     process = start("record", file, "--read=a/*", "--read=*/x", "--count=3")
     ana.writer(Topic("a/other", Unordered()))
-    assert any(b"ana writes 'a/other' as unordered" in line for line in process.stderr)
+    assert any(b"ana writes 'a/other' as Unordered" in line for line in process.stderr)
     both, second = (ana.writer(Topic(name, Fifo())) for name in ("a/x", "b/x"))
     both.wait_matched(2)
     second.wait_matched()
