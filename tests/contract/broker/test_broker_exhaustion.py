@@ -214,8 +214,8 @@ def test_a_cluster_survives_full_disks(tmp_path, mode):
         )
         clients = [stack.enter_context(Client(broker.address)) for broker in cluster.brokers]
 
-        def wait_for_full_isr():
-            until(lambda: in_sync(cluster.bootstrap, "t") == [0, 1, 2], "a replica is missing")
+        def wait_for_full_isr(topic="t"):
+            until(lambda: in_sync(cluster.bootstrap, topic) == [0, 1, 2], "a replica is missing")
 
         clients[0].create("t", orderwire_round_timeout_ms=500)
         leader = leader_of(cluster, "t")
@@ -241,12 +241,13 @@ def test_a_cluster_survives_full_disks(tmp_path, mode):
         # With every disk full, each broker restarts, and reads and deletion still work.
         until(lambda: client.create("u") == 0, "the topic was not created")
         count = 1 + clients[leader_of(cluster, "u")].write_until_full("u")
+        wait_for_full_isr("u")  # a replica falls behind if it still has the deleted files of "t"
         for number, other in enumerate(others):
             assert cluster.brokers[number].is_running
             cluster.brokers[number].kill()
             fill(other)
             cluster.restart(number)
-        until(lambda: in_sync(cluster.bootstrap, "u") == [0, 1, 2], "a replica is missing")
+        wait_for_full_isr("u")
         client = stack.enter_context(Client(cluster.bootstrap))
         until(lambda: client.read("u").count(VALUE) >= count, "acknowledged records are missing")
         assert client.delete_topic("u") == 0
