@@ -304,7 +304,7 @@ def kill_and_restart(
         before = landed(lake) if lake.version("events") is not None else []
         try:
             ingest(spark, traces.source, lake, trace_topics=[traces.name])
-        except StreamingQueryException:
+        except (StreamingQueryException, Killed):  # an interrupted batch is finished before a query
             assert set(before) <= set(landed(lake)) <= traces.keys
         kill.clear()
         commits = sorted(int(f.name) for f in (checkpoint / "commits").glob("[0-9]*"))
