@@ -19,6 +19,7 @@ from orderwire import (
     Reader,
     SelectiveTotal,
     Topic,
+    TransientLocal,
 )
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
@@ -334,3 +335,38 @@ async def test_a_member_that_got_the_backlog_gets_the_next_samples_before_it_is_
             writer.write(data)
             assert await take(own, 1) == [("book", "ana", data)]
             assert (await remote.read(timeout_s=10)).data == data
+
+
+@pytest.mark.extended
+@in_a_loop
+async def test_a_later_member_gets_only_the_durable_part_of_the_backlog(monkeypatch):
+    """It would miss the volatile samples between the backlog and its greeting."""
+    read, greeted_by, greetings = TotalDomain._read, TotalDomain._greeted_by, []
+
+    async def read_once_ben_has_joined(self, group):
+        await until(lambda: len(group.members) == 2)
+        await read(self, group)
+
+    def hold_bens_greeting(self, group, source, greeting):
+        if (self._place.name, greeting.name) == ("ana", "ben"):
+            greetings.append((self, group, source, greeting))
+        else:
+            greeted_by(self, group, source, greeting)
+
+    monkeypatch.setattr(TotalDomain, "_read", read_once_ben_has_joined)
+    monkeypatch.setattr(TotalDomain, "_greeted_by", hold_bens_greeting)
+    async with views("group") as zookeeper, Participant("ana") as ana, Participant("ben") as ben:
+        order = SelectiveTotal(zookeeper=zookeeper)
+        own, writer = ana.reader("book", order=order), ana.writer(Topic("book", order))
+        ana.writer(Topic("state", order, durability=TransientLocal())).write(b"durable")
+        writer.write(b"while joining")
+        await until(lambda: ana._domains[order.key]._group is not None)
+        remote = ben.reader("*", order=order)
+        await take(own, 1)
+        writer.write(b"before the greeting")
+        await take(own, 1)
+        await until(lambda: bool(greetings))
+        greeted_by(*greetings[0])
+        await writer.wait_matched(2, 60)
+        writer.write(b"matched")
+        assert [data for *_, data in await take(remote, 2)] == [b"durable", b"matched"]

@@ -160,7 +160,8 @@ class TotalDomain(TopicDomain):
         self._sent_to_unidentified: set[str] = set()
         """Topics with samples for members of the first view that had not greeted us. These stay
         destinations until they have, or a reader that we do not know yet would see a gap."""
-        self._backlog: list[bytes] = []
+        self._backlog: list[tuple[bytes, bool]] = []
+        """The messages written while joining, and whether each is durable."""
         self._backlog_bytes = self._backlog_parts = 0
         self._defragmenter = Defragmenter()
         self._burst = OpenBurst()
@@ -312,13 +313,16 @@ class TotalDomain(TopicDomain):
                 group.write_parts(fragments(encode_greeting(greeting)), members)
 
     def _send_backlog(self, group: TotalGroup, members: list[Member]) -> None:
-        """Send to the whole first view: which member is which reader is not known yet."""
-        processes = (
-            None if self.agreed.own or self.histories else [member.process for member in members]
-        )
+        """Send to the whole first view: which member is which reader is not known yet.
+
+        Durable messages, and the greeting before them, also reach members that join meanwhile.
+        Volatile ones must not: such a member would miss the next ones, until it is identified.
+        """
+        processes = [member.process for member in members]
+        greeting = self._own_greeting(), bool(self.agreed.own or self.histories)
         try:
-            for payload in (self._own_greeting(), *self._backlog):
-                group.write_parts(fragments(payload), processes)
+            for payload, durable in (greeting, *self._backlog):
+                group.write_parts(fragments(payload), None if durable else processes)
         except (MembershipLostError, ClosedError):
             return
         self._counters.copies += len(self._backlog) * len(members)
@@ -385,7 +389,7 @@ class TotalDomain(TopicDomain):
         if origin_of(envelopes[0].meta) is None:
             to = self._to(outlet, len(envelopes))
         else:  # all members track the order of durable samples
-            to = (self._group, EVERYBODY) if self._joined.is_set() else (None, 0)
+            to = self._group if self._joined.is_set() else None, EVERYBODY
         if to is None:
             return []
         group, mask = to
@@ -490,7 +494,7 @@ class TotalDomain(TopicDomain):
                 fragments(payload), None if mask == EVERYBODY else Destinations(mask)
             )
         else:
-            self._backlog.append(payload)
+            self._backlog.append((payload, mask == EVERYBODY))
             self._backlog_bytes += len(payload)
             self._backlog_parts += fragment_count(payload)
             number = self._backlog_parts  # the greeting will be message 0
