@@ -419,7 +419,8 @@ class Writer(WriterBase):
             MessagesDroppedError: With `strict`, samples were dropped. Also without it, if
                 `slow_member="auto"` skipped a member since the last flush.
             ClosedError: The participant was closed during the wait.
-            MembershipLostError: The participant was excluded from its `SelectiveTotal` group.
+            MembershipLostError: The participant was excluded from its `SelectiveTotal` group. A
+                flush that waits only for the log succeeds if the log has all samples.
         """
         self._owner.check()
         with self._flushes:

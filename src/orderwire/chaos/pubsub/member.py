@@ -253,6 +253,8 @@ class _Flow:
                 for topic, writer in source.writers.items():
                     self._record_missed(await self._member.call(writer.flush, _CALL_TIMEOUT_S))
                     self._journal.record("flushed", writer=source.id, topic=topic, seq=seq)
+                    if writer.closed:  # excluded after the log had acknowledged all its samples
+                        await self._member.call(writer.wait_matched)  # raises the reason
             except TimeoutError:
                 pass
             except ow.MessagesDroppedError as error:
