@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 from msgspec.structs import replace
 
 from orderwire.kernel import Instant
-from orderwire.participant.persistent.spool.store import Chunk, Found, StreamState
+from orderwire.participant.persistent.spool.state import Chunk, Found, StreamState
 from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.routing import Route, RouterState

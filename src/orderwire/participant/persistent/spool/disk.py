@@ -7,7 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from orderwire.participant.persistent.spool.backlog import Backlog
-from orderwire.participant.persistent.spool.store import Chunk, Found, Store, Update
+from orderwire.participant.persistent.spool.state import Chunk, Found, Update
+from orderwire.participant.persistent.spool.store import Store
 from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.participant.persistent.worker import Worker
 

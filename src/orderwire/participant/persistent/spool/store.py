@@ -7,7 +7,6 @@ import sqlite3
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
@@ -16,11 +15,8 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.files import make_directories, sync_directory, write_atomically
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.participant.durability import SPOOL_BYTES_DEFAULT, SPOOL_BYTES_MIN, Persistent
-from orderwire.participant.transient.history import Kept
-from orderwire.persistence.records import Cause
-from orderwire.persistence.routing import RouterState
-from orderwire.schemas import Schema
+from orderwire.participant.durability import SPOOL_BYTES_DEFAULT, SPOOL_BYTES_MIN
+from orderwire.participant.persistent.spool.state import Chunk, Found, StreamState, Update
 
 VERSION = 1
 DATABASE = "spool.db"
@@ -54,53 +50,6 @@ CREATE INDEX chunks_in_order ON chunks (stream, last, size);
 PRAGMA user_version = {VERSION};
 COMMIT;
 """
-
-
-class StreamState(msgspec.Struct, frozen=True, kw_only=True):
-    """What another process needs to continue a stream's upload."""
-
-    id: int
-    topic: str
-    durability: Persistent
-    source: str
-    run: str
-    process: int
-    schema: Schema | None
-    schema_header: bytes
-    has_inline_schema: bool
-    acknowledged: int
-    """The samples up to this one need no upload."""
-    offsets: dict[int, int] | None
-    """By partition, from where the log may have later samples. `None` if none has been sent."""
-    topic_id: str
-    routing: RouterState | None
-    """The partitioner after sample `acknowledged`."""
-
-
-class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """Consecutive samples of a stream. One that was corrupt on disk is loaded without samples."""
-
-    last: int
-    samples: list[Kept] = []
-    causes: list[tuple[Cause, ...]] = []
-    sizes: list[int] = []
-
-
-class Update(NamedTuple):
-    """A stream's new state and its further samples."""
-
-    number: int
-    state: StreamState
-    chunks: Sequence[Chunk]
-
-
-class Found(NamedTuple):
-    """A stream that an earlier process has left, with the sequence and time of its last sample."""
-
-    number: int
-    state: StreamState
-    last: int
-    stamp: int
 
 
 _encode = msgspec.msgpack.encode
@@ -319,3 +268,11 @@ class Store:
             raise OSError(
                 f"{problem}: {DATABASE} is corrupt ({error}); move the directory away"
             ) from None
+
+
+def waiting_samples(directory: Path) -> int:
+    """Count a spool's samples, unless it is in use or unreadable."""
+    if (directory / DATABASE).exists():
+        with contextlib.suppress(OSError), contextlib.closing(Store(directory)) as store:
+            return sum(each.last - each.state.acknowledged for each in store.open(0))
+    return 0
