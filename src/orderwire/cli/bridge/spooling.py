@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.cli.options.joining import Joining
-from orderwire.participant.persistent.spool.store import DATABASE, LOCK_WAIT_S, Store
+from orderwire.participant.persistent.spool.store import LOCK_WAIT_S, Store, waiting_samples
 
 _LOG = logging.getLogger(__name__)
 
@@ -40,12 +40,13 @@ def default_spool(kind: str, identity: object, patterns: object) -> Path | None:
         root = _state_home() / "orderwire" / "spool"
         prefix = f"{kind}-{_digest(identity)}-"
         own = root / f"{prefix}{_digest(patterns)}"
-        for other in [] if own.exists() else sorted(root.glob(f"{prefix}*"), key=_waiting)[::-1]:
+        earlier = [] if own.exists() else root.glob(f"{prefix}*")
+        for other in sorted(earlier, key=waiting_samples, reverse=True):
             with contextlib.suppress(OSError), _opened(other, 0):
                 other.rename(own)
                 break
         for other in sorted(root.glob("*-*-*")):
-            if other != own and (samples := _waiting(other)):
+            if other != own and (samples := waiting_samples(other)):
                 _LOG.warning(
                     "%d samples of a bridge that is not running wait in %s; to upload them, start "
                     "a bridge or `orderwire pub` with that directory as --spool",
@@ -71,15 +72,8 @@ def _digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:10]
 
 
-def _waiting(directory: Path) -> int:
-    """Count a spool's samples, unless it is in use or unreadable."""
-    if (directory / DATABASE).exists():
-        with contextlib.suppress(OSError), _opened(directory, 0) as samples:
-            return samples
-    return 0
-
-
 @contextlib.contextmanager
-def _opened(directory: Path, wait_s: float) -> Iterator[int]:
+def _opened(directory: Path, wait_s: float) -> Iterator[None]:
     with contextlib.closing(Store(directory)) as store:
-        yield sum(each.last - each.state.acknowledged for each in store.open(wait_s))
+        store.open(wait_s)
+        yield
