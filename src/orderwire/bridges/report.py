@@ -35,6 +35,7 @@ class Report:
         self._connected: dict[str, bool] = {"orderwire": False}
         self._connections: Counter[str] = Counter()
         self._warned: set[str] = set()
+        self._problems: dict[str, str] = {}
 
     def warn(self, text: str) -> None:
         """Log a warning unless it has been logged before."""
@@ -91,10 +92,19 @@ class Report:
         self._connections[side] += connected and not self._connected.get(side)
         self._connected[side] = connected
 
+    def set_problem(self, name: str, text: str | None) -> None:
+        """Log a warning and fail /readyz with `text`, until this is called with `None`."""
+        if text is None:
+            self._problems.pop(name, None)
+        elif self._problems.get(name) != text:
+            self._problems[name] = text
+            _LOG.warning("%s", text)
+
     def unready(self) -> list[str]:
         """Return the reasons for which /readyz fails."""
         down = [f"not connected to {side}" for side, up in self._connected.items() if not up]
-        return down + [f"stalled: {what}" for what in +self._stalls]
+        stalled = [f"stalled: {what}" for what in +self._stalls]
+        return [*down, *stalled, *self._problems.values()]
 
     def summary(self) -> str:
         """Describe the totals in one line."""
