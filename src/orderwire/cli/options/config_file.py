@@ -1,19 +1,95 @@
 """Read a TOML file whose keys are the options of a command."""
 
 import difflib
+import os
 import re
 import stat
 import tomllib
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from orderwire.kernel.paths import is_url
 from orderwire.kernel.text import decode_text
 
 BYTES_MAX = 1 << 20
+_PATH = "orderwire.config"
+"""Key in `Context.meta` of the path of --config."""
+
+
+class ConfiguredCommand(click.Command):
+    """Adds --config. Every visible option falls back on the key of its name in that file."""
+
+    def __init__(self, *arguments: Any, **settings: Any) -> None:
+        super().__init__(*arguments, **settings)
+        self._options = {
+            key_of(option): option
+            for option in self.params
+            if isinstance(option, click.Option) and not option.hidden
+        }
+        self._config = click.Option(
+            ["--config"],
+            type=click.Path(path_type=Path, dir_okay=False),
+            is_eager=True,
+            expose_value=False,
+            callback=self._load,
+            help="TOML file with these options as keys. The command line overrides it.",
+        )
+        self.params.append(self._config)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """See `click.Command`."""
+        with self._naming_sources(ctx):
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """See `click.Command`."""
+        with self._naming_sources(ctx):
+            return self._run(ctx)
+
+    def _run(self, ctx: click.Context) -> Any:
+        return super().invoke(ctx)
+
+    def _load(self, context: click.Context, _option: click.Parameter, path: Path | None) -> None:
+        context.meta[_PATH] = path
+        if path is not None and not context.resilient_parsing:
+            values = read_config(path, self._options)
+            context.default_map = {str(self._options[key].name): values[key] for key in values}
+
+    @contextmanager
+    def _naming_sources(self, context: click.Context) -> Iterator[None]:
+        """Add to an error where the options that it mentions were set."""
+        try:
+            yield
+        except click.UsageError as error:
+            text = error.format_message()
+            sources = [
+                f"--{key} is set by {source}"
+                for key in dict.fromkeys(re.findall(r"(?<![\w-])--([\w-]+)", text))
+                if key in self._options and (source := self._source(context, key))
+            ]
+            path = context.meta.get(_PATH)
+            if isinstance(error, click.MissingParameter) and path is not None:
+                sources.append(f"Pass it, or add its key to {path}")
+            if sources:
+                raise click.UsageError("\n".join([text, *sources]), context) from None
+            raise
+
+    def _source(self, context: click.Context, key: str) -> str | None:
+        option = self._options[key]
+        if context.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE:
+            return None
+        variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar or []
+        for name in variables:
+            if os.environ.get(name):
+                return f"the environment variable {name}"
+        if option.name in (context.default_map or ()):
+            return f"the key {key!r} in {context.meta[_PATH]}"
+        return None
 
 
 class Table(click.ParamType):  # type: ignore[type-arg, unused-ignore]
@@ -38,7 +114,7 @@ def unknown_key(key: str, known: Mapping[str, object], otherwise: str) -> str:
 def read_config(path: Path, options: Mapping[str, click.Option]) -> dict[str, Any]:
     """Return the file's values by key, as the command line would give them. Raises UsageError."""
     values: dict[str, Any] = {}
-    for written, value in _parse(path).items():
+    for written, value in parse_toml(path).items():
         key = written.replace("_", "-")
         if key not in options:
             hint = "keys are the long options of --help, at the top level of the file"
@@ -57,7 +133,8 @@ def read_config(path: Path, options: Mapping[str, click.Option]) -> dict[str, An
     return values
 
 
-def _parse(path: Path) -> dict[str, Any]:
+def parse_toml(path: Path) -> dict[str, Any]:
+    """Return the file as written. Raises UsageError."""
     try:
         with path.open("rb") as file:
             data = file.read(BYTES_MAX + 1)
@@ -75,14 +152,15 @@ def _parse(path: Path) -> dict[str, Any]:
 
 
 def _value(option: click.Option, value: Any, directory: Path) -> Any:
+    base = directory if isinstance(option.type, click.Path) else None
     if not option.multiple:
-        return text_of(value, directory if isinstance(option.type, click.Path) else None)
+        return text_of(value, base)
     if isinstance(value, dict) and re.fullmatch(r"\w+=\w+", option.metavar or ""):
         return list(_pairs(value))
     return [
         option.type.from_table(item, directory)
         if isinstance(item, dict) and isinstance(option.type, Table)
-        else text_of(item)
+        else text_of(item, base)
         for item in (value if isinstance(value, list) else [value])
     ]
 

@@ -3,18 +3,15 @@
 import asyncio
 import logging
 import os
-import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
 from typing import Any
 
 import click
 import msgspec
-from click.core import ParameterSource
 
 from orderwire.aio.monitoring.families import Source
-from orderwire.cli.options.config_file import key_of, read_config
+from orderwire.cli.options.config_file import ConfiguredCommand
 from orderwire.cli.output import log_to_stderr, progress
 from orderwire.kernel import LocalProtocolError
 
@@ -59,12 +56,11 @@ def _remember(context: click.Context, option: click.Parameter, value: Any) -> No
     context.meta.setdefault(_SETTINGS, {})[option.name] = value
 
 
-class _ServerCommand(click.Command):
-    def __init__(self, prefix: str, **settings: Any) -> None:
-        super().__init__(**settings)
+class _ServerCommand(ConfiguredCommand):
+    def __init__(self, prefix: str, params: list[click.Parameter], **settings: Any) -> None:
         self._prefix = prefix
         shared: dict[str, Any] = {"expose_value": False, "callback": _remember}
-        self.params.append(
+        params.append(
             click.Option(
                 ["--log-level"],
                 default="info",
@@ -75,7 +71,7 @@ class _ServerCommand(click.Command):
                 **shared,
             )
         )
-        self.params.append(
+        params.append(
             click.Option(
                 ["--http"],
                 metavar="HOST:PORT",
@@ -83,44 +79,23 @@ class _ServerCommand(click.Command):
                 **shared,
             )
         )
-        self._options = {
-            key_of(option): option
-            for option in self.params
-            if isinstance(option, click.Option) and not option.hidden
-        }
+        super().__init__(params=params, **settings)
         for key, option in self._options.items():
             general = [option.envvar] if isinstance(option.envvar, str) else option.envvar or []
             option.envvar = [prefix + key.upper().replace("-", "_"), *general]
-        self.params.append(
-            click.Option(
-                ["--config"],
-                type=click.Path(path_type=Path, dir_okay=False),
-                envvar=[f"{prefix}CONFIG"],
-                is_eager=True,
-                expose_value=False,
-                callback=self._load,
-                help=f"TOML file with these options as keys. A variable {prefix}OPTION overrides "
-                "the file, and the command line overrides both.",
-            )
+        self._config.envvar = [f"{prefix}CONFIG"]
+        self._config.help = (
+            f"TOML file with these options as keys. A variable {prefix}OPTION overrides the file, "
+            "and the command line overrides both."
         )
 
-    def _load(self, context: click.Context, option: click.Parameter, path: Path | None) -> None:
-        _remember(context, option, path)
-        if path is not None and not context.resilient_parsing:
-            values = read_config(path, self._options)
-            context.default_map = {str(self._options[key].name): values[key] for key in values}
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        with self._naming_sources(ctx):
-            return super().parse_args(ctx, args)
-
-    def invoke(self, ctx: click.Context) -> Any:
+    def _run(self, ctx: click.Context) -> Any:
         known = {name for option in self.params for name in option.envvar or ()}
         for name in sorted(os.environ.keys() - known):
             if name.startswith(self._prefix):
                 progress(f"warning: {name} is ignored, because it names no option; see --help")
         settings = ctx.meta[_SETTINGS]
-        with self._naming_sources(ctx), _logging_at(settings["log_level"]):
+        with _logging_at(settings["log_level"]):
             if settings["http"] is not None:
                 from orderwire.aio.monitoring.monitor import Monitor  # needs prometheus-client
                 from orderwire.aio.net import renewal
@@ -133,37 +108,7 @@ class _ServerCommand(click.Command):
                 except OSError as error:
                     raise click.ClickException(f"{error}; choose another --http") from None
                 _LOG.info("serving metrics on http://%s/metrics", settings["monitor"].address)
-            return super().invoke(ctx)
-
-    @contextmanager
-    def _naming_sources(self, context: click.Context) -> Iterator[None]:
-        """Add to an error where the options that it mentions were set."""
-        try:
-            yield
-        except click.UsageError as error:
-            text = error.format_message()
-            sources = [
-                f"--{key} is set by {source}"
-                for key in dict.fromkeys(re.findall(r"(?<![\w-])--([\w-]+)", text))
-                if key in self._options and (source := self._source(context, key))
-            ]
-            path = context.meta.get(_SETTINGS, {}).get("config")
-            if isinstance(error, click.MissingParameter) and path is not None:
-                sources.append(f"Pass it, or add its key to {path}")
-            if sources:
-                raise click.UsageError("\n".join([text, *sources]), context) from None
-            raise
-
-    def _source(self, context: click.Context, key: str) -> str | None:
-        option = self._options[key]
-        if context.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE:
-            return None
-        for name in option.envvar or ():
-            if os.environ.get(name):
-                return f"the environment variable {name}"
-        if option.name in (context.default_map or ()):
-            return f"the key {key!r} in {context.meta[_SETTINGS]['config']}"
-        return None
+            return super()._run(ctx)
 
 
 @contextmanager
