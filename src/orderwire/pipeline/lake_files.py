@@ -103,6 +103,7 @@ def write_parquet(
     partition_by: Sequence[str] = (),
     *,
     small_rows: bool = False,
+    file_rows: int | None = None,
 ) -> Sequence[Location]:
     """Write a DataFrame durably and return its non-empty files.
 
@@ -116,10 +117,14 @@ def write_parquet(
     from orderwire.pipeline.executors import prepare_executors
 
     reset_folder(folder)
-    if isinstance(folder, S3Path) or partition_by or not small_rows:
+    if isinstance(folder, S3Path) or partition_by or file_rows or not small_rows:
         prepare_executors(frame.sparkSession)
         write = partial(
-            write_batches, folder=folder, schema=arrow_columns(frame), partition_by=partition_by
+            write_batches,
+            folder=folder,
+            schema=arrow_columns(frame),
+            partition_by=partition_by,
+            file_rows=file_rows,
         )
         # mapInArrow would parse the dots and backquotes in column names.
         numbered = frame.toDF(*(f"c{number}" for number in range(len(frame.columns))))

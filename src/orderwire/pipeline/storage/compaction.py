@@ -4,6 +4,7 @@ deltalake's own reads a fixed number of rows at a time, which for images is giga
 names folders after partition values, and misreads far dates in the files that Spark writes.
 """
 
+import math
 import os
 from collections import defaultdict
 from collections.abc import Sequence
@@ -17,8 +18,14 @@ from deltalake.exceptions import CommitFailedError
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
 from orderwire.pipeline.storage.commits import ALONE, Action, commit
-from orderwire.pipeline.storage.parts import ROW_GROUP_BYTES, PartWriter, file_batches
+from orderwire.pipeline.storage.parts import (
+    ROW_GROUP_BYTES,
+    UPSERT_FILE_ROWS,
+    PartWriter,
+    file_batches,
+)
 from orderwire.pipeline.storage.statistics import add_action, listed_columns, removal_action
+from orderwire.pipeline.typed.target import UPSERT
 from orderwire.trace.locations import locate, open_input
 
 TARGET_BYTES = 128 << 20
@@ -35,23 +42,31 @@ def plan(lake: Lake, name: str, table: DeltaTable, target_bytes: int | None) -> 
     A file with oversized row groups, as earlier releases wrote them, is rewritten even alone.
     """
     stored, limit = lake.statistics(name, table.version()), target_bytes or TARGET_BYTES
+    rows_max = file_rows(table) or math.inf
     partitions = defaultdict(list)
     for file, values in lake.partitions(name, table.version()).items():
         partitions[tuple(values.values())].append(file)
     groups: list[list[str]] = []
     for files in partitions.values():
         group: list[str] = []
-        room = -1
+        room, rows_left = -1, rows_max
         for file in sorted(files, key=lambda each: (stored[each]["modification_time"], each)):
-            if (size := stored[file]["size_bytes"]) >= limit:
+            size, rows = stored[file]["size_bytes"], stored[file]["num_records"] or 0
+            if size >= limit or rows > rows_max / 2:
                 groups.append([file])
                 continue
-            if size > room:
+            if size > room or rows > rows_left:
                 groups.append(group := [])
-                room = limit
+                room, rows_left = limit, rows_max
             group.append(file)
             room -= size
+            rows_left -= rows
     return [g for g in groups if len(g) > 1 or _large_rows_bytes(g[0]) > 2 * ROW_GROUP_BYTES]
+
+
+def file_rows(table: DeltaTable) -> int | None:
+    """Return the most rows that a file of this table should have, if there is a limit."""
+    return UPSERT_FILE_ROWS if UPSERT in table.metadata().configuration else None
 
 
 def _large_rows_bytes(file: str) -> int:

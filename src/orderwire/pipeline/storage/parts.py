@@ -1,7 +1,7 @@
 """Parquet files that tasks write and read through Arrow, so that Spark needs no extra jars."""
 
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,11 +30,14 @@ PARTITIONED_BYTES = 64 << 20
 DICTIONARY_BYTES = 64 << 10
 """A column with more distinct values than fit here is stored without a dictionary."""
 READ_ROWS = 16_384
+SEARCH_ROWS = 500_000
 FOOTER_BYTES = 4 << 10
 """The first request for a file's footer. Arrow's own, of 64 KiB, is the whole of a small file."""
 COMPRESSION = "zstd"
 PARTITIONS_MAX = 10_000
 """Most partitions among the rows that a task writes at once."""
+UPSERT_FILE_ROWS = 16_384
+"""Most rows in a file of an upserted table or of its key index: an update rewrites that file."""
 
 PartitionValues = Mapping[str, Any]
 
@@ -45,8 +48,11 @@ class PartWriter:
     Only the files that a successful task reports are committed, so attempts cannot collide.
     """
 
-    def __init__(self, folder: Location) -> None:
+    def __init__(self, folder: Location, file_rows: int | None = None) -> None:
+        """`file_rows` limits the rows of a file."""
         self._folder = folder
+        self._file_rows = file_rows
+        self._rows_in_file = 0
         self._files: dict[str, int] = {}
         self._name = ""
         self._output: pa.NativeFile = None
@@ -56,10 +62,20 @@ class PartWriter:
 
     def write(self, rows: pa.Table) -> None:
         """Append rows."""
-        if not rows.num_rows:
-            return
-        if self._writer is None or self._writer.schema != rows.schema:
-            self.close()
+        while rows.num_rows:
+            if self._writer is not None and self._writer.schema != rows.schema:
+                self.close()
+            count = len(rows)
+            if self._file_rows is not None:
+                count = min(count, self._file_rows - self._rows_in_file)
+            self._append(rows.slice(0, count))
+            rows = rows.slice(count)
+            if self._rows_in_file == self._file_rows:
+                self.close()
+
+    def _append(self, rows: pa.Table) -> None:
+        self._rows_in_file += len(rows)
+        if self._writer is None:
             if isinstance(self._folder, Path):
                 make_directories(self._folder)
             self._name = f"part-{uuid.uuid4().hex}.parquet"
@@ -86,6 +102,7 @@ class PartWriter:
             self._writer.close()
             self._output.close()
             self._writer = None
+            self._rows_in_file = 0
         return self._files
 
     def _flush(self, writer: pq.ParquetWriter) -> None:
@@ -98,8 +115,10 @@ class PartWriter:
 class PartitionWriter:
     """Like `PartWriter`, but a file has rows of one partition, with their partition columns."""
 
-    def __init__(self, folder: Location, columns: Sequence[str]) -> None:
-        self._writer, self._columns = PartWriter(folder), list(columns)
+    def __init__(
+        self, folder: Location, columns: Sequence[str], file_rows: int | None = None
+    ) -> None:
+        self._writer, self._columns = PartWriter(folder, file_rows), list(columns)
         self._waiting: list[pa.Table] = []
         self._bytes = 0
 
@@ -155,6 +174,29 @@ def dataset(
     return type(rows).from_paths(rows.files, schema, rows.format, rows.filesystem, known)
 
 
+def searched(
+    tables: Iterable[pa.Table], search: Callable[[pa.Table], Any]
+) -> Iterator[tuple[pa.Table, Any]]:
+    """Yield each table with its part of the array that `search` returns, one value per row.
+
+    Arrow hashes the wanted values again for each search, so small tables are searched together.
+    """
+    remaining = iter(tables)
+    while True:
+        group, rows = [], 0
+        for table in remaining:
+            group.append(table)
+            rows += len(table)
+            if rows >= SEARCH_ROWS:
+                break
+        if not group:
+            return
+        found = search(pa.concat_tables(group))
+        for table in group:
+            yield table, found.slice(0, len(table))
+            found = found.slice(len(table))
+
+
 def file_batches(
     file: str, schema: pa.Schema, partition: PartitionValues | None = None
 ) -> Iterator[pa.RecordBatch]:
@@ -204,9 +246,10 @@ def write_batches(
     folder: Location,
     schema: pa.Schema,
     partition_by: Sequence[str] = (),
+    file_rows: int | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Write a task's rows, and yield `name` and `rows` of each file."""
-    writer = PartitionWriter(folder, partition_by)
+    writer = PartitionWriter(folder, partition_by, file_rows)
     for batch in batches:
         writer.write(pa.table(batch).rename_columns(schema.names).cast(schema))
     for name, rows in writer.close().items():

@@ -9,7 +9,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.source.offsets import OffsetRange
-from orderwire.pipeline.storage.parts import PartitionWriter, PartWriter, dataset
+from orderwire.pipeline.storage.parts import (
+    UPSERT_FILE_ROWS,
+    PartitionWriter,
+    PartWriter,
+    dataset,
+    searched,
+)
 from orderwire.pipeline.typed.encodings.keys import (
     KEY_COLUMNS,
     identities,
@@ -40,40 +46,49 @@ class Upsert(Rewrite):
 
     def __call__(self, files: Iterable[StoredFile]) -> Rewritten:
         """Rewrite those of these files that belong to the batch or hold one of its keys."""
-        writer, report = PartitionWriter(self.folder, self.partition_by), Rewritten()
-        records = self._records()
-        replacing = _keys(records.filter(pc.field("replaces")))
+        writer = PartitionWriter(self.folder, self.partition_by, UPSERT_FILE_ROWS)
+        report, records = Rewritten(), self._records()
+        stored = []
         for file, values in files:
             if file in self.batch:
                 keep = records.filter(pc.field("file") == self.batch.index(file))["keep"]
                 report.upserted += pc.sum(keep).as_py()
+                self._copy((file, values), keep, writer)
             else:
-                keep = pc.invert(self._stored((file, values), replacing)[1])
-                if pc.all(keep).as_py():
-                    continue
-                report.removed.append(file)
-            at = 0
-            for batch in self.batches(file, values):
-                writer.write(pa.table(batch).filter(keep.slice(at, len(batch))))
-                at += len(batch)
+                stored.append((file, values))
+        replacing = _keys(records.filter(pc.field("replaces")))
+        for each, (_, replaced) in zip(stored, self._stored(stored, replacing), strict=True):
+            if pc.any(replaced).as_py():
+                report.removed.append(each[0])
+                self._copy(each, pc.invert(replaced), writer)
         report.added = writer.close()
         return report
 
-    def _stored(self, file: StoredFile, keys: pa.Table, *more: str) -> tuple[pa.Table, Any]:
-        """Return the keys and further columns of a file's rows, and which of them `keys` has."""
+    def _copy(self, file: StoredFile, keep: Any, writer: PartitionWriter) -> None:
+        at = 0
+        for batch in self.batches(*file):
+            writer.write(pa.table(batch).filter(keep.slice(at, len(batch))))
+            at += len(batch)
+
+    def _stored(
+        self, files: Iterable[StoredFile], keys: pa.Table, *more: str
+    ) -> Iterator[tuple[pa.Table, Any]]:
+        """Yield the keys and further columns of each file's rows, and which of them `keys` has."""
         decoded = [name for name in KEY_COLUMNS if name in self.schema.names]
-        rows = dataset([file[0]], self.schema, dict([file])).to_table(
-            [*decoded, "_key", *more, "_topic"]
-        )
+        columns = [*decoded, "_key", *more, "_topic"]
+        tables = (dataset([file[0]], self.schema, dict([file])).to_table(columns) for file in files)
+        return searched(tables, lambda rows: self._has_key(rows, keys))
+
+    def _has_key(self, rows: pa.Table, keys: pa.Table) -> Any:
         same = pc.is_in(rows["_key"], keys["bytes"], skip_nulls=True)
-        if decoded:
+        if any(name in rows.schema.names for name in KEY_COLUMNS):
             same = pc.or_(same, pc.is_in(identities(rows), keys["identity"], skip_nulls=True))
             if (untyped := is_untyped(rows)).true_count:
                 texts = pa.chunked_array(
                     [*keys["full"].chunks, *keys["short"].chunks], "large_binary"
                 )
                 same = pc.or_(same, pc.and_(untyped, pc.is_in(legacy_identities(rows), texts)))
-        return rows, pc.and_(pc.fill_null(pc.equal(rows["_topic"], self.topic), False), same)
+        return pc.and_(pc.fill_null(pc.equal(rows["_topic"], self.topic), False), same)
 
     def _records(self) -> pa.Table:
         """Return the keys, `file`, `keep` and `replaces` of the batch's rows."""
@@ -94,7 +109,7 @@ class Upsert(Rewrite):
     def _last(self, batch: pa.Table) -> Any:
         """Return the records that no other one follows, by offset and then by timestamp."""
         keys = _keys(batch)
-        stored = (self._stored(file, keys, *_POSITION) for file in self.later)
+        stored = self._stored(self.later, keys, *_POSITION)
         rows = pa.concat_tables(
             [batch, *(found.filter(same) for found, same in stored)], promote_options="default"
         )

@@ -123,7 +123,7 @@ class Chooser:
         (ranked,) = target.run(task, [None])
         candidates = [str(file) for file in reported_files(folder, ranked.candidates)]
         stored = [(str(root / file), rows) for file, rows in state.index.items()]
-        reports = target.run(Comparison(folder, *candidates), stored) if candidates else []
+        reports = target.run(Comparison(folder, candidates), stored) if candidates else []
         added = {name: rows for each in reports for name, rows in each.added.items()}
         reported_files(folder, ranked.window | added)
         removed = {file for each in reports for file in each.removed}

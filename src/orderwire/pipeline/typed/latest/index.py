@@ -8,12 +8,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.storage.parts import PartWriter, dataset
+from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS, PartWriter, dataset, searched
 from orderwire.pipeline.typed.latest.state import INDEX, RANK
 from orderwire.trace.locations import Location
 from orderwire.verify.kernels.columns import integers
 
-FILE_ROWS = 500_000
+FILE_ROWS = UPSERT_FILE_ROWS // 4
 """Smaller files of the index are merged."""
 
 
@@ -30,25 +30,28 @@ class Compared:
 
 @dataclass(frozen=True)
 class Comparison:
-    """Drops the entries that candidates replace. The candidates' file then joins the index."""
+    """Drops the entries that candidates replace. The candidates' files then join the index."""
 
     folder: Location
-    candidates: str
+    candidates: Sequence[str]
 
     def __call__(self, files: Sequence[tuple[str, int]]) -> Compared:
         """Take files of the index with their numbers of rows."""
-        candidates = dataset([self.candidates], INDEX).to_table().combine_chunks()
+        candidates = dataset(self.candidates, INDEX).to_table().combine_chunks()
         marks = later, same, earlier = np.zeros((3, len(candidates)), bool)
-        writer, removed, written = PartWriter(self.folder), [], 0
+        writer, removed = PartWriter(self.folder, UPSERT_FILE_ROWS), []
         merges = sum(count < FILE_ROWS for _, count in files) > 1
-        for file, count in files:
-            entries = dataset([file], INDEX).to_table()
-            found = pc.coalesce(
+
+        def find(entries: pa.Table) -> Any:
+            return pc.coalesce(
                 *(
                     pc.index_in(entries[name], candidates[name], skip_nulls=True)
                     for name in ("identity", "key")
                 )
             )
+
+        tables = (dataset([file], INDEX).to_table() for file, _ in files)
+        for (file, count), (entries, found) in zip(files, searched(tables, find), strict=True):
             hits, which = np.flatnonzero(found.is_valid()), found.drop_null().to_numpy()
             is_same, is_earlier = _compared(entries.take(hits), candidates.take(which))
             later[which[~is_same & ~is_earlier]] = same[which[is_same]] = True
@@ -58,9 +61,6 @@ class Comparison:
             if not keep.all() or (merges and count < FILE_ROWS):
                 removed.append(file)
                 writer.write(entries.filter(keep))
-                if (written := written + keep.sum()) >= FILE_ROWS:
-                    writer.close()
-                    written = 0
         return Compared(np.packbits(marks, axis=1), removed, writer.close())
 
 

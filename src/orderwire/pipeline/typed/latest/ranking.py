@@ -17,7 +17,7 @@ from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.past import STREAMS_MAX
 from orderwire.persistence.records import HEADER
 from orderwire.pipeline.order.columns import order_columns
-from orderwire.pipeline.storage.parts import PartWriter, dataset, file_batches
+from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS, PartWriter, dataset, file_batches
 from orderwire.pipeline.typed.encodings.keys import KEY_COLUMNS, identities
 from orderwire.pipeline.typed.kinds import METADATA
 from orderwire.pipeline.typed.latest.merging import delivery_order
@@ -137,10 +137,10 @@ class Ranking:
             [pc.coalesce(rows["identity"], rows["key"]), np.arange(len(rows))], ["k", "a"]
         )
         last = same.group_by("k", use_threads=False).aggregate([("a", "max")])["a_max"]
-        return self._write(rows.take(last), CANDIDATES)
+        return self._write(rows.take(last.sort()), CANDIDATES)
 
     def _write(self, rows: pa.Table, schema: pa.Schema) -> dict[str, int]:
-        writer = PartWriter(self.folder)
+        writer = PartWriter(self.folder, UPSERT_FILE_ROWS)
         writer.write(rows.select(schema.names))
         return writer.close()
 
