@@ -21,15 +21,16 @@ def _string(text):
 
 
 class RtpsWriter:
-    """One writer of a keyed topic with exclusive ownership. It sends no key hash with its data."""
+    """One writer of a keyed topic. It sends no key hash with its data."""
 
-    def __init__(self, stack, address, topic, type_name):
+    def __init__(self, stack, address, topic, type_name, *, exclusive=True):
         self._socket = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         self._socket.bind((address, 0))
         self._locator = struct.pack("<iI12x", 1, self._socket.getsockname()[1])
         self._locator += socket.inet_aton(address)
         self._topic, self._type_name = topic, type_name
         self._entity = b"\0\0\1\2"
+        self._exclusive = exclusive
         self._heartbeats = 0
 
     def announce(self):
@@ -52,7 +53,7 @@ class RtpsWriter:
             0x05: _string(self._topic),
             0x07: _string(self._type_name),
             0x1A: struct.pack("<IiI", 1, 0, 0),  # best effort
-            0x1F: struct.pack("<I", 1),  # exclusive
+            0x1F: struct.pack("<I", self._exclusive),
         }
         self._data(_PUBLICATIONS, 1, b"\0\3\0\0" + _parameters(publication))
 
