@@ -101,7 +101,7 @@ def doubling(levels):
         (msg("A a"), "contains itself"),
         (msg("B b"), "lacks the definition of p/msg/B"),
         (msg("bool a\nbool a"), "two fields"),
-        (msg("wstring a"), "wstring is not supported"),
+        (idl("struct A { wchar a; };"), "wchar is not supported"),
         (msg("string[999999999] a"), "more than 2500"),
         (msg("bool[0] a"), "array length"),
         (msg(doubling(40)), "more than 50000 fields"),

@@ -4,6 +4,7 @@ import heapq
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from orderwire.bags.files import NO_FILES, BagFile, by_topic, reconcile
 from orderwire.bags.layout import QOS, BagError, Block, Channel, Layout
 from orderwire.bags.recorder import ORDER
 from orderwire.bags.rosbag2 import COMPRESSED, METADATA, Manifest, read_manifest
-from orderwire.schemas import Schema, SchemaError
+from orderwire.schemas import SchemaError
 
 
 class Message(NamedTuple):
@@ -93,18 +94,28 @@ class McapBag:
             )
             for number, count in counts.items():
                 if count:
-                    part.channels[number] = self._completed(layout.definitions.channel(number))
+                    channel = layout.definitions.channel(number)
+                    payloads = islice(self._payloads(part, number), count)
+                    part.channels[number] = self._completed(channel, payloads)
                     self.counts[part.channels[number]] = count
 
-    def _completed(self, channel: Channel) -> Channel:
+    def _completed(self, channel: Channel, payloads: Iterator[bytes]) -> Channel:
         """Add the QoS from `metadata.yaml`, and the definition of a standard ROS 2 type."""
         schema, metadata = channel.schema, dict(channel.metadata)
         if offered := self._manifest.qos.get(channel.topic):
             metadata[QOS] = offered
         if schema and schema.encoding == "cdr" and not schema.definition and ORDER not in metadata:
             with suppress(SchemaError, ModuleNotFoundError):
-                schema = Schema.from_ros2(schema.name)
+                from orderwire.schemas.ros2 import Ros2Types  # imports rosbags
+
+                schema = Ros2Types().fitting(schema.name, payloads)
         return Channel(channel.topic, schema, metadata)
+
+    def _payloads(self, part: _Part, channel_id: int) -> Iterator[bytes]:
+        for block in part.layout.blocks:
+            for record, _ in self._read(part, block):
+                if record.channel_id == channel_id:
+                    yield record.data
 
     def _read(self, part: _Part, block: Block) -> list[tuple[Record, Details]]:
         try:

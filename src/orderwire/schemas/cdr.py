@@ -6,15 +6,19 @@ text here: types and fields get generated names, and all else is a number or a k
 
 from base64 import b64decode
 from collections.abc import Callable, Mapping
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
 from rosbags.interfaces import Nodetype
+from rosbags.serde import SerdeError
 from rosbags.typesys import Stores, get_typestore
 
+from orderwire.schemas import wide_strings
 from orderwire.schemas.definitions import Fields, element, full_name, parse_idl, parse_msg, sections
 from orderwire.schemas.fields import Codec, FieldType, SchemaError, bounded
+from orderwire.schemas.ros2_standard import implied_fields
 
 UNROLLED_MAX = 2_500
 """rosbags generates code for each field, and each item of a fixed array of strings or messages."""
@@ -25,6 +29,7 @@ _KINDS = {
     "byte": "uint8",
     "char": "uint8",
 }
+_WSTRING = "generated/msg/WString"
 _UINT8 = Nodetype.BASE, ("uint8", 0)
 _ROS1_TIMES: dict[str, Fields] = {
     f"builtin_interfaces/msg/{name}": [(n, (Nodetype.BASE, (kind, 0))) for n in ("sec", "nanosec")]
@@ -47,29 +52,53 @@ def codec(name: str, schema_encoding: str, definition: bytes) -> Codec:
     types = dict(_ROS1_TIMES) if ros1 else {}
     for section, text in sections(name, definition.decode(errors="replace")):
         types |= parse_idl(text) if schema_encoding == "ros2idl" else parse_msg(section, text)
-    builder = _Builder(types, ros1)
-    root = builder.message(name if name in types else full_name(name))
-    bounded(root.field_type)
-    store, generated = builder.store, root.description[1]
-    store.get_msgdef(generated)
-    deserialize = store.deserialize_ros1 if ros1 else store.deserialize_cdr
-    serialize = store.serialize_ros1 if ros1 else store.serialize_cdr
-    return Codec(
-        lambda payload: deserialize(memoryview(payload), generated),
-        lambda value: bytes(serialize(root.prepare(value), generated)),
-        lambda: root.field_type,
-    )
+    root = name if name in types else full_name(name)
+    builder = _Builder(types, ros1, wide_strings.ROS)
+    built = builder.codec(root)
+    if _WSTRING not in builder.store.types:
+        return built
+
+    @cache
+    def codec_for(layout: wide_strings.Layout) -> Codec:
+        return built if layout is wide_strings.ROS else _Builder(types, ros1, layout).codec(root)
+
+    return built._replace(decode=partial(_decode_wide, codec_for))
+
+
+def _decode_wide(codec_for: Callable[[wide_strings.Layout], Codec], payload: bytes) -> Any:
+    """Only a payload's length shows how its writer encodes a `wstring`."""
+    padding = int.from_bytes(payload[3:4]) & 3  # which the header may declare
+    reasons = []
+    for layout in wide_strings.layouts(little_endian=payload[1:2] == b"\1"):
+        try:
+            return codec_for(layout).decode(payload[: len(payload) - padding])
+        except SerdeError as error:
+            reasons.append(str(error))
+    raise SchemaError(reasons[0])
 
 
 class _Builder:
     """Fills a type store whose messages are decoded to dictionaries."""
 
-    def __init__(self, types: Mapping[str, Fields], ros1: bool) -> None:
-        self._ros1 = ros1
+    def __init__(self, types: Mapping[str, Fields], ros1: bool, wide: wide_strings.Layout) -> None:
+        self._ros1, self._wide = ros1, wide
         self.store: Any = get_typestore(Stores.EMPTY)
         self._types = {name: each[1] for name, each in self.store.fielddefs.items()} | dict(types)
         self._built: dict[str, _Type | None] = {}
         self._unrolled = 0
+
+    def codec(self, name: str) -> Codec:
+        root = self.message(name)
+        bounded(root.field_type)
+        store, generated = self.store, root.description[1]
+        store.get_msgdef(generated)
+        deserialize = store.deserialize_ros1 if self._ros1 else store.deserialize_cdr
+        serialize = store.serialize_ros1 if self._ros1 else store.serialize_cdr
+        return Codec(
+            lambda payload: deserialize(memoryview(payload), generated),
+            lambda value: bytes(serialize(root.prepare(value), generated)),
+            lambda: root.field_type,
+        )
 
     def message(self, name: str) -> _Type:
         if name in self._built:
@@ -77,9 +106,9 @@ class _Builder:
                 raise SchemaError(f"{name} contains itself")
             return built
         if name not in self._types:
-            if name.endswith("/wstring"):
-                raise SchemaError("the type wstring is not supported")
-            raise SchemaError(f"it lacks the definition of {name}")
+            if (implied := implied_fields(name)) is None:
+                raise SchemaError(f"it lacks the definition of {name}")
+            self._types[name] = implied
         self._built[name] = None
         generated = f"generated/msg/T{len(self._built)}"
         declared = [each for each in self._types[name] if each[0] != _PLACEHOLDER]
@@ -103,10 +132,24 @@ class _Builder:
         built = self._built[name] = _Type((Nodetype.NAME, generated), field_type, prepare)
         return built
 
+    def _wide_string(self) -> _Type:
+        """rosbags has no `wstring`, so it gets a message that holds the sequence of units."""
+        units = Nodetype.SEQUENCE, ((Nodetype.BASE, (self._wide.unit, 0)), 0)
+        self.store.fielddefs[_WSTRING] = [], [("units", units)]
+        self.store.types[_WSTRING] = self._wide.to_text
+        text = _scalar("string")
+        return _Type(
+            (Nodetype.NAME, _WSTRING),
+            text.field_type,
+            lambda value: SimpleNamespace(units=wide_strings.ros_units(text.prepare(value))),
+        )
+
     def _field(self, description: Any) -> _Type:
         node, argument = element(description)
         if node == Nodetype.NAME:
             item = self.message(argument)
+        elif argument[0] == "wstring" and not self._ros1:
+            item = self._wide_string()
         else:
             item = _scalar("int8" if self._ros1 and argument[0] == "byte" else argument[0])
         kind, length = item.field_type.kind, 0

@@ -6,7 +6,7 @@ from itertools import accumulate
 from typing import Any
 
 from rosbags.interfaces import Nodetype
-from rosbags.typesys import Stores, get_types_from_idl, get_types_from_msg, get_typestore
+from rosbags.typesys import get_types_from_idl, get_types_from_msg
 
 from orderwire.schemas.fields import SchemaError
 
@@ -16,11 +16,13 @@ Fields = list[tuple[str, Any]]
 SEPARATOR = "=" * 80 + "\n"
 TEXT_LENGTH_MAX = 262_144
 """Without comments, annotations and the constants of `.msg` files."""
-_EVENT_INFO = "service_msgs/msg/ServiceEventInfo"
+EMPTY: Fields = [("structure_needs_at_least_one_member", (Nodetype.BASE, ("uint8", 0)))]
+"""What ROS 2 puts into a type without fields."""
+_PARTS = {"srv": ("Request", "Response"), "action": ("Goal", "Result", "Feedback")}
 _NESTING_MAX = 3
 _PRODUCTS_MAX = 8
 
-_SECTION = re.compile(r"^={3,}[ \t]*\n(?:MSG|IDL): *(\S+)[ \t]*$", re.MULTILINE)
+_SECTION = re.compile(r"^={3,}[ \t]*\n(?:MSG|SRV|ACTION|IDL): *(\S+)[ \t]*$", re.MULTILINE)
 _NAME = re.compile(r"[A-Za-z]\w*(/[A-Za-z]\w*)*", re.ASCII)
 _MSG_LINE = re.compile(r"(?:@optional\s+)?([\w/<=\[\]]+)\s+([A-Za-z]\w*)(\s*=.*|\s.*)?", re.ASCII)
 _IDL_NOISE = re.compile(
@@ -44,35 +46,53 @@ def sections(name: str, text: str) -> Iterator[tuple[str, str]]:
     return zip(parts[::2], parts[1::2], strict=True)
 
 
+def interface_of(name: str) -> str:
+    """Return `pkg/action/Dock` for `pkg/action/Dock_Goal`. A message is its own interface."""
+    return re.sub(r"(/(?:srv|action)/[^_/]+)_\w+$", r"\1", name)
+
+
 def parse_msg(name: str, text: str) -> dict[str, Fields]:
-    """Parse a `.msg` file, or the `.srv` file that a bag holds for a service's events."""
+    """Parse a `.msg` file, or the whole `.srv` or `.action` file from which a type derives."""
     name = full_name(name)
-    request, *response = re.split(r"^---[ \t]*$", text, maxsplit=1, flags=re.MULTILINE)
-    if "/srv/" not in name or not response:
+    texts = re.split(r"^---[ \t]*$", text, flags=re.MULTILINE)
+    parts = next((each for kind, each in _PARTS.items() if f"/{kind}/" in name), None)
+    if parts is None or len(texts) == 1:
         return {name: _msg_fields(name, text)}
-    service = re.sub("_(Event|Request|Response)$", "", name)
-    parts = {"Request": request, "Response": response[0]}
-    types = {f"{service}_{part}": _msg_fields(name, each) for part, each in parts.items()}
-    types[f"{service}_Event"] = [("info", (Nodetype.NAME, _EVENT_INFO))] + [
-        (part.lower(), (Nodetype.SEQUENCE, ((Nodetype.NAME, f"{service}_{part}"), 1)))
-        for part in parts
-    ]
-    return types | {_EVENT_INFO: get_typestore(Stores.LATEST).fielddefs[_EVENT_INFO][1]}
+    interface = interface_of(name)
+    if len(texts) != len(parts):
+        raise SchemaError(
+            f"{interface}: expected {len(parts)} parts separated by ---, got {len(texts)}"
+        )
+    return {
+        f"{interface}_{part}": _msg_fields(name, each)
+        for part, each in zip(parts, texts, strict=True)
+    }
 
 
 def _msg_fields(name: str, text: str) -> Fields:
     """Constants and default values are skipped, because they do not affect payloads."""
-    lines = []
+    lines, wide = [], set()
     for line in text.split("\n"):
         if not (line := line.partition("#")[0].strip()) or line == "@optional":
             continue
         if (match := _MSG_LINE.fullmatch(line)) is None:
             raise SchemaError(f"{name}: expected a type and a field name, got {line[:100]!r}")
-        if not (match[3] or "").lstrip().startswith("="):
-            lines.append(f"{match[1]} {match[2]}\n")
+        if (match[3] or "").lstrip().startswith("="):
+            continue
+        kind = re.sub(r"^char(?![\w/])", "uint8", match[1])  # as ROS 2 does before it hashes a type
+        if re.match(r"wstring(?![\w/])", kind):  # which rosbags parses only in IDL
+            kind = kind.removeprefix("w")
+            wide.add(match[2])
+        lines.append(f"{kind} {match[2]}\n")
     in_package = f"{name.partition('/')[0]}/msg/Message"  # where relative names are resolved
     fields: Fields = _parsed(get_types_from_msg, "".join(lines), in_package)[in_package][1]
-    return fields
+    return [(field, _widened(each) if field in wide else each) for field, each in fields]
+
+
+def _widened(description: Any) -> Any:
+    """Turn a `string`, or an array or sequence of them, into the same of `wstring`."""
+    node, (inner, bound) = description
+    return node, ("wstring" if node == Nodetype.BASE else _widened(inner), bound)
 
 
 def parse_idl(text: str) -> dict[str, Fields]:

@@ -83,7 +83,8 @@ class Schema(msgspec.Struct, frozen=True):
 
         Args:
             name: The type's name.
-            paths: `.msg` and `.idl` files, or folders of them. They override the standard types.
+            paths: `.msg`, `.srv`, `.action` and `.idl` files, or folders of them. They override the
+                standard types, which are those of `$ROS_DISTRO`, or else of Jazzy.
         """
         schema: Schema = _module("ros2").Ros2Types(paths).schema(name)
         return schema

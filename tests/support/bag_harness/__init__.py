@@ -12,6 +12,10 @@ from orderwire import Schema
 TEXT = Schema("std_msgs/msg/String", "cdr", "ros2msg", b"string data\n")
 UNKNOWN = Schema("my_msgs/msg/Secret", "cdr")
 ROS1_TEXT = Schema("std_msgs/String", "ros1", "ros1msg", b"string data\n")
+RANGE = Schema("sensor_msgs/msg/Range", "cdr")
+HUMBLE_RANGE = b"\0\1\0\0" + struct.pack("<iII3sB4f", 1, 2, 3, b"us", 0, 0.5, 0.0, 4.0, 1.5)
+JAZZY_RANGE = HUMBLE_RANGE + struct.pack("<f", 0.25)
+"""A `range` of 1.5, to which releases after Humble add a `variance`."""
 NO_CRC = {"compression": CompressionType.NONE, "enable_crcs": False}
 """rosbag2's defaults."""
 LAYOUTS = {

@@ -36,7 +36,8 @@ def schema_from_options(name: str | None, paths: Sequence[Path]) -> Schema | Non
     if name is None and not paths:
         return None
     try:
-        if all(each.is_dir() or each.suffix.lower() in (".msg", ".idl") for each in paths):
+        suffixes = ".msg", ".srv", ".action", ".idl"
+        if all(each.is_dir() or each.suffix.lower() in suffixes for each in paths):
             if name is None:
                 raise click.UsageError("ROS 2 definitions need --type, such as my_msgs/msg/Status")
             schema = Schema.from_ros2(name, paths)

@@ -1,0 +1,43 @@
+"""The layouts of a `wstring` in CDR. Each is a sequence of integers, without a terminator."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+
+class Layout(NamedTuple):
+    """The type of the sequence's items, and their conversion, which raises ValueError."""
+
+    unit: str
+    to_text: Callable[[Any], str]
+
+
+def _from_32_bits(units: Any) -> str:
+    """ROS 2 widens each UTF-16 code unit, while Fast CDR 1 on its own writes code points."""
+    unpaired: str = units.astype("<u4").tobytes().decode("utf-32-le", "surrogatepass")
+    return unpaired.encode("utf-16-le", "surrogatepass").decode("utf-16-le")
+
+
+def _from_16_bits(units: Any) -> str:
+    if not units.all():  # the padding after a string whose length is in bytes
+        raise ValueError("a wstring contains a null character")
+    return str(units.astype("<u2").tobytes(), "utf-16-le")
+
+
+ROS = Layout("uint32", _from_32_bits)
+"""rmw_fastrtps and rmw_cyclonedds."""
+_FAST_CDR_2 = Layout("uint16", _from_16_bits)
+_XTYPES_LITTLE_ENDIAN = Layout("uint8", lambda units: units.tobytes().decode("utf-16-le"))
+_XTYPES_BIG_ENDIAN = Layout("uint8", lambda units: units.tobytes().decode("utf-16-be"))
+"""Cyclone DDS on its own follows XTypes, in which the length counts bytes."""
+
+
+def layouts(little_endian: bool) -> list[Layout]:
+    """Return the layouts to try. The widest is first, because the others could ignore its end."""
+    return [ROS, _FAST_CDR_2, _XTYPES_LITTLE_ENDIAN if little_endian else _XTYPES_BIG_ENDIAN]
+
+
+def ros_units(text: str) -> Any:
+    """Return the sequence that ROS 2 writes."""
+    return np.frombuffer(text.encode("utf-16-le"), "<u2").astype(ROS.unit)
