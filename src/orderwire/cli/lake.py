@@ -80,7 +80,7 @@ def optimize(location: str, tables: tuple[str, ...], target_mib: int, as_json: b
 def vacuum(
     location: str, tables: tuple[str, ...], retain_hours: int, dry_run: bool, as_json: bool
 ) -> None:
-    """Delete unused data files, old commit records and empty folders.
+    """Delete unused data files, old log entries and commit records, and empty folders.
 
     Example: orderwire lake vacuum --lake lake --retain-hours 24
     """

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.order.queries import causal_future, causal_past, replay_order
     from orderwire.pipeline.session import SessionSettings, spark_session
     from orderwire.pipeline.storage.maintenance import optimize, repair, status, vacuum
+    from orderwire.pipeline.storage.upkeep import Maintenance
     from orderwire.pipeline.typed.ingest import TableIngested, ingest_table
 
 __all__ = [
@@ -43,6 +44,7 @@ __all__ = [
     "Ingested",
     "Lake",
     "LakeError",
+    "Maintenance",
     "OptionError",
     "PipelineError",
     "Recovery",
@@ -70,6 +72,7 @@ _MODULES = (
     "errors",
     "lake",
     "storage.maintenance",
+    "storage.upkeep",
     "session",
     "ingest",
     "typed.ingest",

@@ -1,4 +1,4 @@
-"""The lake: Delta tables that Spark tasks write as Parquet and deltalake commits.
+"""The lake: Delta tables whose Parquet files Spark tasks write and the driver commits.
 
 A batch lands in the folder `data/<application>/<batch>` of its table, and becomes part of the table
 by one commit that also records (application, batch).  A crash before the commit leaves files that
@@ -19,7 +19,6 @@ from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 import msgspec
 import pyarrow as pa
@@ -34,11 +33,11 @@ from orderwire.pipeline import lake_files
 from orderwire.pipeline.errors import InterferenceError, LakeError, LakeLocationError, OptionError
 from orderwire.pipeline.storage import commits, delta_log, parts, statistics
 from orderwire.pipeline.storage.lease import leased
+from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.pipeline.storage.statistics import file_statistics as file_statistics
 from orderwire.pipeline.tables import TABLES, TableSettings
 from orderwire.trace.locations import (
     Location,
-    S3Access,
     S3Path,
     locate,
     open_input,
@@ -63,12 +62,13 @@ _MISREAD = re.compile(r"%[0-9A-Fa-f]{2}|[\\\x00-\x1f\x7f\udc80-\udcff]")
 _KEEPS_ROWS = re.compile(
     "CREATE TABLE|OPTIMIZE|VACUUM.*|ADD .*|DROP CONSTRAINT|.* TBLPROPERTIES|UPDATE .* METADATA"
 )
-CHECKPOINT_COMMITS = 10
+CHECKPOINT_COMMITS = 100
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
 _COLUMN_RULES = ("delta.invariants", "delta.generationExpression", "delta.identity.", "__CHAR_VAR")
 REPAIR_ATTEMPTS_MAX = 10
+_COMMIT_ATTEMPTS_MAX = 100
 _FOOTER_THREADS = 8
 _REFUSED_FEATURES = {"deletionVectors", "columnMapping"}
 """With these a data file alone does not say which rows or columns are the table's."""
@@ -100,12 +100,17 @@ class Lake:
         except UnsupportedLocationError as error:
             raise LakeLocationError(str(error)) from None
         self._names = set(TABLES)
+        self._newest: dict[str, Snapshot] = {}
         resolved = self.root.resolve() if isinstance(self.root, Path) else self.root
         if found := _MISREAD.search(str(resolved)):
             raise LakeLocationError(
                 f"{str(self.root)!r}: the Delta library cannot use a path that contains "
                 f"{found[0]!r}; choose another folder"
             )
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the open tables, which cannot be pickled."""
+        return vars(self) | {"_newest": {}}
 
     def lock(
         self, name: str, activity: str, wait_seconds: float | None = None
@@ -148,24 +153,29 @@ class Lake:
 
     def delta(self, name: str, version: int | None = None) -> DeltaTable:
         """Open a table with the `deltalake` package. Raises LakeError if it does not exist."""
-        if (table := self._load(name, version)) is None:
-            raise LakeError(f"the lake {self.root} has no table {name!r} yet")
-        return table
+        try:
+            return DeltaTable(**delta_arguments(self.path(name)), version=version)
+        except TableNotFoundError:
+            raise self._missing(name) from None
+        except DeltaError as error:
+            raise self._unreadable(name, version, error) from None
 
     def schema(self, name: str, version: int | None = None) -> pa.Schema:
         """The table's columns."""
         if name in TABLES:
             return TABLES[name].schema
-        return pa.schema(self.delta(name, version).schema().to_arrow())
+        if (table := self._load(name, version)) is None:
+            raise self._missing(name)
+        return table.columns
 
     def version(self, name: str) -> int | None:
         """The table's newest version; None when there is no such table yet."""
-        table = self._open(name)
+        table = self.snapshot(name)
         return None if table is None else table.version()
 
     def recorded(self, name: str, application: str) -> int | None:
         """The last batch of this application that the table holds."""
-        table = self._open(name)
+        table = self.snapshot(name)
         return None if table is None else table.transaction_version(application)
 
     def files(self, name: str, version: int | None = None) -> list[str]:
@@ -174,13 +184,9 @@ class Lake:
 
     def statistics(self, name: str, version: int | None = None) -> dict[str, dict[str, Any]]:
         """Return `size_bytes`, `num_records`, `min.COLUMN` and `max.COLUMN` per data file."""
-        return self._statistics(name, self._open(name, version))
-
-    def _statistics(self, name: str, table: DeltaTable | None) -> dict[str, dict[str, Any]]:
-        if table is None:
+        if (table := self.snapshot(name, version)) is None:
             return {}
-        root, actions = self.path(name), statistics.logged_files(table)
-        return {delta_log.data_file(root, action["path"]): action for action in actions}
+        return {path: dict(file) for path, file in table.files.items()}
 
     def partitions(self, name: str, version: int | None = None) -> dict[str, parts.PartitionValues]:
         """Return the values of the partition columns per data file."""
@@ -221,13 +227,15 @@ class Lake:
 
     def rows(self, name: str, version: int | None = None) -> int:
         """How many rows the table has, from its log. Files without statistics are opened."""
-        if (table := self._open(name, version)) is None:
+        if (table := self.snapshot(name, version)) is None:
             return 0
-        files = pa.table(table.get_add_actions()).select(["path", "num_records"])
-        total: int = sum(files["num_records"].drop_null().to_pylist())
-        for path in files["path"].filter(files["num_records"].is_null()).to_pylist():
-            with open_input(locate(delta_log.data_file(self.path(name), path))) as opened:
-                total += pq.read_metadata(opened).num_rows
+        total = 0
+        for path, file in table.files.items():
+            if file["num_records"] is None:
+                with open_input(locate(path)) as opened:
+                    total += pq.read_metadata(opened).num_rows
+            else:
+                total += file["num_records"]
         return total
 
     def batch_files(self, name: str, application: str, batch: int) -> list[str]:
@@ -264,7 +272,7 @@ class Lake:
                 frame = frame.sortWithinPartitions(*settings.sorted_by)
         schema = settings.schema if settings else lake_files.arrow_columns(frame)
         self.declare(name)
-        existing = self._open(name)
+        existing = self.snapshot(name)
         partition_by = existing.metadata().partition_columns if existing is not None else ()
         if missing := set(partition_by) - set(frame.columns):
             raise LakeError(f"the rows lack {min(missing)}, by which table {name} is partitioned")
@@ -287,7 +295,7 @@ class Lake:
         replace: bool = False,
     ) -> Appended:
         """Like `append_batch`, for the synced files that `write` returns from the batch folder."""
-        table = self.create(name, schema)
+        table = self.prepare(name, schema)
         if (done := self._done(name, table, application, batch)) is not None:
             return done
         files = write(self.batch_folder(name, application, batch))
@@ -301,7 +309,7 @@ class Lake:
     def rewrite(
         self,
         name: str,
-        table: DeltaTable,
+        table: DeltaTable | Snapshot,
         files: Sequence[Location],
         application: str,
         batch: int,
@@ -313,20 +321,19 @@ class Lake:
         """Commit files in place of `removed`, or of all files together with a new `schema`.
 
         Raises InterferenceError if the table has changed since `table` was opened, and LakeError if
-        it is append-only.
+        it is append-only or has a change data feed.
         """
+        if isinstance(table, DeltaTable):
+            table = self.existing(name, table.version())
         if schema is not None:
-            removed = list(self._statistics(name, table))
+            removed = list(table.files)
         if removed:
             commits.check_removable(name, table)
         listed = statistics.listed_columns(table) or []
         if schema is not None and (inexact := set(listed) - set(statistics.exact_columns(schema))):
             kept = ",".join(column for column in listed if column not in inexact)
-            with _alone(name), commits.only_conflicts(self.path(name), table):
-                table.alter.set_table_properties(
-                    {statistics.PROPERTY: kept}, True, commit_properties=commits.ALONE
-                )
-            self.sync_log(name, [table.version()])
+            with _alone(name):
+                table = self.set_properties(name, table, {statistics.PROPERTY: kept})
         with _alone(name):
             return self._commit(name, table, application, batch, files, describe, removed, schema)
 
@@ -378,7 +385,7 @@ class Lake:
 
         if name in TABLES and files is not None:
             return lake_files.read_parquet(spark, TABLES[name].schema, files)
-        root, (table, schema, stored) = self.path(name), self._snapshot(name, version)
+        root, (table, schema, stored) = self.path(name), self._contents(name, version)
         chosen = sorted(stored) if files is None else files
         if table is None or not stored.keys() >= set(chosen):
             partitions = {path: _partition(file) for path, file in stored.items()}
@@ -405,18 +412,17 @@ class Lake:
         self, name: str, *, version: int | None = None, columns: list[str] | None = None
     ) -> pa.Table:
         """The table as Arrow, without Spark; for results, not for big tables."""
-        _, schema, stored = self._snapshot(name, version)
+        _, schema, stored = self._contents(name, version)
         partitions = {path: _partition(file) for path, file in stored.items()}
         return parts.dataset(sorted(partitions), schema, partitions).to_table(columns)
 
-    def _snapshot(
+    def _contents(
         self, name: str, version: int | None
-    ) -> tuple[DeltaTable | None, pa.Schema, dict[str, dict[str, Any]]]:
+    ) -> tuple[Snapshot | None, pa.Schema, Mapping[str, dict[str, Any]]]:
         """Return the columns and the files of one and the same version."""
-        table = self._open(name, version)
-        if table is None or name in TABLES:
-            return table, self.schema(name, version), self._statistics(name, table)
-        return table, pa.schema(table.schema().to_arrow()), self._statistics(name, table)
+        if (table := self.snapshot(name, version)) is None:
+            return None, self.schema(name, version), {}
+        return table, TABLES[name].schema if name in TABLES else table.columns, table.files
 
     def clean(self, name: str, application: str) -> list[str]:
         """Remove what a crash left: folders of this application's batches that never committed.
@@ -438,7 +444,7 @@ class Lake:
             shutil.rmtree(folder)
         return [str(folder) for folder in orphans]
 
-    def _done(self, name: str, table: DeltaTable, application: str, batch: int) -> Appended | None:
+    def _done(self, name: str, table: Snapshot, application: str, batch: int) -> Appended | None:
         """The outcome of a batch that the table holds already."""
         last = table.transaction_version(application)
         if last is None or last < batch:
@@ -448,7 +454,7 @@ class Lake:
     def _commit(
         self,
         name: str,
-        table: DeltaTable,
+        table: Snapshot,
         application: str,
         batch: int,
         files: Sequence[Location],
@@ -462,7 +468,7 @@ class Lake:
         between, by a writer that should be dead, is noticed as a conflict. With `removed`, any
         commit in between is one.
         """
-        root, stored = self.path(name), self._statistics(name, table) if removed else {}
+        root, stored = self.path(name), table.files
         actions: list[commits.Action] = [
             statistics.removal_action(root, path, file["size_bytes"], _partition(file))
             for path, file in ((path, stored[path]) for path in removed or ())
@@ -478,27 +484,67 @@ class Lake:
                 for bound in ("min", "max")
                 for column, value in found.get(f"{bound}Values", {}).items()
             }
+        recorded = table.transaction_version(application) if removed is None else None
         metadata = {"application": application, **(describe(added) if describe else {})}
-        before = table.version()
         properties = CommitProperties(
             custom_metadata={COMMIT_KEY: metadata},
-            max_commit_retries=None if removed is None else 0,
             app_transactions=[Transaction(application, batch)],
         )
+
+        def is_unaffected(newer: Snapshot) -> bool:
+            _check_unconstrained(name, newer)
+            return removed is None and newer.transaction_version(application) == recorded
+
         try:
-            commits.commit(root, table, actions, properties, schema)
-        except DeltaError as error:
-            if removed is not None and isinstance(error, CommitFailedError):
+            committed = self.commit_actions(name, table, actions, properties, is_unaffected, schema)
+        except CommitFailedError as error:
+            if removed is not None:
                 raise
             raise LakeError(
                 f"batch {batch} of {application!r} was not committed to {self.path(name)}: {error}."
                 " Is another writer using the same application id?"
             ) from None
-        version = self.version(name)
-        assert version is not None
-        self.sync_log(name, range(before, version + 1))
         rows = sum(file["num_records"] for file in added.values())
-        return Appended(False, rows, tuple(added), version)
+        return Appended(False, rows, tuple(added), committed.version())
+
+    def commit_actions(
+        self,
+        name: str,
+        table: Snapshot,
+        actions: Sequence[commits.Action],
+        properties: CommitProperties = commits.ALONE,
+        is_unaffected: Callable[[Snapshot], bool] = lambda _: False,
+        schema: pa.Schema | None = None,
+    ) -> Snapshot:
+        """Internal: commit after a version, or after a later one that `is_unaffected` accepts.
+
+        Raises CommitFailedError, also if the later one has other columns or is another table.
+        """
+        attempts = 0
+        while True:
+            try:
+                committed = commits.commit(table, actions, properties, schema)
+            except CommitFailedError:
+                attempts += 1
+                newer = self.snapshot(name)
+                if attempts == _COMMIT_ATTEMPTS_MAX or newer is None:
+                    raise
+                if _layout(newer) != _layout(table) or not is_unaffected(newer):
+                    raise
+                table = newer
+            else:
+                self._newest[name] = committed
+                return committed
+
+    def set_properties(self, name: str, table: Snapshot, properties: Mapping[str, str]) -> Snapshot:
+        """Internal: commit properties directly after a version. Raises CommitFailedError."""
+        delta = table.delta()
+        with commits.only_conflicts(table.root, delta):
+            delta.alter.set_table_properties(
+                dict(properties), raise_if_not_exists=False, commit_properties=commits.ALONE
+            )
+        self.sync_log(name, [delta.version()])
+        return self.existing(name, delta.version())
 
     def sync_log(self, name: str, versions: Iterable[int]) -> None:
         """Make commits durable: deltalake syncs nothing itself."""
@@ -528,18 +574,29 @@ class Lake:
 
         `partition_by` applies to a new table, and `properties` also to an existing one.
         """
+        return self.prepare(name, schema, partition_by=partition_by, properties=properties).delta()
+
+    def prepare(
+        self,
+        name: str,
+        schema: pa.Schema,
+        *,
+        partition_by: Sequence[str] = (),
+        properties: Mapping[str, str] | None = None,
+    ) -> Snapshot:
+        """Internal: like `create`, but cheap enough for every batch."""
         self.declare(name)
         try:
             wanted = Schema.from_arrow(schema)
         except Exception as error:  # deltalake raises the base class
             raise LakeError(f"table {name} cannot store these columns: {error}") from None
-        if (table := self._open(name)) is None:
+        if (table := self.snapshot(name)) is None:
             _check_partition_columns(name, schema, partition_by)
             with self.lock("create", "creation of a table", CREATE_SECONDS):
                 if isinstance(path := self.path(name), Path):
                     make_directories(path / "_delta_log")
                 DeltaTable.create(
-                    **_delta_arguments(path),
+                    **delta_arguments(path),
                     schema=wanted,
                     mode="ignore",
                     name=name,
@@ -547,25 +604,29 @@ class Lake:
                     raise_if_key_not_exists=False,
                     configuration={
                         **(properties or {}),
-                        "delta.checkpointInterval": str(CHECKPOINT_COMMITS),
+                        commits.CHECKPOINT_INTERVAL: str(CHECKPOINT_COMMITS),
                         statistics.PROPERTY: ",".join(
                             _default_statistics(name, wanted, partition_by)
                         ),
                     },
                 )
                 self.sync_log(name, [0])
-            table = self.delta(name)
-        have, want = (pa.struct(pa.schema(each.to_arrow())) for each in (table.schema(), wanted))
+            table = self.existing(name)
+        have, want = pa.struct(table.columns), pa.struct(pa.schema(wanted.to_arrow()))
         _check_unconstrained(name, table)
         if properties and not properties.items() <= table.metadata().configuration.items():
-            table.alter.set_table_properties(dict(properties), raise_if_not_exists=False)
-            self.sync_log(name, [table.version()])
-        if _adds_fields(have, want, name):
-            table.alter.add_columns(wanted.fields)
-            self.sync_log(name, [table.version()])
+            delta = table.delta()
+            delta.alter.set_table_properties(dict(properties), raise_if_not_exists=False)
+            self.sync_log(name, [delta.version()])
+            table = self.existing(name)
+        if have != want and _adds_fields(have, want, name):
+            delta = table.delta()
+            delta.alter.add_columns(wanted.fields)
+            self.sync_log(name, [delta.version()])
+            table = self.existing(name)
         if _wanted_statistics(name, table) != statistics.listed_columns(table):
             self.repair(name)
-            return self.delta(name)
+            return self.existing(name)
         return table
 
     def repair(self, name: str, *, force: bool = False) -> int:
@@ -583,44 +644,56 @@ class Lake:
             return known[key]
 
         for _ in range(REPAIR_ATTEMPTS_MAX):
-            if (table := self._open(name)) is None:
+            if (table := self.snapshot(name)) is None:
                 return 0
-            before, listed = table.version(), statistics.listed_columns(table)
+            listed = statistics.listed_columns(table)
             if (columns := _wanted_statistics(name, table)) == listed and not force:
                 return 0
-            files = self._statistics(name, table)
+            files = table.files
             with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
                 actions = list(pool.map(partial(describe, columns), files, files.values()))
             # Any commit in between may have removed one of the files, or added another.
             try:
                 if actions:
-                    commits.commit(root, table, actions, commits.ALONE)
-                    table = self.delta(name, before + 1)
+                    table = self.commit_actions(name, table, actions)
                 if columns != listed:
-                    with commits.only_conflicts(root, table):
-                        table.alter.set_table_properties(
-                            {statistics.PROPERTY: ",".join(columns)},
-                            commit_properties=commits.ALONE,
-                        )
+                    self.set_properties(name, table, {statistics.PROPERTY: ",".join(columns)})
             except CommitFailedError:
                 continue
-            self.sync_log(name, range(before, table.version() + 1))
             return len(actions)
         raise LakeError(
             f"the statistics of table {name} were not repaired, because other programs keep "
             "committing to it; pause them and run again"
         )
 
-    def _load(self, name: str, version: int | None = None) -> DeltaTable | None:
-        path = self.path(name)
+    def _missing(self, name: str) -> LakeError:
+        return LakeError(f"the lake {self.root} has no table {name!r} yet")
+
+    def _unreadable(self, name: str, version: int | None, error: DeltaError) -> LakeError:
+        return LakeError(f"{self.path(name)}: version {version} cannot be opened: {error}")
+
+    def _load(self, name: str, version: int | None = None) -> Snapshot | None:
+        known = self._newest.get(name)
+        if known and version in (None, known.version()) and known.is_newest():
+            return known
         try:
-            return DeltaTable(**_delta_arguments(path), version=version)
+            table = Snapshot(self.path(name), version)
         except TableNotFoundError:
             return None
         except DeltaError as error:
-            raise LakeError(f"{path}: version {version} cannot be opened: {error}") from None
+            raise self._unreadable(name, version, error) from None
+        if version is None:
+            self._newest[name] = table
+        return table
 
-    def _open(self, name: str, version: int | None = None) -> DeltaTable | None:
+    def existing(self, name: str, version: int | None = None) -> Snapshot:
+        """Internal: like `snapshot`, but raises LakeError if there is no such table."""
+        if (table := self.snapshot(name, version)) is None:
+            raise self._missing(name)
+        return table
+
+    def snapshot(self, name: str, version: int | None = None) -> Snapshot | None:
+        """Internal: return a version, by default the newest; None if there is no such table."""
         if (table := self._load(name, version)) is None:
             return None
         features = set(table.protocol().reader_features or ())
@@ -674,11 +747,11 @@ def _check_columns(name: str, given: "StructType", wanted: "StructType") -> None
         raise LakeError(f"table {name}: {'; '.join(wrong)}")
 
 
-def _delta_arguments(path: Location) -> dict[str, Any]:
-    if isinstance(path, Path):
-        return {"table_uri": path}
-    given = S3Access.from_environment().store_options()
-    return {"table_uri": f"s3://{quote(path.key)}", "storage_options": given}
+def _layout(table: Snapshot) -> object:
+    """Return the settings for which data files and their statistics are written."""
+    about = table.metadata()
+    columns = json.loads(table.schema().to_json())
+    return about.id, columns, about.partition_columns, statistics.listed_columns(table)
 
 
 @contextmanager
@@ -714,7 +787,7 @@ def _default_statistics(name: str, schema: Schema, partition_by: Sequence[str]) 
     return [column for column in columns if column not in partition_by]
 
 
-def _wanted_statistics(name: str, table: DeltaTable) -> list[str]:
+def _wanted_statistics(name: str, table: Snapshot) -> list[str]:
     """Return the columns to list. A table with files gains none: these would lack the bounds."""
     listed = statistics.listed_columns(table)
     default = _default_statistics(name, table.schema(), table.metadata().partition_columns)
@@ -722,7 +795,7 @@ def _wanted_statistics(name: str, table: DeltaTable) -> list[str]:
         return default
     exact = statistics.exact_columns(pa.schema(table.schema().to_arrow()))
     kept = [column for column in listed if column in exact]
-    return kept if table.file_uris() else list(dict.fromkeys(default + kept))
+    return kept if table.files else list(dict.fromkeys(default + kept))
 
 
 def _column_rules(kind: Any, path: str = "") -> Iterator[str]:
@@ -741,7 +814,7 @@ def _column_rules(kind: Any, path: str = "") -> Iterator[str]:
         yield from _column_rules(kind.get(inner), f"{path}[]")
 
 
-def _check_unconstrained(name: str, table: DeltaTable) -> None:
+def _check_unconstrained(name: str, table: Snapshot) -> None:
     """Refuse a table with rules that a commit of finished files would bypass."""
     rules = [key for key in table.metadata().configuration if key.startswith("delta.constraints.")]
     rules += _column_rules(json.loads(table.schema().to_json()))

@@ -71,7 +71,12 @@ def test_optimize_and_vacuum_keep_the_rows_and_a_pending_batch(url):
 
     def maintain():
         assert lake_command("optimize") == {"files_removed": 3, "files_added": 1}
-        assert lake_command("vacuum") == {"files": 0, "bytes": 0, "commit_records": 0}
+        assert lake_command("vacuum") == {
+            "files": 0,
+            "bytes": 0,
+            "commit_records": 0,
+            "log_files": 0,
+        }
         planned = lake_command("vacuum", "--retain-hours=0", "--dry-run")
         assert (planned["files"], planned["commit_records"]) == (3, 2)
         assert lake_command("vacuum", "--retain-hours=0") == planned

@@ -9,7 +9,7 @@ from lake_filters import append, write
 from orderwire.pipeline.storage.parts import file_batches
 
 CITIES = [
-    *("São Paulo", "Côte d'Ivoire", "日本", "a b", "a%20b", "a+b", "a/b=c", None),
+    *("São Paulo", "Côte d'Ivoire", "日本𠮷", "a b", "a%20b", "a+b", "a/b=c", None),
     'x#?[]{}^|"<>`\\:;&$,@!~()*😀',
 ]
 MOMENTS = [

@@ -67,6 +67,7 @@ def test_files_of_spark_are_read_repaired_and_merged(lake, statistics):
 
 
 def test_the_log_is_checkpointed_by_commits_that_name_files_of_spark(lake, table):
+    lake.delta("t").alter.set_table_properties({"delta.checkpointInterval": "10"})
     while lake.version("t") < 9:
         repair(lake, "t")
     for commit in (lake.path("t") / "_delta_log").glob("*[0-8].json"):

@@ -223,7 +223,7 @@ def test_files_must_match_the_tasks_reports(tmp_path: Path, count: int, tasks: l
         checked_files(tmp_path, count, tasks)
 
 
-def test_data_is_synced_before_the_commit_and_the_commit_after_it(
+def test_contents_are_synced_before_the_commit_appears_and_its_name_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lake = Lake(tmp_path / "lake")
@@ -238,7 +238,7 @@ def test_data_is_synced_before_the_commit_and_the_commit_after_it(
     file = Path(lake.append_table("dests", rows(0, 3), "job", 0).files[0])
     before = [path for path in (file, *file.parents) if path.is_relative_to(tmp_path)]
     assert {(path.stat().st_ino, False) for path in before} <= synced
-    assert {(path.stat().st_ino, True) for path in (commit, commit.parent)} <= synced
+    assert {(commit.stat().st_ino, False), (commit.parent.stat().st_ino, True)} <= synced
 
 
 def test_a_crash_while_creating_a_table_leaves_no_table(tmp_path: Path) -> None:

@@ -6,65 +6,129 @@ names folders after partition values, and misreads far dates in the files that S
 
 import math
 import os
+import time
+from bisect import bisect
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from deltalake import DeltaTable
-from deltalake.exceptions import CommitFailedError
 
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
-from orderwire.pipeline.storage.commits import ALONE, Action, commit
+from orderwire.pipeline.storage.commits import Action
 from orderwire.pipeline.storage.parts import (
     ROW_GROUP_BYTES,
     UPSERT_FILE_ROWS,
     PartWriter,
     file_batches,
 )
+from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.statistics import add_action, listed_columns, removal_action
 from orderwire.pipeline.typed.target import UPSERT
 from orderwire.trace.locations import locate, open_input
 
 TARGET_BYTES = 128 << 20
 THREADS_MAX = 4
-COMMITS_MAX = 100
-"""Most attempts to commit between the appends of other writers."""
+TIER_BYTES = (128 << 10, 1 << 20, 8 << 20)
+"""The boundaries between files of similar size."""
+TIER_FILES_MIN = 4
+TIER_FILES_MAX = 20
+"""Files of similar size that a partition collects before they are merged."""
+TABLE_TIER_FILES = 50
+"""The same for all partitions together."""
+QUIET_S = 86_400
+"""After this time without a new file, all small files of a partition are merged."""
+STEP_FILES = 1_000
 LARGE_ROW_BYTES = ROW_GROUP_BYTES // 4_096
 """Spark's batch of 4,096 larger rows exceeds the limit of a row group."""
 
 
-def plan(lake: Lake, name: str, table: DeltaTable, target_bytes: int | None) -> list[list[str]]:
+def plan(table: Snapshot, target_bytes: int | None) -> list[list[str]]:
     """Return the groups of files to merge.
 
     A file with oversized row groups, as earlier releases wrote them, is rewritten even alone.
     """
-    stored, limit = lake.statistics(name, table.version()), target_bytes or TARGET_BYTES
-    rows_max = file_rows(table) or math.inf
-    partitions = defaultdict(list)
-    for file, values in lake.partitions(name, table.version()).items():
-        partitions[tuple(values.values())].append(file)
-    groups: list[list[str]] = []
-    for files in partitions.values():
-        group: list[str] = []
-        room, rows_left = -1, rows_max
-        for file in sorted(files, key=lambda each: (stored[each]["modification_time"], each)):
-            size, rows = stored[file]["size_bytes"], stored[file]["num_records"] or 0
-            if size >= limit or rows > rows_max / 2:
-                groups.append([file])
-                continue
-            if size > room or rows > rows_left:
-                groups.append(group := [])
-                room, rows_left = limit, rows_max
-            group.append(file)
-            room -= size
-            rows_left -= rows
+    limit = target_bytes or TARGET_BYTES
+    groups = [
+        g for files in _by_partition(table, table.files) for g in _packed(table, files, limit)
+    ]
     return [g for g in groups if len(g) > 1 or _large_rows_bytes(g[0]) > 2 * ROW_GROUP_BYTES]
 
 
-def file_rows(table: DeltaTable) -> int | None:
+def plan_step(table: Snapshot, target_bytes: int) -> list[list[str]]:
+    """Return a limited number of groups to merge between two batches.
+
+    Only files of similar size are merged, so that a row is rewritten a few times in all.
+    """
+    groups: list[list[str]] = []
+    files = size = 0
+    for similar in _due(table, target_bytes):
+        for group in _packed(table, similar[:STEP_FILES], target_bytes):
+            if len(group) > 1:
+                groups.append(group)
+                files += len(group)
+                size += sum(table.files[file]["size_bytes"] for file in group)
+            if files >= STEP_FILES or size >= target_bytes:
+                return groups
+    return groups
+
+
+def _due(table: Snapshot, target_bytes: int) -> Iterator[list[str]]:
+    """Yield lists of small files of one partition that are worth merging now."""
+    stored, rows_max = table.files, file_rows(table) or math.inf
+    small = [
+        path
+        for path, file in stored.items()
+        if file["size_bytes"] <= target_bytes / 2 and (file["num_records"] or 0) <= rows_max / 2
+    ]
+    partitions = _by_partition(table, small)
+    quiet_ms = (time.time() - QUIET_S) * 1_000
+    active = []
+    for files in partitions:
+        if stored[files[-1]]["modification_time"] < quiet_ms:
+            yield files
+        else:
+            active.append(files)
+    for files in active:
+        enough = max(TIER_FILES_MIN, min(TIER_FILES_MAX, TABLE_TIER_FILES // len(active)))
+        tiers = defaultdict(list)
+        for file in files:
+            tiers[bisect(TIER_BYTES, stored[file]["size_bytes"])].append(file)
+        yield from (tier for tier in tiers.values() if len(tier) >= enough)
+
+
+def _by_partition(table: Snapshot, files: Iterable[str]) -> list[list[str]]:
+    """Return each partition's files, oldest first."""
+    stored, columns = table.files, table.metadata().partition_columns
+    partitions = defaultdict(list)
+    for file in sorted(files, key=lambda each: (stored[each]["modification_time"], each)):
+        partitions[tuple(stored[file][f"partition.{name}"] for name in columns)].append(file)
+    return list(partitions.values())
+
+
+def _packed(table: Snapshot, files: Iterable[str], limit: int) -> list[list[str]]:
+    """Divide files into groups that each fit into one file."""
+    rows_max = file_rows(table) or math.inf
+    groups: list[list[str]] = []
+    group: list[str] = []
+    bytes_left, rows_left = -1, rows_max
+    for file in files:
+        size, rows = table.files[file]["size_bytes"], table.files[file]["num_records"] or 0
+        if size >= limit or rows > rows_max / 2:
+            groups.append([file])
+            continue
+        if size > bytes_left or rows > rows_left:
+            groups.append(group := [])
+            bytes_left, rows_left = limit, rows_max
+        group.append(file)
+        bytes_left -= size
+        rows_left -= rows
+    return groups
+
+
+def file_rows(table: Snapshot) -> int | None:
     """Return the most rows that a file of this table should have, if there is a limit."""
     return UPSERT_FILE_ROWS if UPSERT in table.metadata().configuration else None
 
@@ -81,11 +145,10 @@ def _large_rows_bytes(file: str) -> int:
     return max(sizes, default=0)
 
 
-def merge(lake: Lake, name: str, table: DeltaTable, groups: Sequence[Sequence[str]]) -> None:
+def merge(lake: Lake, name: str, table: Snapshot, groups: Sequence[Sequence[str]]) -> None:
     """Replace each group of one partition's files by one file. Raises CommitFailedError."""
-    root, before = lake.path(name), table.version()
-    schema, partition_by = pa.schema(table.schema().to_arrow()), table.metadata().partition_columns
-    stored, partitions = lake.statistics(name, before), lake.partitions(name, before)
+    root, schema, partition_by = table.root, table.columns, table.metadata().partition_columns
+    stored, partitions = table.files, lake.partitions(name, table.version())
     columns = listed_columns(table) or []
 
     def replace(files: Sequence[str]) -> list[Action]:
@@ -102,24 +165,7 @@ def merge(lake: Lake, name: str, table: DeltaTable, groups: Sequence[Sequence[st
     with ThreadPoolExecutor(min(THREADS_MAX, os.cpu_count() or 1)) as pool:
         actions = [action for each in pool.map(replace, groups) for action in each]
     if actions:
-        _commit(lake, name, table, actions, {file for files in groups for file in files})
-        lake.sync_log(name, range(before, lake.delta(name).version() + 1))
-
-
-def _commit(
-    lake: Lake, name: str, table: DeltaTable, actions: Sequence[Action], replaced: set[str]
-) -> None:
-    """Commit after any appends. deltalake's retry would overlook another program's compaction."""
-    settings = table.schema(), table.metadata().configuration
-    for attempt in range(1, COMMITS_MAX + 1):
-        try:
-            commit(lake.path(name), table, actions, ALONE)
-            break
-        except CommitFailedError:
-            table = lake.delta(name)
-            if (
-                attempt == COMMITS_MAX
-                or (table.schema(), table.metadata().configuration) != settings
-                or not replaced.issubset(lake.files(name, table.version()))
-            ):
-                raise
+        replaced = {file for files in groups for file in files}
+        lake.commit_actions(
+            name, table, actions, is_unaffected=lambda newer: replaced <= newer.files.keys()
+        )

@@ -2,8 +2,6 @@
 
 import json
 from collections.abc import Iterable
-from itertools import count
-from math import inf
 from typing import Any
 from urllib.parse import unquote
 
@@ -27,11 +25,22 @@ def data_file(root: Location, path: str) -> str:
     return str(root / unquote(path))
 
 
+def log_json(value: Any) -> str:
+    """Encode JSON for the log. deltalake misreads some escaped characters beyond U+1FFFF."""
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def commit_content(root: Location, version: int) -> bytes | None:
+    """Return the bytes of a commit; None if it has expired or does not exist."""
+    try:
+        return log_file(root, version).read_bytes()
+    except FileNotFoundError:
+        return None
+
+
 def read_commit(root: Location, version: int) -> list[dict[str, Any]] | None:
     """Return the actions of a commit; None if it has expired or does not exist."""
-    try:
-        content = log_file(root, version).read_bytes()
-    except FileNotFoundError:
+    if (content := commit_content(root, version)) is None:
         return None
     return [json.loads(line) for line in content.splitlines() if line.strip()]
 
@@ -45,11 +54,12 @@ def logged_statistics(root: Location, version: int, paths: Iterable[str]) -> dic
     for number in range(version, -1, -1):
         if not wanted:
             break
-        if complete := (checkpoint := log_file(root, number, "checkpoint.parquet")).exists():
-            with open_input(checkpoint) as opened:
+        try:
+            with open_input(log_file(root, number, "checkpoint.parquet")) as opened:
                 actions = pq.ParquetFile(opened).read(["add.path", "add.stats"]).to_pylist()
-        else:
-            actions = read_commit(root, number)
+            complete = True
+        except FileNotFoundError:
+            actions, complete = read_commit(root, number), False
         for action in actions or ():
             if (add := action.get("add")) and add["path"] in wanted:
                 wanted.remove(add["path"])
@@ -57,15 +67,3 @@ def logged_statistics(root: Location, version: int, paths: Iterable[str]) -> dic
         if complete or actions is None:
             break
     return found
-
-
-def removed_since(root: Location, version: int, since_ms: float) -> set[str]:
-    """Return the files that the commits up to this version have removed after a time."""
-    removed: set[str] = set()
-    for number in count(version, -1):
-        if not (actions := read_commit(root, number)):
-            break
-        if any(a.get("commitInfo", {}).get("timestamp", inf) <= since_ms for a in actions):
-            break
-        removed.update(data_file(root, a["remove"]["path"]) for a in actions if "remove" in a)
-    return removed

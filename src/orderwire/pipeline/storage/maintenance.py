@@ -1,28 +1,35 @@
 """Status, compaction, repair and vacuum of tables. All are safe beside a running ingest."""
 
-import re
-import time
-from collections.abc import Container, Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import cache
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from math import ceil
+from typing import NamedTuple
 from urllib.parse import unquote
 
 import msgspec
-from deltalake import DeltaTable
 from deltalake.exceptions import CommitFailedError
 
-from orderwire.pipeline.ingestion.lineage import effective_commit
-from orderwire.pipeline.ingestion.log import RECORDS, IngestCommit, IngestLog, decode_commit
-from orderwire.pipeline.lake import Lake
-from orderwire.pipeline.storage import compaction
-from orderwire.pipeline.storage.delta_log import removed_since
+from orderwire.pipeline.ingestion.log import RECORDS
+from orderwire.pipeline.lake import FILES_LOCK_SECONDS, Lake
+from orderwire.pipeline.storage import compaction, ingest_records
 from orderwire.pipeline.storage.map_evolution import rewrite_outdated
+from orderwire.pipeline.storage.retention import LogFiles, delete, time_before
+from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.typed.latest.state import KEYS
 from orderwire.pipeline.typed.target import UPSERT
 from orderwire.trace.locations import Location, files_under, locate, remove_folder
 
 ATTEMPTS_MAX = 5
-_PLAIN_PATH = re.compile(r"[A-Za-z0-9._/=-]+")
+
+
+class Retention(NamedTuple):
+    """What a vacuum keeps."""
+
+    seconds: float
+    """How long a superseded version stays readable."""
+    longer_seconds: float
+    """The same for the newest `versions`, and for files that another writer may still commit."""
+    versions: int = 0
 
 
 class TableStatus(msgspec.Struct, frozen=True):
@@ -55,18 +62,14 @@ class Vacuumed(msgspec.Struct, frozen=True):
     files: int
     bytes: int
     commit_records: int
+    log_files: int = 0
+    """Commits and checkpoints of the Delta log."""
 
 
 def status(lake: Lake, name: str) -> TableStatus:
     """Describe a table from its log."""
-    table = lake.delta(name)
-    files = lake.statistics(name, table.version()).values()
-    offsets = {}
-    for folder in (lake.path(name) / RECORDS).glob("*"):
-        record = folder / f"{table.transaction_version(folder.name)}.json"
-        with suppress(FileNotFoundError):
-            commit = decode_commit(record.read_bytes(), str(record))
-            offsets[commit.topic] = {n: at.end for n, at in sorted(commit.partitions.items())}
+    table = lake.existing(name)
+    files, offsets = table.files.values(), ingest_records.ingested_offsets(lake, name)
     size = sum(file["size_bytes"] for file in files)
     return TableStatus(table.version(), lake.rows(name, table.version()), len(files), size, offsets)
 
@@ -78,7 +81,7 @@ def optimize(lake: Lake, name: str, target_bytes: int | None = None) -> Optimize
             try:
                 lake.repair(name)
                 rewrite_outdated(lake, name)
-                groups = compaction.plan(lake, name, table := lake.delta(name), target_bytes)
+                groups = compaction.plan(table := lake.existing(name), target_bytes)
                 compaction.merge(lake, name, table, groups)
                 break
             except CommitFailedError:  # a column was added or a file replaced meanwhile
@@ -94,80 +97,85 @@ def repair(lake: Lake, name: str) -> Repaired:
 
 
 def vacuum(lake: Lake, name: str, retain_hours: int, *, dry_run: bool = False) -> Vacuumed:
-    """Delete the files that have been unused for `retain_hours`, and commit records that old.
+    """Delete the data files, log entries and commit records that were unused for `retain_hours`.
 
     A batch that is not committed yet is kept whatever its age, as is the newest commit record of
     each topic and every record of skipped offsets.
     """
+    seconds = retain_hours * 3_600
+    with _maintaining(lake, name):
+        return remove_expired(lake, name, Retention(seconds, seconds), dry_run=dry_run)
+
+
+def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = False) -> Vacuumed:
+    """Vacuum a table. Call it within `exclusively`."""
     root = lake.path(name)
-    with _maintaining(lake, name), lake.files_lock(name):
+    with lake.files_lock(name):
         stored = files_under(root)
-        table = lake.delta(name)
-        live = set(lake.files(name, table.version()))
-        recorded = cache(table.transaction_version)
+        table = lake.existing(name)
+        log = LogFiles(table)
+        oldest = min(log.version_at(time_before(kept.seconds)), table.version() - kept.versions)
+        oldest = max(oldest, log.version_at(time_before(kept.longer_seconds)))
 
         def age(entry: Location) -> int:
             """Count the batches committed since `APPLICATION/BATCH`; negative if it is pending."""
-            last = recorded(entry.parent.name)
+            last = table.transaction_version(entry.parent.name)
             return last - int(entry.stem) if last is not None and entry.stem.isdigit() else -1
 
         batches = {folder: age(folder) for folder in _batch_folders(root)}
         pending = tuple(f"{folder}/" for folder, since in batches.items() if since < 0)
-        files = {
-            file
-            for file in _expired(root, table, retain_hours, stored.keys() - map(locate, live))
-            if not str(file).startswith(pending)
-        }
-        records = {
-            file
-            for file, info in stored.items()
-            if file.parent.parent == root / RECORDS
-            and age(file) > 0
-            and time.time() - info.modified >= retain_hours * 3_600
-            and not decode_commit(file.read_bytes(), str(file)).skipped
-        }
-        indexes = {file for file in stored if file.parent.parent.parent == root / KEYS}
+        unused = _unused(table, log, oldest, kept.longer_seconds)
+        files = {file for file in unused & stored.keys() if not str(file).startswith(pending)}
+
+        records_folder, keys_folder = root / RECORDS, root / KEYS
+        all_records = {file for file in stored if file.parent.parent == records_folder}
+        until = log.times.get(oldest, time_before(kept.longer_seconds))
+        if oldest == table.version():
+            until = time_before(kept.seconds)
+        old = [file for file in all_records if age(file) >= 0 and stored[file].modified <= until]
+        records = ingest_records.expired_records(lake, name, _except_newest(old))
+        indexes = {file for file in stored if file.parent.parent.parent == keys_folder}
         if indexes := {file for file in indexes if age(file.parent) >= 0}:
-            kept = (
-                file for file in stored.keys() - records if file.parent.parent == root / RECORDS
-            )
-            files |= indexes - _key_files(lake, name, kept)
+            files |= indexes - ingest_records.key_files(lake, name, all_records - records)
+
+        log_files = log.expired(oldest)
         if not dry_run:
-            for file in files | records:
-                file.unlink(missing_ok=True)
+            delete(files | records)
             used = {file.parent for file in stored.keys() - files}
-            used |= {locate(file).parent for file in live}
+            used |= {locate(file).parent for file in table.files}
             for folder, since in batches.items():
                 # The newest folder keeps batch numbers unique if the log loses them.
                 if since > 0 and folder not in used:
                     remove_folder(folder)
             for folder in {file.parent for file in indexes} - used:
                 remove_folder(folder)
-    return Vacuumed(len(files), sum(stored[file].size for file in files), len(records))
+            for file in log_files:  # last, because they name the files to delete
+                file.unlink(missing_ok=True)
+    size = sum(stored[file].size for file in files)
+    return Vacuumed(len(files), size, len(records), len(log_files))
 
 
-def _key_files(lake: Lake, name: str, records: Iterable[Location]) -> set[Location]:
-    """Return the files of the key index that these commit records, or those in effect, name."""
-    commits: list[IngestCommit | None] = [
-        decode_commit(file.read_bytes(), str(file)) for file in records if file.suffix == ".json"
-    ]
-    for topic in {commit.topic for commit in commits if commit}:
-        commits.append(effective_commit(IngestLog(lake, topic, trace=False, table=name))[0])
-    states = (each.typed.keys for each in commits if each and each.typed and each.typed.keys)
-    return {lake.path(name) / file for state in states for file in state.files}
+def _except_newest(records: list[Location]) -> set[Location]:
+    """Leave out each application's last record, which describes the oldest retained version."""
+    newest = {file.parent: file for file in sorted(records, key=lambda each: int(each.stem))}
+    return set(records) - set(newest.values())
 
 
-def _expired(
-    root: Location, table: DeltaTable, retain_hours: int, unused: Container[Location]
-) -> set[Location]:
-    """Return those of the unused files that no version within the retention needs."""
-    listed = table.vacuum(retain_hours, dry_run=True, enforce_retention_duration=False, full=True)
+def _unused(table: Snapshot, log: LogFiles, oldest: int, unlisted_seconds: float) -> set[Location]:
+    """Return the data files that no version from `oldest` on needs. Some may not exist.
+
+    A file that the log does not mention must be older than `unlisted_seconds`.
+    """
+    hours = ceil(unlisted_seconds / 3_600)
+    listed = table.delta().vacuum(hours, dry_run=True, enforce_retention_duration=False, full=True)
     # deltalake escapes the paths that it takes from the log, but not those that it finds on disk.
-    paths = {each for path in listed for each in (path, unquote(path)) if root / each in unused}
-    recent = set()
-    if not all(map(_PLAIN_PATH.fullmatch, paths)):  # it has not matched these with their removal
-        recent = removed_since(root, table.version(), (time.time() - retain_hours * 3_600) * 1_000)
-    return {root / path for path in paths if str(root / path) not in recent}
+    paths = {str(table.root / each) for path in listed for each in (path, unquote(path))}
+    for path, version in log.removals().items():
+        if version <= oldest:
+            paths.add(path)
+        else:
+            paths.discard(path)
+    return set(map(locate, paths - table.files.keys()))
 
 
 def _batch_folders(root: Location) -> Iterator[Location]:
@@ -177,10 +185,22 @@ def _batch_folders(root: Location) -> Iterator[Location]:
 
 def _between_upserts(lake: Lake, name: str) -> AbstractContextManager[None]:
     """An upsert replaces files too, so one of the two commits would fail."""
-    upserts = UPSERT in lake.delta(name).metadata().configuration
+    upserts = UPSERT in lake.existing(name).metadata().configuration
     return lake.files_lock(name) if upserts else nullcontext()
 
 
-def _maintaining(lake: Lake, name: str) -> AbstractContextManager[None]:
+def exclusively(
+    lake: Lake, name: str, wait_seconds: float = FILES_LOCK_SECONDS
+) -> AbstractContextManager[None]:
     """Keep a vacuum from deleting the files that a compaction is writing."""
-    return lake.lock(f"maintenance.{name}", f"optimize or vacuum of table {name}")
+    return lake.lock(f"upkeep.{name}", f"maintenance of table {name}", wait_seconds)
+
+
+@contextmanager
+def _maintaining(lake: Lake, name: str) -> Iterator[None]:
+    """Refuse a second command, but wait for the maintenance that an ingest is doing."""
+    with (
+        lake.lock(f"maintenance.{name}", f"optimize or vacuum of table {name}"),
+        exclusively(lake, name),
+    ):
+        yield

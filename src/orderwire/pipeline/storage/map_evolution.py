@@ -14,7 +14,7 @@ _Path = tuple[str, ...]
 
 def rewrite_outdated(lake: Lake, name: str) -> None:
     """Replace such files in one commit that changes no row. Raises CommitFailedError."""
-    table = lake.delta(name)
+    table = lake.existing(name)
     if not any((wanted := _map_fields(lake.schema(name, table.version()))).values()):
         return
     outdated = []

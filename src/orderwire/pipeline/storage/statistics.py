@@ -9,17 +9,18 @@ import json
 import logging
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from datetime import date, datetime
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, date, datetime
+from typing import Any, Protocol
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
-from deltalake import DeltaTable
+from deltalake import DeltaTable, Metadata
 from deltalake.transaction import AddAction, RemoveAction
 
 from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.storage.delta_log import log_json
 from orderwire.pipeline.storage.parts import PartitionValues
 from orderwire.trace.locations import Location, open_input
 
@@ -32,7 +33,11 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _LAST_CHARACTER = "\U0010ffff"
 
 
-def listed_columns(table: DeltaTable) -> list[str] | None:
+class _Table(Protocol):
+    def metadata(self) -> Metadata: ...
+
+
+def listed_columns(table: _Table) -> list[str] | None:
     """Return the columns that have statistics; None if the table does not specify them."""
     listed = table.metadata().configuration.get(PROPERTY)
     return None if listed is None else list(filter(None, listed.split(",")))
@@ -50,6 +55,32 @@ def logged_files(table: DeltaTable) -> list[dict[str, Any]]:
             files = files.set_column(at, field, pc.if_else(known, files[at], None))
     entries: list[dict[str, Any]] = files.to_pylist()
     return entries
+
+
+def logged_file(add: Mapping[str, Any], schema: pa.Schema, listed: Sequence[str]) -> dict[str, Any]:
+    """Return an `add` action of this writer in the form of `logged_files`."""
+
+    def typed(column: str, value: Any) -> Any:
+        if not isinstance(value, str):
+            return value
+        kind = schema.field(column).type
+        if pa.types.is_timestamp(kind):
+            return datetime.fromisoformat(value).replace(tzinfo=UTC if kind.tz else None)
+        return value if kind == pa.string() else pa.scalar(value).cast(kind).as_py()
+
+    found = json.loads(add["stats"])
+    entry = {
+        "path": add["path"],
+        "size_bytes": add["size"],
+        "modification_time": add["modificationTime"],
+        "num_records": found["numRecords"],
+    }
+    for prefix, key in (("null_count", "nullCount"), ("min", "minValues"), ("max", "maxValues")):
+        for column in listed:
+            entry[f"{prefix}.{column}"] = typed(column, found.get(key, {}).get(column))
+    for column, value in add["partitionValues"].items():
+        entry[f"partition.{column}"] = typed(column, value)
+    return entry
 
 
 def exact_columns(schema: pa.Schema) -> list[str]:
@@ -109,7 +140,7 @@ def add_action(
         statistics, size = file_statistics(pq.read_metadata(opened), columns), opened.size()
         partition = {name: _partition_value(opened, file, name) for name in partition_by}
     path, now = str(file).removeprefix(f"{root}/"), time.time_ns() // 1_000_000
-    return AddAction(path, size, partition, now, data_change, json.dumps(statistics))
+    return AddAction(path, size, partition, now, data_change, log_json(statistics))
 
 
 def removal_action(
