@@ -20,6 +20,7 @@ import time
 import tomllib
 from pathlib import Path
 
+import capture_recorder
 import released
 from bag_harness import TEXT, text, write_mcap
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
@@ -335,14 +336,15 @@ if __name__ == "__main__":
     parts = dict.fromkeys(released.DEPLOYMENTS, deployment)
     parts |= {part.__name__: part for part in (interface, keys, files, history, typed, tables)}
     parts |= {part.__name__: part for part in (up, partitions, inputs, certificates)}
+    parts |= {part.__name__: part for part in capture_recorder.PARTS}
     for name in sys.argv[2:] or parts:
         with tempfile.TemporaryDirectory() as scratch:
             data = Path(scratch) / name
             content = json.dumps(parts[name](data), sort_keys=True)
             (target / f"{name}.json.xz").write_bytes(lzma.compress(content.encode()))
-            for commit in data.glob("lake/*/_delta_log/*.json"):  # its history names the location
+            for commit in data.glob("*/*/_delta_log/*.json"):  # its history names the location
                 commit.write_text(commit.read_text().replace(scratch, ""))
-            for lock in data.glob("lake/_locks/*"):  # names the host
+            for lock in data.glob("*/_locks/*"):  # names the host
                 lock.write_text("")
             if data.exists():
                 with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:

@@ -1,4 +1,4 @@
-"""Members of release 0.3.0, taken from the git history, interoperate with members of this one.
+"""Members of earlier releases, taken from the git history, interoperate with those of this one.
 
 Two processes, `old` and `new`, serve all tests. A test fails if a member or a server logs a
 warning or an error that the test did not expect.
@@ -27,7 +27,11 @@ from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.zookeeper.server import managed_zookeeper
 
 pytestmark = [pytest.mark.extended, pytest.mark.network]
-OLD_RELEASE = "0.3.0"
+OLD_RELEASES = [
+    *(pytest.param(each, marks=pytest.mark.release) for each in released.RELEASES[2:-1]),
+    released.RELEASES[-1],
+]
+"""Wire version 4 began with 0.3.0. CI runs the newest release."""
 TIMEOUT_S = 60
 NAMES = ("old", "new")
 CONTENT = ("key", "headers", "data")
@@ -92,10 +96,11 @@ class Remote:
 class Processes:
     """The members' processes, and servers of either release that start on first use."""
 
-    def __init__(self, folder, stack):
+    def __init__(self, release, folder, stack):
+        self.old_release = release
         self._folder, self._stack, self._logs = folder, stack, {}
         self._sources = {
-            "old": released.check_out(OLD_RELEASE, folder),
+            "old": released.check_out(release, folder),
             "new": Path(__file__).parents[2] / "src",
         }
         authority = Authority(folder, "plant")
@@ -185,10 +190,10 @@ class Member:
         return self.events.get(timeout=TIMEOUT_S)
 
 
-@pytest.fixture(scope="module")
-def processes(tmp_path_factory):
+@pytest.fixture(scope="module", params=OLD_RELEASES)
+def processes(request, tmp_path_factory):
     with contextlib.ExitStack() as stack:
-        started = Processes(tmp_path_factory.mktemp("mixed"), stack)
+        started = Processes(request.param, tmp_path_factory.mktemp("mixed"), stack)
         yield started
         for process in started.members.values():
             process.stdin.close()
@@ -241,11 +246,11 @@ def exchange(directions, order):
         assert reader.pending == 0
 
 
-def test_each_process_runs_its_own_release(connect):
+def test_each_process_runs_its_own_release(connect, processes):
     (old, new), _ = connect("local")
-    assert old.module.origin() == [OLD_RELEASE]
+    assert old.module.origin() == [processes.old_release]
     (version,) = new.module.origin()
-    assert version != OLD_RELEASE
+    assert version not in released.RELEASES
 
 
 @pytest.mark.parametrize("setup", SETUPS + ZOOKEEPER_SETUPS)
@@ -264,7 +269,7 @@ def test_every_order_and_size(setup, connect, processes):
 
 
 @pytest.mark.parametrize("setup", [each for each in SETUPS if not each.startswith("static new")])
-def test_either_member_leaves_cleanly_and_returns(setup, connect):
+def test_either_member_leaves_cleanly_and_returns(setup, connect, processes):
     directions = connect(setup)
     for stayer, leaver in directions:
         reader, news = stayer.reader("farewell"), leaver.reader("news")
@@ -274,7 +279,8 @@ def test_either_member_leaves_cleanly_and_returns(setup, connect):
         assert stayer.next_event() == (leaver.name, True)
         leaver.module.write(leaver.writer("farewell"), BURST)
         assert leaver.participant.flush(TIMEOUT_S) == {}
-        if stayer.name == "old":  # it reports a loss if the goodbye overtakes the reader's closing
+        if stayer.name == "old" and processes.old_release == "0.3.0":
+            # It reports a loss if the goodbye overtakes the reader's closing.
             news.close()
             until(lambda writer=writer: writer.matched == 0, "the reader to close")
         leaver.leave()
@@ -324,6 +330,35 @@ def test_persistent_topics_and_positions(broker, partitions, connect, processes)
         resumed = source.reader(*topic, start=source.api.Position(source.name))
         assert source.take(resumed, len(BURST) - 101) == BURST[100:-1]
         assert resumed.take(TIMEOUT_S).schema.definition == b"any bytes"
+
+
+@pytest.mark.parametrize("broker", NAMES)
+def test_a_spooled_backlog_reaches_a_shared_kafka_topic(broker, connect, processes, tmp_path):
+    directions = connect("local", join=False)
+    if processes.old_release == "0.3.0":  # it has neither spools nor shared Kafka topics
+        pytest.skip("needs release 0.4.0")
+    durability = ("Persistent", {"kafka_topic": "fleet"})
+    content = {
+        name: [(f"{name}/topic{n % 2}", *each[1:]) for n, each in enumerate(SIZES)]
+        for name in NAMES
+    }
+    for source, _ in directions:
+        source.join(brokers=free_members("away")["away"], spool=str(tmp_path / source.name))
+        writer = source.writer(f"{source.name}/*", ("Fifo", {}), durability, matched=False)
+        source.module.write(writer, content[source.name])
+        source.leave()
+    processes.logged()  # the warnings about the outage
+    address = processes.server(broker, "broker")
+    for source, _ in directions:
+        source.join(brokers=address, spool=str(tmp_path / source.name))
+    for source, sink in directions:
+        assert source.participant.flush(TIMEOUT_S) == {}
+        reader = sink.participant.reader(
+            f"{source.name}/*", order=sink.api.Fifo(), start="earliest"
+        )
+        assert sink.take(reader, len(SIZES), ("topic", "headers", "data")) == content[source.name]
+    assert len(released.log_content(address)["fleet"]) == 2 * len(SIZES)
+    assert [line for line in processes.logged() if "uploading" not in line] == []
 
 
 @pytest.mark.parametrize("setup", [*LINKS, "static"])

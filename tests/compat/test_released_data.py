@@ -1,7 +1,7 @@
 """Data written by earlier releases opens with the same content, and accepts new writes."""
 
+import ast
 import asyncio
-import contextlib
 import json
 import operator
 from datetime import UTC, datetime, timedelta
@@ -9,14 +9,15 @@ from decimal import Decimal
 
 import pytest
 import released
+import released_robots as robots
 from bag_harness import TEXT, text, write_mcap
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Producer
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from deltalake import DeltaTable
 from loopback import free_members
 from public_interface import json_keys
-from released import digest, expected, run, unpack
+from released import digest, expected, run, stored_records, unpack
 
 from orderwire import (
     Credentials,
@@ -40,6 +41,7 @@ from orderwire.trace.reader import read_trace
 LATER_RELEASES = released.RELEASES[1:]
 BROKER = "--topic-config=retention.ms=-1"
 each_release = pytest.mark.parametrize("release", released.RELEASES)
+from_0_3_0 = pytest.mark.parametrize("release", released.RELEASES[2:])
 
 
 def assert_same(table, wanted):
@@ -120,20 +122,10 @@ def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
                 assert (sample.key, sample.data) == (b"k%d" % number, b"%d" % number)
 
 
-def stored_records(address, topic):
-    """The records of a topic, as a plain Kafka consumer sees them."""
-    settings = {"bootstrap.servers": address, "group.id": "g", "enable.partition.eof": True}
-    with contextlib.closing(Consumer(settings | {"enable.auto.commit": False})) as consumer:
-        partitions = consumer.list_topics(topic, 30).topics[topic].partitions
-        consumer.assign([TopicPartition(topic, partition, 0) for partition in partitions])
-        for _ in partitions:
-            while (record := consumer.poll(30)).error() is None:
-                yield record
-
-
-def test_partitioned_topics_resume_at_their_positions_with_their_schemas(tmp_path):
+@from_0_3_0
+def test_partitioned_topics_resume_at_their_positions_with_their_schemas(release, tmp_path):
     with (
-        BrokerProcess.start(unpack("partitions", tmp_path, "0.3.0") / "broker", BROKER) as broker,
+        BrokerProcess.start(unpack("partitions", tmp_path, release) / "broker", BROKER) as broker,
         sync.Participant("ana", brokers=broker.address) as ana,
     ):
         # The fixture has the formats that it is meant to have.
@@ -170,11 +162,14 @@ def test_partitioned_topics_resume_at_their_positions_with_their_schemas(tmp_pat
             assert resumed.take(30).data == encode(12)
 
 
-def test_mcap_recording(tmp_path):
-    messages = [*open_bag(unpack("partitions", tmp_path, "0.3.0") / "recording.mcap").messages()]
+@pytest.mark.parametrize(
+    ("release", "ros_topic"), [("0.3.0", "plant/text"), ("0.4.0", "/plant/text")]
+)
+def test_mcap_recording(release, ros_topic, tmp_path):
+    messages = [*open_bag(unpack("partitions", tmp_path, release) / "recording.mcap").messages()]
     assert [(m.channel.topic, m.channel.schema.decode(m.data)) for m in messages] == [
         *(("plant/readings", {"number": n, "unit": "bar"}) for n in range(12)),
-        *(("plant/text", {"data": str(n)}) for n in range(12)),
+        *((ros_topic, {"data": str(n)}) for n in range(12)),
     ]
     details = [(m.details.source, m.details.key, m.details.headers) for m in messages]
     assert details == 2 * [("ana", b"k%d" % n, {"h": b"\xff"}) for n in range(12)]
@@ -193,7 +188,7 @@ def test_recording_with_keys_headers_and_orders(release, tmp_path):
     assert recording.table["headers"][0].as_py() == [("h", b"\xff")]
 
 
-@pytest.mark.parametrize(("release", "version"), [("0.2.0", 2), ("0.3.0", 3)])
+@pytest.mark.parametrize(("release", "version"), [("0.2.0", 2), ("0.3.0", 3), ("0.4.0", 3)])
 def test_protocol_inputs_with_bursts_replay_identically(release, version, tmp_path):
     folder = unpack("inputs", tmp_path, release)
     for name, wanted in expected("inputs", release).items():
@@ -214,8 +209,9 @@ def redate(folder, name):
     path.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
-def test_a_revoked_certificate_stays_revoked(tmp_path):
-    folder = unpack("certificates", tmp_path, "0.3.0")
+@from_0_3_0
+def test_a_revoked_certificate_stays_revoked(release, tmp_path):
+    folder = unpack("certificates", tmp_path, release)
     for name in ("ca", "ben", "eve"):
         redate(folder, name)
     assert Authority(folder).revoke("ana") == 1  # extends the list, which also renews it
@@ -298,7 +294,14 @@ def test_ingest_continues_from_the_checkpoint(release, run_on_spark, tmp_path):
         assert_same(lake.read_arrow(name), wanted["lake"][name])
 
 
-@pytest.mark.parametrize(("fixture", "release"), [("typed", "0.2.0"), ("tables", "0.3.0")])
+@pytest.mark.parametrize(
+    ("fixture", "release"),
+    [
+        ("typed", "0.2.0"),
+        ("tables", "0.3.0"),
+        *((name, "0.4.0") for name in ("tables", "fleet", "upserts")),
+    ],
+)
 def test_typed_tables_and_dead_letters(fixture, release, tmp_path):
     lake = Lake(unpack(fixture, tmp_path, release) / "lake")
     for name, wanted in expected(fixture, release)["lake"].items():
@@ -327,15 +330,16 @@ def test_typed_ingest_continues_from_its_commit_record(run_on_spark, tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.spark
-def test_widened_partitioned_and_upserted_tables_continue(run_on_spark, tmp_path):
-    folder, printed = unpack("tables", tmp_path, "0.3.0"), []
+@from_0_3_0
+def test_widened_partitioned_and_upserted_tables_continue(release, run_on_spark, tmp_path):
+    folder, printed = unpack("tables", tmp_path, release), []
     added = [("c", {"id": 5, "site": "west", "level": 5, "note": 9}), ("x", {"id": "declared"})]
     with BrokerProcess.start(folder / "broker", BROKER) as broker:
         for name in released.TABLES:  # without options, which each table must remember
             released.produce_json(broker.address, name, *added)
             target = ("--lake", folder / "lake", f"--topic={name}", f"--table={name}")
             printed += run_on_spark("ingest", "--bootstrap", broker.address, *target)
-    assert set(expected("tables", "0.3.0")["ingest"]) <= json_keys(printed)
+    assert set(expected("tables", release)["ingest"]) <= json_keys(printed)
     lake = Lake(folder / "lake")
 
     def columns(table, *names):
@@ -355,12 +359,60 @@ def test_widened_partitioned_and_upserted_tables_continue(run_on_spark, tmp_path
 
 @pytest.mark.extended
 @pytest.mark.spark
-def test_an_ingested_bag_is_not_ingested_again(run_on_spark, tmp_path):
-    folder = unpack("tables", tmp_path, "0.3.0")
+@from_0_3_0
+def test_an_ingested_bag_is_not_ingested_again(release, run_on_spark, tmp_path):
+    folder = unpack("tables", tmp_path, release)
     (record,) = folder.glob("lake/_bags/*.json")
     assert json.loads(record.read_text())["version"] == 1
     write_mcap(folder / "bags/b.mcap", [("/robot/text", TEXT, 2_000, text(12))])
     printed = run_on_spark("ingest", "--lake", folder / "lake", "--file", folder / "bags")
-    assert set(expected("tables", "0.3.0")["ingest --file"]) <= json_keys(printed)
+    assert set(expected("tables", release)["ingest --file"]) <= json_keys(printed)
     rows = Lake(folder / "lake").read_arrow("robot.text").sort_by("_log_time_ns")
     assert rows["data"].to_pylist() == [str(number) for number in range(13)]
+
+
+@pytest.mark.extended
+@pytest.mark.spark
+@pytest.mark.parametrize("name", ["lake", "interrupted"])
+def test_a_fleet_ingest_continues_from_its_position(name, run_on_spark, tmp_path):
+    folder = unpack("fleet", tmp_path, "0.4.0")
+    position = json.loads((folder / name / "_fleet/position.json").read_text())
+    assert position["batch"] - position["finished"] == (name == "interrupted")
+    with robots.start_broker(folder / "broker") as broker:
+        robots.drive(broker.address, "r1", [6])
+        robots.drive(broker.address, "r3", [0])
+        options = ("--bootstrap", broker.address, "--lake", folder / name, *robots.FLEET_INGEST)
+        printed = run_on_spark("ingest", *options)
+        run_on_spark("ingest", *options)  # finds the position that this release has stored
+    assert set(expected("fleet", "0.4.0")["ingest"]) <= json_keys(printed)
+    lake, counts = Lake(folder / name), {"fleet/r1": 7, "fleet/r2": 6, "fleet/r3": 1}
+    for table, column in (("text", "data"), ("status", "number"), ("battery", "number")):
+        rows = lake.read_arrow(table).to_pylist()
+        assert sorted((row["_robot"], row["_topic_name"], int(row[column])) for row in rows) == [
+            (robot, f"{robot}/{table}", n) for robot, count in counts.items() for n in range(count)
+        ]
+    assert lake.read_arrow("text_dead_letters")["value"].to_pylist() == [b"undecodable"] * 6
+
+
+@pytest.mark.extended
+@pytest.mark.spark
+def test_an_upsert_index_ranks_records_that_arrive_late(run_on_spark, tmp_path):
+    folder, wanted, printed = unpack("upserts", tmp_path, "0.4.0"), expected("upserts", "0.4.0"), []
+    with robots.start_broker(folder / "broker") as broker:
+        producer = Producer({"bootstrap.servers": broker.address})
+        producer.produce("jobs", **ast.literal_eval(wanted["request"]))
+        producer.produce("jobs", '{"state": "new"}', "1")
+        for key, timestamp in (("a", 1_000), ("b", 1_000), ("d", 1_000), ("c", 3_000)):
+            producer.produce("stock", '{"count": 2}', key, 1, timestamp=timestamp)
+        assert producer.flush(released.TIMEOUT_S) == 0
+        for name in ("stock", "jobs"):
+            target = ("--lake", folder / "lake", f"--topic={name}", f"--table={name}")
+            printed += run_on_spark("ingest", "--bootstrap", broker.address, *target)
+    assert set(wanted["ingest"]) <= json_keys(printed)
+
+    def by_key(table, column):
+        rows = Lake(folder / "lake").read_arrow(table).to_pylist()
+        return sorted((row["_key"], row[column]) for row in rows)
+
+    assert by_key("stock", "count") == [(b"a", 1), (b"c", 2), (b"d", 2)]
+    assert by_key("jobs", "state") == [(b"0", "done"), (b"1", "new")]

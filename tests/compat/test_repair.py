@@ -12,8 +12,10 @@ from broker_harness.cluster_client import Acked, make, read_all, until
 from broker_harness.corruption import flip
 from broker_harness.monitoring import free_address
 from click.testing import CliRunner
-from confluent_kafka import ElectionType, KafkaException, TopicPartition
+from confluent_kafka import Consumer, ElectionType, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from public_interface import json_keys
+from released_robots import start_broker
 
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.storage.files import read_record
@@ -43,7 +45,44 @@ def test_version_1_of_the_repair_files(tmp_path):
     ]
 
 
-@pytest.mark.extended
+def consume_until_error(address, topic, offset=0):
+    """Return the values by offset, and the error or end of the partition that follows them."""
+    settings = {"bootstrap.servers": address, "group.id": "g", "enable.partition.eof": True}
+    with contextlib.closing(Consumer(settings | {"fetch.wait.max.ms": 10})) as consumer:
+        consumer.assign([TopicPartition(topic, 0, offset)])
+        values = {}
+        while not (record := consumer.poll(released.TIMEOUT_S)).error():
+            values[record.offset()] = json.loads(record.value())
+        return values, record.error().code()
+
+
+def test_logs_that_0_4_0_has_repaired_keep_their_holes_and_continue(tmp_path):
+    end, corrupt = KafkaError._PARTITION_EOF, KafkaError.INVALID_MSG
+    with start_broker(released.unpack("repaired", tmp_path, "0.4.0")) as broker:
+        for topic in ("skipped", "lost"):
+            released.produce_json(broker.address, topic, (None, f"{topic} 5"))
+        for topic, offsets, error in (
+            ("skipped", [0, 1, 3, 4, 5], end),
+            ("lost", [0, 1], corrupt),
+            ("lost", [3, 4, 5], end),
+        ):
+            values = {offset: f"{topic} {offset}" for offset in offsets}
+            assert consume_until_error(broker.address, topic, offsets[0]) == (values, error)
+
+
+def test_the_synced_offset_of_0_4_0_reveals_a_shortened_log(tmp_path):
+    data = released.unpack("repaired", tmp_path, "0.4.0")
+    (segment,) = (each for each in data.glob("topics/*/0/*.log") if b"lost" in each.read_bytes())
+    segment.write_bytes(segment.read_bytes()[:-1])
+    for name in ("clean", "checkpoint"):  # they also know the end
+        segment.with_name(name).unlink(missing_ok=True)
+    printed = released.run("log", "repair", "--data", data, "--topic=lost")
+    assert set(released.expected("repaired", "0.4.0")["log repair"]) <= json_keys(printed)
+    (found,) = printed[0]["partitions"]
+    assert [(each["from"], each["to"]) for each in found["damaged"]] == [(2, 3), (4, 5)]
+
+
+@pytest.mark.release
 @pytest.mark.network
 def test_a_broker_among_those_of_0_3_0(tmp_path):
     source = released.check_out("0.3.0", tmp_path)

@@ -26,11 +26,12 @@ from public_interface import json_keys
 from orderwire import DeltaCausal, Fifo, Topic, sync
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.aio.security.authority import Authority
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 
 FIXTURES = Path(__file__).parents[1] / "compat"
-COMMITS = {"0.1.0": "69ff7de", "0.2.0": "2e32016b", "0.3.0": "2b146da0"}
+COMMITS = {"0.1.0": "69ff7de", "0.2.0": "2e32016b", "0.3.0": "2b146da0", "0.4.0": "1935c058"}
 RELEASES = tuple(COMMITS)
 DEPLOYMENTS = ("standalone", *(mode.value for mode in Mode))
 TIMEOUT_S = 90
@@ -72,6 +73,18 @@ def unpack(name, folder, release="0.1.0"):
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
     return folder / name
+
+
+def unpack_hosts(folder, release):
+    """Unpack the fixture `hosts`, with an internal certificate that is valid today."""
+    hosts, authority = unpack("hosts", folder, release), Authority.create(folder / "authority")
+    cert, key = authority.issue("internal")
+    renewed = {"cert": cert.read_text(), "key": key.read_text(), "ca": authority.ca.read_text()}
+    for path in hosts.glob("*/hosts.json"):
+        record = json.loads(path.read_text())
+        record["secrets"] |= renewed
+        path.write_text(json.dumps(record))
+    return hosts
 
 
 def start(deployment, folder, *options):
@@ -131,6 +144,40 @@ def records(client, count, topic="orders"):
             elif record.error().code() == KafkaError._PARTITION_EOF:
                 ended.add(record.partition())
     return sorted(rows)
+
+
+def stored_records(address, topic):
+    """The records of a topic, as a plain Kafka consumer sees them."""
+    settings = {"bootstrap.servers": address, "group.id": "g", "enable.partition.eof": True}
+    settings |= {"enable.auto.commit": False, "fetch.wait.max.ms": 10}
+    with contextlib.closing(Consumer(settings)) as consumer:
+        partitions = consumer.list_topics(topic, 30).topics[topic].partitions
+        consumer.assign([TopicPartition(topic, partition, 0) for partition in partitions])
+        for _ in partitions:
+            while (record := consumer.poll(30)).error() is None:
+                yield record
+
+
+def fields(record):
+    """The arguments with which a producer would write this record."""
+    return {
+        "partition": record.partition(),
+        "timestamp": record.timestamp()[1],
+        "key": record.key(),
+        "value": record.value(),
+        "headers": record.headers(),
+    }
+
+
+def log_content(address):
+    """The records of every topic that is not internal, by partition and offset."""
+    client = admin.AdminClient({"bootstrap.servers": address})
+    content = {}
+    for topic in client.list_topics(timeout=TIMEOUT_S).topics:
+        if not topic.startswith("_"):
+            found = sorted(stored_records(address, topic), key=lambda each: each.partition())
+            content[topic] = [repr(fields(record)) for record in found]
+    return content
 
 
 def offsets(client, group):

@@ -1,0 +1,199 @@
+"""The parts of `capture.py` for the path from a robot to its table. Some need root."""
+
+import asyncio
+import contextlib
+import json
+import multiprocessing
+import os
+import shutil
+import signal
+import time
+from unittest import mock
+
+import released
+import released_robots as robots
+from broker_harness.corruption import flip
+from broker_harness.persistent_topics import answer_requests, consume
+from confluent_kafka import Producer
+from local_hosts import ADDRESS, LocalHosts
+from namespaces import network
+from public_interface import json_keys
+from released import TIMEOUT_S, digest, run
+from released_robots import start_broker
+from view_cluster import until
+
+from orderwire import DeltaCausal, Fifo, Position, sync
+from orderwire.pipeline import Lake, TopicSource, ingest_fleet
+from orderwire.pipeline.fleet import ingest as fleet_ingest
+from orderwire.pipeline.session import spark_session
+
+
+def _record_through_an_outage(folder, early_copy):
+    broker = start_broker(folder / "broker")
+    with sync.Participant("robot", brokers=broker.address, spool=folder / "spool") as robot:
+        writers = robots.spool_writers(robot)
+        robots.write_rounds(writers, range(5))
+        robot.flush(TIMEOUT_S)
+        broker.stop()
+        for number in range(5, 20):
+            robots.write_rounds(writers, [number])
+            robot.flush_spool(TIMEOUT_S)
+            if number == 7:
+                time.sleep(1)
+                shutil.copytree(folder / "spool", early_copy)
+        if folder.name == "killed":
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _upload(spool, data):
+    """Upload a spool, and return the records of the log."""
+    with start_broker(data) as broker:
+        with sync.Participant("robot", brokers=broker.address, spool=spool) as robot:
+            robot.flush(TIMEOUT_S)
+        return released.log_content(broker.address)
+
+
+def spool(folder):
+    """The spool and the log of a participant that was `closed`, and of one that was `killed`.
+
+    Each spool has the rounds 5 to 19. Its log has 0 to 7, as if three acknowledgements were lost.
+    The result has the records of each log after this release's own upload.
+    """
+    logs = {}
+    for ending in ("closed", "killed"):
+        stored, scratch = folder / ending, folder.parent / ending
+        robot = multiprocessing.get_context("spawn").Process(
+            target=_record_through_an_outage, args=(stored, scratch / "early")
+        )
+        robot.start()
+        robot.join()
+        assert robot.exitcode == (0 if ending == "closed" else -signal.SIGKILL)
+        _upload(scratch / "early", stored / "broker")
+        shutil.copytree(stored, scratch, dirs_exist_ok=True)
+        logs[ending] = _upload(scratch / "spool", scratch / "broker")
+    return logs
+
+
+def dds_spool(folder):
+    """The spool of a killed ROS 2 bridge that never reached a log, and missed samples 4 and 5."""
+    progress = folder / "dds-writers.json"
+    with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
+        bridge = robots.bridge_ros2(stack, host, folder, "127.0.0.1:9092", [1, 2, 3, 6, 7])
+        until(lambda: [*json.loads(progress.read_text())["writers"].values()] == [["rt/text", 7]])
+        bridge.kill()
+    return {}
+
+
+def shared(folder):
+    """Two robots' topics in one Kafka topic, and a position after four of `fleet/r1/status`."""
+    with start_broker(folder) as broker:
+        for name in ("r1", "r2"):
+            robots.drive(broker.address, name, range(6))
+        with sync.Participant("ana", brokers=broker.address) as ana:
+            reader = ana.reader("fleet/r1/status", order=Fifo(), start=Position("status"))
+            for _ in range(4):
+                reader.take(TIMEOUT_S)
+            reader.commit()
+    return {}
+
+
+def _digests(folder):
+    lake = Lake(folder)
+    return {name: digest(lake.read_arrow(name)) for name in lake.tables()}
+
+
+def fleet(folder):
+    """A log with the numbers 0 to 5 of two robots, and two lakes.
+
+    `lake` has all of them, from two batches. In `interrupted`, the second batch ended after its
+    first commit.
+    """
+    append, commits = fleet_ingest.append_stored, []
+
+    def append_once(*arguments, **options):
+        if commits:
+            raise KeyboardInterrupt
+        commits.append(append(*arguments, **options))
+        return commits[0]
+
+    with start_broker(folder / "broker") as broker, spark_session() as spark:
+        source = ("--bootstrap", broker.address)
+        for name in ("r1", "r2"):
+            robots.drive(broker.address, name, range(3))
+        log = TopicSource(bootstrap=broker.address)
+        ingest_fleet(spark, log, Lake(folder / "lake"), topics="fleet/**")
+        shutil.copytree(folder / "lake", folder / "interrupted")
+        for name in ("r1", "r2"):
+            robots.drive(broker.address, name, range(3, 6))
+        with (
+            mock.patch.object(fleet_ingest, "append_stored", append_once),
+            contextlib.suppress(KeyboardInterrupt),
+        ):
+            ingest_fleet(spark, log, Lake(folder / "interrupted"), topics="fleet/**")
+        printed = run("ingest", *source, "--lake", folder / "lake", *robots.FLEET_INGEST)
+    return {"lake": _digests(folder / "lake"), "ingest": sorted(json_keys(printed))}
+
+
+def upserts(folder):
+    """Two upserted tables, whose next records only their indexes can rank.
+
+    In `stock`, partition 0 has written the keys `a` and `c` and deleted `b`, at time 2,000. `jobs`
+    has an answer whose request has not reached the log; the result has that record.
+    """
+    with start_broker(folder.parent / "complete") as broker:
+        asyncio.run(answer_requests(broker.address, "jobs", DeltaCausal(lifetime_ms=60_000)))
+        answer, request = sorted(consume(broker.address, "jobs"), key=lambda each: each.value())
+    printed = []
+    with start_broker(folder / "broker") as broker, released.spark_commands() as run_on_spark:
+        source = ("--bootstrap", broker.address)
+        run("topic", "create", "stock", "--partitions=2", *source)
+        producer = Producer({"bootstrap.servers": broker.address})
+        producer.produce("jobs", **released.fields(answer))
+        for key, value in [*((key, '{"count": 1}') for key in "abc"), ("b", None)]:
+            producer.produce("stock", value, key, 0, timestamp=2_000)
+        assert producer.flush(TIMEOUT_S) == 0
+        for name in ("stock", "jobs"):
+            target = ("--lake", folder / "lake", f"--topic={name}", f"--table={name}")
+            printed += run_on_spark("ingest", *source, *target, "--upsert", "--rows-max=3")
+    return {
+        "lake": _digests(folder / "lake"),
+        "ingest": sorted(json_keys(printed)),
+        "request": repr(released.fields(request)),
+    }
+
+
+def repaired(folder):
+    """Five records per topic. Offset 2 was corrupt: only `skipped` has accepted that loss."""
+    with start_broker(folder) as broker:
+        for topic in ("skipped", "lost"):
+            for number in range(5):
+                released.produce_json(broker.address, topic, (None, f"{topic} {number}"))
+    for segment in folder.glob("topics/*/0/*.log"):
+        if (position := segment.read_bytes().find(b' 2"')) >= 0:
+            flip(segment, position)
+    printed = run("log", "repair", "--data", folder, "--topic=skipped")
+    with start_broker(folder) as broker:
+        consume(broker.address, "lost")  # the broker finds the corruption when it reads
+        until(lambda: len([*folder.glob("topics/*/0/holes")]) == 2)
+    return {"log repair": sorted(json_keys(printed))}
+
+
+def hosts(folder):
+    """The directories of three hosts, with three samples of the persistent topic `log`."""
+    folder.mkdir()
+    with network(1) as [machine]:
+        deployment = LocalHosts(machine, folder)
+        servers = deployment.serve(range(3))
+        options = ("--replication=3", "--config=retention.ms=-1", ADDRESS)
+        deployment.run("topic", "create", "log", *options)
+        for message in "123":
+            deployment.run("pub", "log", message, "--me=ana", "--durability=persistent", ADDRESS)
+        status = json.loads(deployment.run("cluster", "status", "--data=0", "--json"))
+        deployment.stop(servers)
+    for pattern in ("*/*.log", "*/ensemble/zookeeper.*", "*/internal/cluster.json"):
+        for path in folder.glob(pattern):  # they name local paths, and each start writes them
+            path.unlink()
+    return {"cluster status": sorted(json_keys(status))}
+
+
+PARTS = (spool, dds_spool, shared, fleet, upserts, repaired, hosts)

@@ -1,0 +1,41 @@
+"""A deployment of `orderwire up --hosts` continues from release 0.4.0."""
+
+import json
+
+import pytest
+import released
+from local_hosts import ADDRESS, LocalHosts
+from namespaces import network
+from public_interface import json_keys
+
+pytestmark = [pytest.mark.network, pytest.mark.extended]
+RELEASE = "0.4.0"
+
+
+def test_the_directories_of_three_hosts(tmp_path):
+    with network(1) as [machine]:
+        hosts = LocalHosts(machine, released.unpack_hosts(tmp_path, RELEASE))
+        servers = hosts.serve(range(3))
+        hosts.run("pub", "log", "4", "--durability=persistent", ADDRESS)
+        assert hosts.read("log") == "1234"
+        status = json.loads(hosts.run("cluster", "status", "--data=0", "--json"))
+        assert set(released.expected("hosts", RELEASE)["cluster status"]) <= json_keys(status)
+        hosts.stop(servers)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_hosts_are_upgraded_one_at_a_time(tmp_path):
+    old = released.check_out(RELEASE, tmp_path)
+    with network(1) as [machine]:
+        hosts = LocalHosts(machine, released.unpack_hosts(tmp_path, RELEASE))
+        servers = hosts.serve(range(3), cwd=old)
+        for index, (during, after) in enumerate(["45", "67", "89"]):
+            hosts.wait_healthy()
+            hosts.stop([servers[index]])
+            hosts.run("pub", "log", during, "--durability=persistent", ADDRESS)
+            [servers[index]] = hosts.serve([index])
+            hosts.run("pub", "log", after, "--durability=persistent", ADDRESS, cwd=old)
+        hosts.wait_healthy()
+        assert hosts.read("log") == "123456789"
+        hosts.stop(servers)
