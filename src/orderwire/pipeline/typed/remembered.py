@@ -8,7 +8,9 @@ from orderwire.pipeline.typed.kinds import EMPTY, Kind
 from orderwire.schemas import Schema
 
 PROPERTY = "orderwire.schemas"
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
+"""Version 1 has the same content. Its readers, up to 0.4.0, must refuse a table that a later
+release has written to, because they do not know all its positions and declarations."""
 
 
 class KeyDecoding(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -41,13 +43,15 @@ class Remembered(_Versioned, frozen=True, omit_defaults=True):
 def decode(content: str, table: str) -> Remembered:
     """Decode the property. Raises LakeError."""
     try:
-        if (version := msgspec.json.decode(content, type=_Versioned).version) == FORMAT_VERSION:
-            return msgspec.json.decode(content, type=Remembered)
+        version = msgspec.json.decode(content, type=_Versioned).version
+        if 1 <= version <= FORMAT_VERSION:
+            stored = msgspec.json.decode(content, type=Remembered)
+            return msgspec.structs.replace(stored, version=FORMAT_VERSION)
     except UNREADABLE as error:
         raise LakeError(
             f"property {PROPERTY} of table {table} is corrupt ({error}); unset it"
         ) from None
     raise LakeError(
         f"property {PROPERTY} of table {table} has format version {version}, but this release "
-        f"reads version {FORMAT_VERSION}; upgrade Orderwire"
+        f"reads versions up to {FORMAT_VERSION}; upgrade Orderwire"
     )

@@ -310,6 +310,7 @@ def test_a_later_format_of_the_property_is_refused():
     )
     found = remembered.decode(stored, "t")
     assert (found.written.fields["a"][1].unit, found.keys.topics) == ("ms", ("t",))
-    for content, message in (('{"version":2,"keys":1}', "upgrade Orderwire"), ("{", "corrupt")):
+    assert found.version == 2
+    for content, message in (('{"version":3,"keys":1}', "upgrade Orderwire"), ("{", "corrupt")):
         with pytest.raises(LakeError, match=message):
             remembered.decode(content, "t")
