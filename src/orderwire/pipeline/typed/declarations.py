@@ -1,6 +1,8 @@
 """What the user declares about the fields of a typed table."""
 
+import codecs
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import pyarrow as pa
 from msgspec.structs import replace
@@ -10,7 +12,8 @@ from pyspark.sql.types import StructType
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.typed import kinds
-from orderwire.pipeline.typed.kinds import BASE64, EPOCH_MICROSECONDS, Kind
+from orderwire.pipeline.typed.kinds import BASE64, EPOCH_MICROSECONDS, Kind, Notation
+from orderwire.pipeline.typed.spellings import zone_named
 
 
 def declared_kind(
@@ -18,6 +21,12 @@ def declared_kind(
     epoch_unit: Mapping[str, str] | str | None = None,
     *,
     base64_decimals: bool = False,
+    decimal_comma: bool = False,
+    charset: str | None = None,
+    time_zone: str | None = None,
+    bad_fields: str | None = None,
+    csv_delimiter: str | None = None,
+    payload_format: str | None = None,
 ) -> Kind:
     """Translate the arguments of `ingest_table`. Raises OptionError."""
     kind = kinds.as_declared(_parsed(schema))
@@ -25,8 +34,67 @@ def declared_kind(
     for path, unit in sorted(units.items()):  # the default first
         if unit not in EPOCH_MICROSECONDS:
             raise OptionError(f"epoch unit {unit!r}; expected {', '.join(EPOCH_MICROSECONDS)}")
-        kind = _with_encoding(kind, sorted(kinds.TEMPORAL), path, unit)
-    return _with_encoding(kind, ("decimal",), "", BASE64) if base64_decimals else kind
+        kind = _with_setting(kind, sorted(kinds.TEMPORAL), path, repr(unit), encoding=unit)
+    if base64_decimals:
+        kind = _with_setting(kind, ("decimal",), "", repr(BASE64), encoding=BASE64)
+    if payload_format in ("debezium", "sparkplug") and (decimal_comma or charset or time_zone):
+        raise OptionError(
+            f"format {payload_format} defines how values are written, so it takes no "
+            "--decimal-comma, --charset or --time-zone"
+        )
+    if decimal_comma:
+        kind = _with_setting(kind, kinds.NUMBERS, "", "decimal commas", comma=True)
+    if time_zone is not None:
+        _check_zone(time_zone)
+        kind = _with_setting(kind, ("timestamp",), "", f"times in {time_zone}", zone=time_zone)
+    if bad_fields not in (None, "reject", "null"):
+        raise OptionError(f"bad_fields={bad_fields!r}; expected 'reject' or 'null'")
+    notation = Notation("" if charset is None else _charset_name(charset), bad_fields or "")
+    if payload_format == "csv":
+        delimiter = _delimiter(csv_delimiter, decimal_comma=decimal_comma)
+        notation = replace(notation, csv_fields=_csv_fields(kind), csv_delimiter=delimiter)
+    elif csv_delimiter is not None:
+        raise OptionError("--csv-delimiter needs --format csv")
+    return kind if notation == Notation() else replace(kind, notation=notation)
+
+
+def _check_zone(name: str) -> None:
+    try:
+        zone_named(name)
+    except ValueError:
+        raise OptionError(
+            f"unknown time zone {name!r}; expected a name such as Europe/Berlin, or an offset such "
+            "as +01:00"
+        ) from None
+
+
+def _charset_name(given: str) -> str:
+    try:
+        b"text".decode(given, "replace")  # refuses codecs that are no character sets
+        return codecs.lookup(given).name
+    except (LookupError, ValueError):
+        raise OptionError(
+            f"unknown character set {given!r}; expected e.g. cp1252, latin-1 or shift_jis"
+        ) from None
+
+
+def _delimiter(given: str | None, *, decimal_comma: bool) -> str:
+    if given is None:
+        return ";" if decimal_comma else ","
+    if given in ("tab", "\\t"):
+        return "\t"
+    if len(given) != 1 or given in '"\r\n':
+        raise OptionError(f"CSV delimiter {given!r}; expected one character such as ';', or 'tab'")
+    return given
+
+
+def _csv_fields(kind: Kind) -> tuple[str, ...]:
+    if not kind.fields or any(each.fields or each.element for _, each in kind.fields.values()):
+        raise OptionError(
+            "format csv needs a schema with the fields of a line in their order, and without "
+            "nested types, such as 'at timestamp, temp double'"
+        )
+    return tuple(kind.fields)
 
 
 def with_partition_columns(kind: Kind, names: Sequence[str]) -> tuple[Kind, tuple[str, ...]]:
@@ -65,19 +133,18 @@ def _parsed(schema: StructType | str | None) -> Kind:
     raise OptionError(f"invalid schema {schema!r}: {problem}; expected e.g. 'id long, item string'")
 
 
-def _with_encoding(kind: Kind, types: Sequence[str], only: str, encoding: str) -> Kind:
+def _with_setting(kind: Kind, types: Sequence[str], only: str, what: str, **setting: Any) -> Kind:
+    """Change the fields of these types, or the one at the path `only`."""
     matched = []
 
     def change(each: Kind, path: tuple[str, ...]) -> Kind:
         if each.name not in types or only.lower() not in ("", ".".join(path).lower()):
             return each
         matched.append(path)
-        return replace(each, encoding=encoding)
+        return replace(each, **setting)
 
     changed = kinds.transformed(kind, change)
     if not matched:
         field = f"field {only} as a" if only else "a field of type"
-        raise OptionError(
-            f"to read {encoding!r}, declare {field} {' or '.join(types)} in the schema"
-        )
+        raise OptionError(f"to read {what}, declare {field} {' or '.join(types)} in the schema")
     return changed

@@ -1,6 +1,7 @@
 """Many records at a time: Arrow's JSON parser where it is exact, and `values` for the rest."""
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
@@ -13,12 +14,13 @@ import pyarrow.compute as pc
 import pyarrow.json
 from msgspec.structs import replace
 
+from orderwire.pipeline.typed import column_limit
+from orderwire.pipeline.typed.advice import OVERSIZED
 from orderwire.pipeline.typed.evolution import Writer, with_writer
 from orderwire.pipeline.typed.kinds import (
     DECIMAL_DIGITS,
     EPOCH_MICROSECONDS,
     FIELDS_MAX,
-    NON_FINITE,
     NUMBERS,
     SCALARS,
     VALUE,
@@ -31,6 +33,7 @@ from orderwire.pipeline.typed.kinds import (
     widen,
 )
 from orderwire.pipeline.typed.numbers import joined_lines, rounded_records
+from orderwire.pipeline.typed.spellings import is_non_finite
 from orderwire.pipeline.typed.text_values import parse_text
 from orderwire.pipeline.typed.values import (
     Converter,
@@ -45,6 +48,9 @@ PIECES = 8
 _BULK_ROWS_MIN = 64
 _PLAIN_NAME = re.compile(r"\w+", re.ASCII)
 _PLAIN_TEXT = re.compile(rb"[^{\0-\x1f][^\0-\x08\x0e-\x1f]*")
+_BARE_COMMA = re.compile(rb'"\s*:\s*-?\d+,\d+\s*[,}]|^\s*-?\d+,\d+\s*$')
+_ZONE_RULES_END = "2038"
+"""From this year on, Arrow may not apply daylight saving time."""
 _PARSED_AS = {
     **{name: SCALARS[name] for name in ("boolean", "byte", "short", "int", "long", "double")},
     **dict.fromkeys(("string", "date", "timestamp", "timestamp_ntz"), pa.string()),
@@ -60,6 +66,8 @@ class Decoder:
         self._declared_only = declared_only
         self.writers: list[Writer] = []
         """The writers' types that were declared, in order."""
+        self.notes = Counter[str]()
+        """What the driver should warn about; see `advice`."""
         self._use(kind)
 
     def declare(self, kind: Kind, *, text: bool = True) -> None:
@@ -76,8 +84,9 @@ class Decoder:
 
         With `text`, each value is plain text for the field `VALUE`, instead of JSON.
         """
+        earlier_notes = self.notes
         while True:
-            before = self.kind
+            before, self.notes = self.kind, earlier_notes.copy()
             reasons: dict[int, str] = {}
             if text:
                 pieces = [self._singly(values, 0, reasons, text=True)]
@@ -87,11 +96,18 @@ class Decoder:
                 return pa.concat_tables(pieces), reasons
 
     def _use(self, kind: Kind) -> None:
-        self.kind, self._converter = kind, self._converter_of(kind)
+        self._convert_as(kind)
         self._schema = pa.schema([*arrow_fields(kind), ("_raw", pa.binary())])
         self._configure_parser()
+        self._has_comma = _has_comma(kind)
         declared, only = [each for _, each in kind.fields.values() if each.declared], of_value(kind)
         self._takes_text = declared == [only] and not only.fields and not only.element
+
+    def _convert_as(self, kind: Kind) -> None:
+        self.kind, self._converter = kind, self._converter_of(kind)
+        # Without room for large records, it would be a waste to infer the type of each.
+        is_full = not self._declared_only and field_count(kind) >= column_limit.LARGE_FIELDS_MAX
+        self._of_large = Converter(kind, "raw") if is_full else None
 
     def _converter_of(self, kind: Kind) -> Converter:
         if self._declared_only:
@@ -176,7 +192,7 @@ class Decoder:
             self._configure_parser()
         return pa.Table.from_pylist(rows, self._schema)
 
-    def _parse(self, value: bytes) -> tuple[Any, bool]:
+    def _parse(self, value: bytes, notes: list[str]) -> tuple[Any, bool]:
         """Return a record, and whether it is exact. A declared `VALUE` also takes plain text."""
         try:
             record = parse(value)
@@ -184,46 +200,96 @@ class Decoder:
             if self._takes_text and not value.lstrip().startswith((b"{", b"\0")):
                 return parse_text(value, of_value(self.kind))
             try:
-                return parse_leniently(value), False
+                return parse_leniently(value, comma=self._has_comma, notes=notes), False
             except ValueError:
-                hint = (
-                    "; for plain text, pass --format text" if _PLAIN_TEXT.fullmatch(value) else ""
-                )
-                raise UndecodableError(f"{error}{hint}") from None
+                raise UndecodableError(f"{error}{_format_advice(value)}") from None
         if self._takes_text and type(record) in (int, Decimal):
             with suppress(UndecodableError):  # UTF-16
-                if (kind := of_value(self.kind)).name == "string":
-                    return parse_text(value.strip(), kind)  # keeps the spelling of 1e3
+                if (kind := of_value(self.kind)).name == "string" or kind.comma:
+                    return parse_text(value.strip(), kind)  # 1e3 and 1.234 as they are spelled
         return record, True
 
     def _row(self, value: bytes, text: bool) -> dict[str, Any]:
-        record, exact = parse_text(value, of_value(self.kind)) if text else self._parse(value)
+        notes: list[str] = []
+        if text:
+            record, exact = parse_text(value, of_value(self.kind))
+        else:
+            record, exact = self._parse(value, notes)
         if bare := not isinstance(record, dict):
             if self._declared_only and VALUE not in self.kind.fields:
                 raise UndecodableError(f"not a JSON object, and the field {VALUE} is not declared")
             exact &= record is not None
             column = of_value(self.kind)
-            is_number = type(record) not in (bool, str, list) or record in NON_FINITE
+            is_number = type(record) not in (bool, str, list) or is_non_finite(record)
             if column.widens and column.name in NUMBERS and not is_number:
                 record = {VALUE_TEXT: record if isinstance(record, str) else _json_text(record)}
             else:
                 record = {VALUE: record}
-        kind, converter = self.kind, self._converter
+        converter = self._converter
+        if self._of_large and len(record) > column_limit.LARGE_FIELDS:
+            converter = self._of_large
+            if not record.keys() <= self.kind.fields.keys():
+                notes.append(OVERSIZED)
+        try:
+            row, complete = converter.convert(record)
+        except UndecodableError as error:
+            if self._declared_only:
+                raise
+            row, complete = self._widen_for(record, error, notes, bare=bare)
+        else:
+            notes += converter.notes
+        if complete and exact:
+            return row
+        self.notes.update(notes)
+        return row | {"_raw": value}
+
+    def _widen_for(
+        self, record: dict[str, Any], refusal: UndecodableError, notes: list[str], *, bare: bool
+    ) -> tuple[dict[str, Any], bool]:
+        """Convert a record that the type has refused. The type changes only if that succeeds."""
+        kind = self.kind
         while True:
-            try:
-                row, complete = converter.convert(record)
-            except UndecodableError:
-                if self._declared_only:
-                    raise
-                inferred = infer(record, kind)
-                if bare and VALUE in inferred.fields and (own := of_value(inferred)).provisional:
-                    inferred = struct_of([(VALUE, replace(own, bare=True))])
-                if (wider := widen(kind, inferred, FIELDS_MAX)) == kind:
-                    raise
-                kind, converter = wider, self._converter_of(wider)
+            inferred = infer(record, kind)
+            if bare and VALUE in inferred.fields and (own := of_value(inferred)).provisional:
+                inferred = struct_of([(VALUE, replace(own, bare=True))])
+            if oversized := column_limit.is_oversized(kind, inferred):
+                wider = column_limit.with_oversized(kind, inferred)
+                converter = Converter(wider, "raw")
+            elif (wider := widen(kind, inferred, FIELDS_MAX)) == kind:
+                raise refusal
             else:
-                self.kind, self._converter = kind, converter
-                return row if complete and exact else row | {"_raw": value}
+                converter = self._converter_of(wider)
+            try:
+                converted = converter.convert(record)
+                break
+            except UndecodableError as error:
+                if wider == kind:
+                    raise
+                kind, refusal = wider, error
+        if wider != self.kind:
+            self._convert_as(wider)
+        notes += converter.notes
+        if oversized and OVERSIZED not in notes:
+            notes.append(OVERSIZED)
+        return converted
+
+
+def _has_comma(kind: Kind) -> bool:
+    if kind.element:
+        return _has_comma(kind.element)
+    return kind.comma or any(_has_comma(each) for _, each in kind.fields.values())
+
+
+def _format_advice(value: bytes) -> str:
+    """Name the options for a payload that is not JSON."""
+    advice = ""
+    if _BARE_COMMA.search(value):
+        advice += "; for a decimal comma, declare the number and pass --decimal-comma"
+    if _PLAIN_TEXT.fullmatch(value):
+        advice += "; for plain text, pass --format text"
+        if re.search(rb"[,;\t|]", value):
+            advice += "; for CSV, pass --format csv and --schema"
+    return advice
 
 
 def _json_text(value: Any) -> str:
@@ -270,7 +336,7 @@ def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.Dat
         ]
         return None if any(parsed is None for _, parsed in fields) else pa.struct(fields)
     if kind.name == "decimal":
-        return None if kind.encoding else pa.decimal128(*kind.digits)
+        return None if kind.encoding or kind.comma else pa.decimal128(*kind.digits)
     return pa.int64() if kind.encoding in EPOCH_MICROSECONDS else _PARSED_AS.get(kind.name)
 
 
@@ -324,6 +390,18 @@ def stored_column(parsed: pa.Array, kind: Kind, lossy: np.ndarray) -> pa.Array:
         ):
             raise ValueError("a year may be out of range")
     if kind.name == "timestamp":
-        with suppress(pa.ArrowInvalid):  # unless all lack an offset, which means UTC
-            parsed = parsed.cast(SCALARS["timestamp_ntz"])
+        return _instants(parsed, kind.zone)
     return parsed.cast(SCALARS[kind.name])
+
+
+def _instants(texts: pa.Array, zone: str) -> pa.Array:
+    """Convert times that all have an offset, or that all lack one. Raises ValueError."""
+    try:
+        local = texts.cast(SCALARS["timestamp_ntz"])
+    except pa.ArrowInvalid:
+        return texts.cast(SCALARS["timestamp"])
+    if zone:
+        if (pc.max(texts).as_py() or "") >= _ZONE_RULES_END:
+            raise ValueError("the offset may be wrong")
+        local = pc.assume_timezone(local, zone)  # raises for an ambiguous time
+    return local.cast(SCALARS["timestamp"])

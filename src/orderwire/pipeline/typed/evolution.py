@@ -43,7 +43,7 @@ def redeclared(committed: Kind, declared: Kind) -> Kind:
     """Return the type that a transform receives next. Declared types take precedence."""
     reserved = _reserved(committed)
     merged = kinds.merge(kinds.merge(kinds.EMPTY, declared, reserved), committed, reserved)
-    return annotated(merged, committed)
+    return annotated(replace(merged, notation=declared.notation), committed)
 
 
 def _reserved(committed: Kind) -> set[str]:

@@ -45,6 +45,7 @@ from orderwire.pipeline.source.offsets import OffsetRange, Offsets, TopicPartiti
 from orderwire.pipeline.typed import dead_letters, evolution, kinds
 from orderwire.pipeline.typed.debezium.mirror import Mirror, advise_format, mirror_of
 from orderwire.pipeline.typed.declarations import declared_kind, with_partition_columns
+from orderwire.pipeline.typed.encodings.ros2_types import TypeFiles
 from orderwire.pipeline.typed.encodings.sources import SchemaFiles, SchemaSources
 from orderwire.pipeline.typed.kinds import Kind
 from orderwire.pipeline.typed.landing import Landing, as_text, check_table_name
@@ -107,7 +108,13 @@ def ingest_table(
     message_type: str | None = None,
     unframed: bool = False,
     decode_keys: bool = False,
-    payload_format: Literal["text", "sparkplug", "debezium"] | None = None,
+    payload_format: Literal["text", "sparkplug", "debezium", "csv"] | None = None,
+    types: TypeFiles = (),
+    decimal_comma: bool = False,
+    charset: str | None = None,
+    time_zone: str | None = None,
+    bad_fields: Literal["reject", "null"] | None = None,
+    csv_delimiter: str | None = None,
 ) -> TableIngested:
     """Decode the records that a table lacks and append them, each exactly once.
 
@@ -142,7 +149,8 @@ def ingest_table(
             receives the last record of each key, and its rows replace those of the key.
         schema_registry: The URL of a registry, or the settings of confluent-kafka's client for it.
         schema_file: The writers' schema (`.avsc`, `.proto`, a descriptor set or a JSON Schema), or
-            a file per schema id. Files take precedence over the registry.
+            a file per schema id. Files take precedence over the registry. A `.msg` or `.idl` file
+            acts like `types`, and also describes `unframed` records.
         key_schema_file: The same for keys. It implies `decode_keys`.
         message_type: The full name of the message in a Protobuf file. By default, the record's
             message indexes select it; without framing, it is the file's first message.
@@ -151,6 +159,15 @@ def ingest_table(
         payload_format: `text` stores each payload as it is in the field `value`, or as the type
             that `schema` declares for it. `sparkplug` stores a row per metric of Sparkplug B.
             `debezium`, with `upsert`, mirrors the source table of Debezium's change events.
+            `csv` reads each payload as one line with the fields of `schema`.
+        types: `.msg` and `.idl` files, or folders of them. They define the ROS 2 types that were
+            logged without a definition, and take precedence over a logged one.
+        decimal_comma: Read text such as `23,5` and `1.234,5` in the numbers of `schema`.
+        charset: The character set of JSON, CSV and text payloads, such as `cp1252`.
+        time_zone: The zone of the times without an offset in `schema`, such as `Europe/Berlin`.
+        bad_fields: With `null`, a value that does not fit its declared type becomes null, and the
+            row has the record in `_raw`. With `reject`, the default, the record is a dead letter.
+        csv_delimiter: By default a comma, or a semicolon with `decimal_comma`.
 
     Raises:
         PipelineError: An argument is invalid, or a topic cannot be continued exactly once.
@@ -164,9 +181,9 @@ def ingest_table(
             raise OptionError(f"{name}={value} must be positive")
     if dead_letters_max is not None and dead_letters_max < 0:
         raise OptionError(f"dead_letters_max={dead_letters_max} must not be negative")
-    if payload_format not in (None, "text", "sparkplug", "debezium"):
+    if payload_format not in (None, "text", "csv", "sparkplug", "debezium"):
         raise OptionError(
-            f"payload_format={payload_format!r}; expected 'text', 'sparkplug' or 'debezium'"
+            f"payload_format={payload_format!r}; expected 'text', 'csv', 'sparkplug' or 'debezium'"
         )
     if payload_format not in (None, "debezium") and (
         schema_registry or schema_file or key_schema_file
@@ -179,7 +196,17 @@ def ingest_table(
     logs = [IngestLog(lake, name, trace=False, table=table) for name in names]
     if not logs and not patterns:
         raise OptionError("topics is empty; name at least one topic")
-    declared = declared_kind(schema, epoch_unit, base64_decimals=base64_decimals)
+    declared = declared_kind(
+        schema,
+        epoch_unit,
+        base64_decimals=base64_decimals,
+        decimal_comma=decimal_comma,
+        charset=charset,
+        time_zone=time_zone,
+        bad_fields=bad_fields,
+        csv_delimiter=csv_delimiter,
+        payload_format=payload_format,
+    )
     sources = SchemaSources(
         source.native_settings(),
         schema_registry,
@@ -188,6 +215,7 @@ def ingest_table(
         message_type=message_type or "",
         unframed=unframed,
         decode_keys=decode_keys,
+        types=types,
     )
     run = _Run(
         spark,
@@ -224,7 +252,7 @@ class _Run(Landing):
     retry: bool
     partition_by: tuple[str, ...]
     upsert: bool
-    payload_format: Literal["text", "sparkplug", "debezium"] | None
+    payload_format: Literal["text", "sparkplug", "debezium", "csv"] | None
     totals: Totals = field(default_factory=Totals)
     shared: dict[str, bool] = field(default_factory=dict)
     """Whether a Kafka topic is keyed by topic names. That is certain once it has records."""

@@ -101,6 +101,22 @@ _UNIT, _UNION = b"orderwire.unit", b"orderwire.union"
 """Column metadata: `Kind.unit` and `Kind.union`, which must change together with the rows."""
 
 
+class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the user declares about whole payloads."""
+
+    charset: str = ""
+    bad_fields: str = ""
+    """With `null`, a value that does not fit its declared type does not reject its record."""
+    csv_fields: tuple[str, ...] = ()
+    """If there are any, a payload is a line of CSV with these fields."""
+    csv_delimiter: str = ""
+
+    def after(self, earlier: "Notation") -> "Notation":
+        """Add the settings that a table remembers from an earlier run."""
+        charset, bad_fields = self.charset or earlier.charset, self.bad_fields or earlier.bad_fields
+        return replace(self, charset=charset, bad_fields=bad_fields)
+
+
 class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     """The type of a JSON value."""
 
@@ -123,7 +139,7 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     bare: bool = False
     """A provisional type of `VALUE` that only records without fields have contributed to."""
     non_finite: bool = False
-    """A provisional string that was inferred from one of `NON_FINITE`."""
+    """A provisional string that was inferred from text for NaN or an infinity."""
     written: bool = False
     """A writer's schema gave this type, so only another schema can change it."""
     unit: str = ""
@@ -133,6 +149,12 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     """A struct with a field for each branch of an Avro union."""
     branch: str = ""
     """The name that an Avro type has as a branch of a union."""
+    comma: bool = False
+    """Text in this number has a decimal comma."""
+    zone: str = ""
+    """The time zone of text without an offset in this timestamp; by default UTC."""
+    notation: Notation | None = None
+    """Only the type of a whole record has one."""
 
 
 UNKNOWN, EMPTY, JSON = Kind("unknown"), Kind("struct"), Kind("json")
@@ -404,8 +426,19 @@ def declare(stored: Kind, declared: Kind, reserved: Iterable[str] = RESERVED) ->
             continue
         with _inside(f".{name}"):
             fields[name] = fields[name][0], declare(fields[name][1], kind, [""])
-    encoding = declared.encoding or stored.encoding
-    stored = replace(stored, fields=fields, declared=True, widens=False, encoding=encoding)
+    notation = declared.notation
+    if stored.notation:
+        notation = (notation or Notation()).after(stored.notation)
+    stored = replace(
+        stored,
+        fields=fields,
+        declared=True,
+        widens=False,
+        encoding=declared.encoding or stored.encoding,
+        comma=declared.comma,
+        zone=declared.zone or stored.zone,
+        notation=notation,
+    )
     return merge(stored, struct_of(new), reserved) if new else stored
 
 
@@ -433,7 +466,9 @@ def mixed(before: Kind, after: Kind, path: str = "") -> Iterator[str]:
     if after.name == "json" != before.name and not after.declared:
         yield (
             f"field {path[1:]} has values that no single type holds, so it is stored as JSON text. "
-            "To give it one type again, declare it with --schema"
+            "Its numbers are then compared as text, unless a query uses try_cast. To give it one "
+            "type again, declare it with --schema, and pass --bad-fields null to keep the records "
+            "with other values"
         )
     if after.element:
         yield from mixed(before.element or UNKNOWN, after.element, path)

@@ -18,7 +18,8 @@ from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import TASKS_PER_CORE, reported_files, reset_folder
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.tables import TABLES
-from orderwire.pipeline.typed import evolution, kinds
+from orderwire.pipeline.typed import column_limit, evolution, kinds
+from orderwire.pipeline.typed.advice import Advice
 from orderwire.pipeline.typed.dead_letters import SUFFIX
 from orderwire.pipeline.typed.encodings.framing import Reference
 from orderwire.pipeline.typed.encodings.readers import LIBRARIES
@@ -109,6 +110,7 @@ class Landing:
     """The writers' types in the last batch."""
     guessed: set[str] = field(default_factory=set)
     """The partition columns of a new table that the schema does not declare."""
+    advice: Advice = field(default_factory=Advice)
 
     @property
     def dead_table(self) -> str:
@@ -213,8 +215,8 @@ class Landing:
             # Schemas come first, so that no value decides a type that one of them gives.
             if typed != (typed := self._with_writers(typed, reports, task)):
                 kind = typed
-            for report in sorted(done.values(), key=lambda each: -sum(each.files.values())):
-                kind = kinds.widen(kind, report.kinds[-1], kinds.FIELDS_MAX)
+            by_rows = sorted(done.values(), key=lambda each: -sum(each.files.values()))
+            kind = column_limit.combined(kind, [report.kinds[-1] for report in by_rows])
             kind = self._with_writers(kind, reports, task)
             done = {
                 each: report
@@ -227,6 +229,7 @@ class Landing:
                 _LOG.warning("table %s: %s", self.table, change)
         self._remember(keys=self.sources.key_decoding)
         self._check_partitions(task.folder, done.values())
+        self.advice.report(self.table, [report.notes for report in done.values()])
         return kinds.settled(kind), list(done.values())
 
     def _with_writers(self, kind: Kind, reports: Sequence[Decoded], task: DecodeTask) -> Kind:

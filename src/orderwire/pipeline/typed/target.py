@@ -104,7 +104,7 @@ class Target:
         """Create the table or add columns, and record its settings."""
         properties = {UPSERT: "true"} if self.upsert else {}
         properties[remembered.PROPERTY] = msgspec.json.encode(self.remembered).decode()
-        if declared.fields:
+        if declared.fields or declared.notation:
             properties[DECLARED] = msgspec.json.encode(declared).decode()
         self.lake.create(self.name, schema, partition_by=self.partition_by, properties=properties)
 

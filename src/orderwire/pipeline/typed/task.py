@@ -113,7 +113,7 @@ class Decoded:
     inexact: frozenset[tuple[tuple[str, ...], str]] = frozenset()
     """The columns, with their types, that would have changed a value of such a writer."""
     notes: Counter[str] = field(default_factory=Counter)
-    """What `DecodeTask.changes` has counted."""
+    """What the decoder and `DecodeTask.changes` have counted."""
 
 
 @dataclass(frozen=True)
@@ -229,7 +229,7 @@ class DecodeTask:
             )
             rows.write(pa.table([*own, *metadata, raw, *decoded_keys, *day, *extra], schema))
         found = frozenset(grouper.missing), tuple(decoder.writers), frozenset(decoder.inexact)
-        return Decoded(kinds, declared, rows.close(), dead.close(), *found, notes)
+        return Decoded(kinds, declared, rows.close(), dead.close(), *found, notes + decoder.notes)
 
     def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
         """Make empty values without a schema null, as MQTT clears a retained message with one.

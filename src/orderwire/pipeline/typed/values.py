@@ -8,7 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import MAX_PREC, ROUND_FLOOR, Context, Decimal, Inexact, InvalidOperation
 from functools import partial
 from struct import pack, unpack
@@ -18,6 +18,8 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from orderwire.pipeline.typed.advice import AMBIGUOUS, UNREADABLE
+from orderwire.pipeline.typed.json_repair import repaired
 from orderwire.pipeline.typed.kinds import (
     ANY_DECIMAL,
     BASE64,
@@ -25,7 +27,7 @@ from orderwire.pipeline.typed.kinds import (
     EPOCH_MICROSECONDS,
     FIELDS_MAX,
     JSON,
-    NON_FINITE,
+    NUMBERS,
     SCALARS,
     UNKNOWN,
     Kind,
@@ -34,19 +36,19 @@ from orderwire.pipeline.typed.kinds import (
     type_name,
     widen,
 )
+from orderwire.pipeline.typed.spellings import (
+    is_non_finite,
+    is_number,
+    iso_day,
+    parse_boolean,
+    parse_moment,
+    parse_number,
+)
 
 DOUBLE_DIGITS = 17
 """Significant digits that identify a double. A number with more was not a double."""
 _SHOWN_MAX = 80
-_BELOW_MICROSECOND = re.compile(r"[.,]\d{6}0*[1-9]")
-_LEAP_SECOND = re.compile(r"(T\d\d:?\d\d:?)60([.,]\d+)?")
-_MOMENT = re.compile(
-    r"(?P<day>\d{4}-(?:\d\d-\d\d|W\d\d-\d)|\d{4}(?:\d{4}|W\d{3}))"
-    r"(?:[T ](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?))?"
-    r" ?(?P<zone>Z|[+-]\d\d(?::?[0-5]\d(?::?[0-5]\d)?)?)?"
-)
-"""ISO 8601. Python alone would read a zone after a date as a time, a fraction of an hour as one of
-a second, and the Unix time 1701011212345 as a day in the year 1701."""
+CHARSET_ADVICE = "declare its character set, such as --charset cp1252"
 _INFERRED = {
     type(None): UNKNOWN,
     **{
@@ -62,9 +64,6 @@ _INFERRED = {
 }
 _NUMBER = re.compile(r"-?\d+(\.\d+)?")
 _NOT_TEXT = re.compile("[\0\ud800-\udfff]")
-_LENIENT = re.compile(
-    r""""((?:[^"\\]|\\.)*+)"|'((?:[^'\\]|\\.)*+)'|["'].*|(\+Infinity|[+-]INF)\b""", re.DOTALL
-)
 _WIDE = Context(60)
 _ROUNDING = Context(ANY_DECIMAL.digits[0], traps=[])
 _ANY_DECIMAL_UNIT = Decimal(1).scaleb(-ANY_DECIMAL.digits[1])
@@ -124,35 +123,24 @@ def parse(value: bytes) -> Any:
                 f"schema registry framing (schema id {int.from_bytes(value[1:5])}) around a "
                 "payload that is not JSON; pass --schema-registry or --schema-file"
             ) from None
-        raise UndecodableError(f"invalid JSON: {error}") from None
+        advice = f"; if it is text, {CHARSET_ADVICE}" if isinstance(error, UnicodeError) else ""
+        raise UndecodableError(f"invalid JSON: {error}{advice}") from None
 
 
-def parse_leniently(value: bytes) -> Any:
-    """Also accept what Spark does: single quotes, duplicate fields, `+INF` and a terminator.
+def parse_leniently(value: bytes, *, comma: bool = False, notes: list[str] | None = None) -> Any:
+    """Also accept duplicate fields, and what `json_repair` corrects. Raises ValueError.
 
-    Raises ValueError.
+    It adds to `notes` for each value that it cannot read.
     """
-
-    def requoted(found: re.Match[str]) -> str:
-        if found[3]:
-            return "-Infinity" if found[3] == "-INF" else "Infinity"
-        if not found.lastindex:
-            return found[0]
-        swapped = {"\\'": "'", '"': '\\"'}
-        return (
-            '"'
-            + re.sub(r'\\.|"', lambda each: swapped.get(each[0], each[0]), found[found.lastindex])
-            + '"'
-        )
-
-    text = _unframed(value)
+    content = _unframed(value)
     try:
-        decoded = text.decode(json.detect_encoding(text))
-        if (bare := decoded.rstrip(" \t\r\n\0,;")).endswith(("}", "]")):
-            decoded = bare
-        return _with_duplicates(_LENIENT.sub(requoted, decoded))
+        text, unreadable = repaired(content.decode(json.detect_encoding(content)), comma=comma)
+        record = _with_duplicates(text)
     except (ArithmeticError, RecursionError) as error:
         raise ValueError(error) from None
+    if notes is not None:
+        notes += [UNREADABLE + name[:_SHOWN_MAX] for name in unreadable]
+    return record
 
 
 def _unframed(value: bytes) -> bytes:
@@ -181,7 +169,7 @@ def infer(value: Any, known: Kind, depth: int = 0) -> Kind:
             element = widen(element, infer(each, element, depth + 1), FIELDS_MAX, [""])
         name = "map" if isinstance(value, dict) else "array"
         return Kind(name, element, provisional=True, widens=name == "array")
-    if value in NON_FINITE:
+    if is_non_finite(value):
         return replace(_INFERRED[str], non_finite=True)
     if type(value) not in (int, Decimal):
         return _INFERRED.get(type(value), UNKNOWN)
@@ -220,6 +208,9 @@ class Converter:
     def __init__(self, record: Kind, new_fields: NewFields = "refuse") -> None:
         self._new_fields = new_fields
         self._complete = True
+        self._nulls_bad_fields = bool(record.notation and record.notation.bad_fields == "null")
+        self.notes: list[str] = []
+        """What the last record's columns do not hold as it was meant; see `advice`."""
         self.respelled: dict[str, str] = {}
         """How records last spelled a declared field, by its path, if in another case."""
         self._convert = self._of_struct(record, "$")
@@ -227,11 +218,13 @@ class Converter:
     def convert(self, record: dict[str, Any]) -> tuple[dict[str, Any], bool]:
         """Return the columns, and whether they hold all of the record. Raises UndecodableError."""
         self._complete = True
+        self.notes.clear()
         return self._convert(record), self._complete
 
     def _of(self, kind: Kind, path: str) -> Convert:
         accepted, convert = self._conversion(kind, path)
         stored = is_stored(kind)
+        takes_quoted = kind.declared and kind.name in NUMBERS and kind.encoding != BASE64
 
         def checked(value: Any) -> Any:
             if value is None:
@@ -239,21 +232,28 @@ class Converter:
             if not stored:
                 self._complete = False
             try:
+                if takes_quoted and type(value) is str:
+                    return convert(parse_number(value, comma=kind.comma))
                 if type(value) in accepted:
                     return convert(value)
                 problem = "is not of type"
             except (ValueError, ArithmeticError, RecursionError):
                 problem = "does not fit type"
+            if kind.declared and self._nulls_bad_fields:
+                self._note(UNREADABLE, path)
+                return None
             shown = _CONTAINERS.get(type(value)) or (
                 repr(value) if isinstance(value, str) else str(value)
             )
-            packed = kind.name == "decimal" and not kind.encoding and shown.endswith("='")
             raise UndecodableError(
-                f"{path}: {shown[:_SHOWN_MAX]} {problem} {type_name(kind)}"
-                + ("; for Kafka Connect's decimals, pass --base64-decimals" if packed else "")
+                f"{path}: {shown[:_SHOWN_MAX]} {problem} {type_name(kind)}{_remedy(value, kind)}"
             )
 
         return checked
+
+    def _note(self, prefix: str, path: str) -> None:
+        self._complete = False
+        self.notes.append(prefix + path.removeprefix("$."))
 
     def _conversion(self, kind: Kind, path: str) -> tuple[tuple[type, ...], Convert]:
         if kind.element:
@@ -278,11 +278,11 @@ class Converter:
                 packed = kind.encoding == BASE64
                 return (int, Decimal, str), partial(_decimal, exact, unit, packed)
             case "timestamp" | "timestamp_ntz" | "date" if kind.encoding:
-                return (str, int, Decimal), partial(self._since_epoch, kind)
+                return (str, int, Decimal), partial(self._since_epoch, kind, path)
             case "timestamp" | "timestamp_ntz":
-                return (str,), partial(self._timestamp, kind.name == "timestamp")
+                return (str,), partial(self._timestamp, kind, path)
             case "date":
-                return (str,), lambda text: date.fromisoformat(_iso(text, day_only=True))
+                return (str,), lambda text: date.fromisoformat(iso_day(text))
             case "binary":
                 return (str,), partial(base64.b64decode, validate=True)
             case "string":
@@ -290,6 +290,8 @@ class Converter:
                 return accepted, partial(self._text, kind)
             case "json":
                 return (*_INFERRED, list, dict), partial(self._json, kind)
+            case "boolean" if kind.declared:
+                return (bool, int, str), parse_boolean
             case name:
                 return (bool,) if name == "boolean" else (), bool
 
@@ -342,9 +344,9 @@ class Converter:
 
     def _floating(self, single: bool, value: int | Decimal | float | str) -> float:
         if isinstance(value, str):
-            if value not in NON_FINITE:
+            if not is_non_finite(value):
                 raise ValueError(value)
-            return float(value)
+            return float(parse_number(value))
         nearest = _nearest(single, value)
         if isinstance(value, Decimal) and value.is_finite():
             self._complete &= value == Decimal(
@@ -357,11 +359,11 @@ class Converter:
         self._complete &= nearest is not None and nearest == exact
         return nearest
 
-    def _since_epoch(self, kind: Kind, value: str | int | Decimal) -> date | datetime:
+    def _since_epoch(self, kind: Kind, path: str, value: str | int | Decimal) -> date | datetime:
         if isinstance(value, str) and not _NUMBER.fullmatch(value):
             if kind.name == "date":
-                return date.fromisoformat(_iso(value, day_only=True))
-            return self._timestamp(kind.name == "timestamp", value)
+                return date.fromisoformat(iso_day(value))
+            return self._timestamp(kind, path, value)
         exact = _WIDE.multiply(Decimal(value), Decimal(EPOCH_MICROSECONDS[kind.encoding]))
         whole = _integer(1 << 63, exact.to_integral_value(ROUND_FLOOR))
         self._complete &= whole == exact
@@ -370,19 +372,28 @@ class Converter:
             raise ValueError(value)
         return moment.date() if kind.name == "date" else moment
 
-    def _timestamp(self, zoned: bool, text: str) -> datetime:
-        iso, leap = _iso(text), False
-        try:
-            moment = datetime.fromisoformat(iso)
-        except ValueError:  # a leap second becomes the last microsecond before it
-            moment, leap = datetime.fromisoformat(_LEAP_SECOND.sub(r"\g<1>59.999999", iso)), True
-        if moment.tzinfo:
-            moment = moment.astimezone(UTC)
-            if not zoned or (leap and moment.time() != time.max):
-                raise ValueError(text)
-        if leap or _BELOW_MICROSECOND.search(text):
+    def _timestamp(self, kind: Kind, path: str, text: str) -> datetime:
+        value, is_rounded, is_ambiguous = parse_moment(text, kind.zone)
+        if value.tzinfo and kind.name != "timestamp":
+            raise ValueError(text)
+        if is_rounded:
             self._complete = False
-        return moment
+        if is_ambiguous:
+            self._note(AMBIGUOUS, path)
+        return value
+
+
+def _remedy(value: Any, kind: Kind) -> str:
+    """Name the option with which a rejected value would be read."""
+    if isinstance(value, str) and kind.name in NUMBERS and not kind.encoding:
+        if kind.name == "decimal" and value.endswith("="):
+            return "; for Kafka Connect's decimals, pass --base64-decimals"
+        with_point, with_comma = is_number(value), is_number(value, comma=True)
+        if kind.comma and with_point and not with_comma:
+            return "; with --decimal-comma, this point could also separate thousands"
+        if not kind.comma and with_comma and not with_point:
+            return "; if it has a decimal comma, pass --decimal-comma"
+    return ""
 
 
 def rounded(value: Decimal) -> Decimal | None:
@@ -416,12 +427,3 @@ def _decimal(exact: Context, unit: Decimal, packed: bool, value: int | Decimal |
     if (number := exact.quantize(Decimal(value), unit)).is_nan():
         raise ValueError(value)
     return number
-
-
-def _iso(text: str, *, day_only: bool = False) -> str:
-    found = _MOMENT.fullmatch(text.upper())
-    if found is None or (day_only and (found["time"] or found["zone"])):
-        raise ValueError(text)
-    return (
-        found["day"] if day_only else f"{found['day']}T{found['time'] or '00'}{found['zone'] or ''}"
-    )

@@ -287,7 +287,7 @@ def test_a_widened_column_is_narrowed_by_declaring_it(table, caplog):
     [
         (['"abc"', "5"], pa.string(), ["abc", "5"], []),
         (["1", "2", "2.5"], pa.int32(), [1, 2, None], [2]),
-        (['"7"', '"007"'], pa.int64(), [7, None], [1]),
+        (['"7"', '"007"'], pa.int64(), [7, 7], []),
         (['"2024-03-09"', "1"], pa.date32(), [date(2024, 3, 9), None], [1]),
         (["0.10000000000000001", "true"], pa.float64(), [0.1, None], [0, 1]),
         (["[2]", "[]", "null", '[1, "x"]'], pa.list_(pa.int64()), [[2], [], None, [1, None]], [3]),

@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.kinds import DEPTH_MAX, FIELDS_MAX, SCALARS, Kind
-from orderwire.schemas import json_text
+from orderwire.schemas import Schema, json_text
 
 _MICROSECONDS = (-62_135_596_800_000_000, 253_402_300_799_999_999)
 """The years 1 to 9999, which every reader of a table can represent."""
@@ -73,6 +73,8 @@ class Reader(NamedTuple):
     """Returns the default of each field as a JSON value, by its path such as `.to.city`."""
     schema_id: str = ""
     """How the records name their schema."""
+    definitions: tuple[Schema, ...] = ()
+    """For a ROS 2 type: the reader's definition, then others for the payloads that it rejects."""
 
 
 class _TooWideError(Exception):

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 from orderwire.persistence.schemas import reference_of
 from orderwire.pipeline.errors import SchemaLookupError
 from orderwire.pipeline.typed.encodings.columns import Reader
-from orderwire.pipeline.typed.encodings.payloads import TEXT, Group
+from orderwire.pipeline.typed.encodings.payloads import TEXT, TYPES_ADVICE, Group
 from orderwire.pipeline.typed.encodings.readers import reader_of
 from orderwire.pipeline.typed.kinds import EMPTY
 from orderwire.schemas import Schema, SchemaError
@@ -47,6 +47,10 @@ class Reference(NamedTuple):
         if isinstance(self.id, bytes):
             return str(UUID(bytes=self.id))
         return "" if self.id is None else str(self.id)
+
+    def fallback(self, number: int) -> "Reference":
+        """Name a further definition, from 1, for the payloads that the earlier ones reject."""
+        return self._replace(topic=f"fallback {number}")
 
 
 @dataclass
@@ -96,9 +100,16 @@ class Grouper:
         if (name := reference_of(header)) is None:  # release 0.2.0 put a JSON Schema there
             return Group(reader_of(Schema("", "json", "jsonschema", header)), rows)
         group = self._group(reference := Reference("log", name), rows)
-        if isinstance(reason := self.schemas.get(reference), str):  # JSON needs no definition
-            return Group(Reader(EMPTY, note=f"; {reason}", schema_id=name), rows)
-        return group
+        if isinstance(schema := self.schemas.get(reference), str):  # JSON needs no definition
+            return Group(Reader(EMPTY, note=f"; {schema}", schema_id=name), rows)
+        if not isinstance(schema, Schema) or schema.encoding != "cdr":
+            return group
+        if isinstance(group.reader, str):
+            return Group(f"{group.reader}; {TYPES_ADVICE}", rows)
+        definitions = [schema]
+        while isinstance(other := self.schemas.get(reference.fallback(len(definitions))), Schema):
+            definitions.append(other)
+        return Group(group.reader._replace(definitions=tuple(definitions)), rows)
 
     def _framed(
         self,

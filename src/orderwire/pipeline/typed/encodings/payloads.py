@@ -8,18 +8,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.typed import evolution, kinds
+from orderwire.pipeline.typed import advice, evolution, kinds
 from orderwire.pipeline.typed.decoder import PIECES, Decoder, stored_column
 from orderwire.pipeline.typed.encodings.columns import Reader, Rows
 from orderwire.pipeline.typed.encodings.readers import reader_of
-from orderwire.pipeline.typed.kinds import EPOCH_MICROSECONDS, Kind
+from orderwire.pipeline.typed.kinds import EPOCH_MICROSECONDS, Kind, Notation
 from orderwire.pipeline.typed.rewrites import ColumnPath, InexactError, converted, plain
-from orderwire.pipeline.typed.values import to_json
-from orderwire.schemas import Schema
+from orderwire.pipeline.typed.text_values import normalized
+from orderwire.pipeline.typed.values import UndecodableError, to_json
+from orderwire.schemas import Schema, SchemaError
 
 _REASON_MAX = 200
-
-
+TYPES_ADVICE = "supply the publisher's .msg or .idl files with --types"
 TEXT = Reader(kinds.EMPTY, note=" (read as text)")
 """Reads each payload as plain text."""
 
@@ -50,8 +50,9 @@ class PayloadDecoder(Decoder):
         for reader, _, _ in groups:
             if isinstance(reader, Reader):
                 self.declare(reader.kind, text=reader.read is None)
+        earlier_notes = self.notes
         while True:
-            before = self.kind
+            before, self.notes = self.kind, earlier_notes.copy()
             pieces: list[tuple[pa.Table, np.ndarray]] = []
             reasons: dict[int, str] = {}
             for group in groups:
@@ -59,8 +60,9 @@ class PayloadDecoder(Decoder):
             if self.kind is before:
                 break
         table = pa.concat_tables([self._schema.empty_table(), *(piece for piece, _ in pieces)])
-        if len(groups) > 1 and pieces:
+        if len(pieces) > 1:
             table = table.take(np.concatenate([rows for _, rows in pieces]).argsort())
+        advice.note_text_columns(table, self.kind, self.notes)
         return table, reasons
 
     def decode_as(self, values: pa.Array, schema: Schema) -> tuple[pa.Table, dict[int, str]]:
@@ -87,7 +89,11 @@ class PayloadDecoder(Decoder):
         whole = values if len(rows) == len(values) else values.take(rows)
         payloads = pc.binary_replace_slice(whole, 0, skip, b"") if skip else whole
         if reader.read is None:
-            yield self._from_json(payloads, whole, rows, reasons, text=reader is TEXT)
+            notation, kept = self.kind.notation, rows
+            if notation and (notation.charset or notation.csv_fields) and not reader.schema_id:
+                payloads, readable = _normalized(payloads, notation, rows, reasons)
+                whole, kept = whole.filter(readable), rows[readable]
+            yield self._from_json(payloads, whole, kept, reasons, text=reader is TEXT)
             if reader.note:
                 reasons.update(
                     {row: reasons[row] + reader.note for row in reasons.keys() & rows.tolist()}
@@ -103,6 +109,11 @@ class PayloadDecoder(Decoder):
         except Exception as error:  # the libraries raise many kinds for corrupt input
             if isinstance(error, InexactError) and self._loosen(*error.args):
                 return  # `decode_groups` starts again
+            if definitions := reader.definitions:
+                for schema, chosen in _by_definition(payloads, rows, definitions, reasons).items():
+                    self.declare((other := reader_of(schema)).kind, text=False)
+                    yield from self._group(values, Group(other, np.array(chosen), skip), reasons)
+                return
             if len(rows) == 1:
                 reasons[int(rows[0])] = _reason(error)
                 return
@@ -145,6 +156,39 @@ class PayloadDecoder(Decoder):
             raw = pc.if_else(keep, whole.take(kept), None)
             table = table.set_column(table.num_columns - 1, "_raw", raw)
         return table, rows[kept]
+
+
+def _by_definition(
+    payloads: pa.Array, rows: np.ndarray, definitions: Sequence[Schema], reasons: dict[int, str]
+) -> dict[Schema, list[int]]:
+    """Give each row to the first definition that decodes it, or add its reason."""
+    chosen: dict[Schema, list[int]] = {}
+    for row, payload in zip(rows.tolist(), payloads.to_pylist(), strict=True):
+        errors = []
+        for schema in definitions:
+            try:
+                schema.decode(payload)
+            except SchemaError as error:
+                errors.append(error)
+            else:
+                chosen.setdefault(schema, []).append(row)
+                break
+        else:
+            reasons[row] = f"{_reason(errors[0])}; {TYPES_ADVICE}"
+    return chosen
+
+
+def _normalized(
+    payloads: pa.Array, notation: Notation, rows: np.ndarray, reasons: dict[int, str]
+) -> tuple[pa.Array, np.ndarray]:
+    """Return the readable payloads as UTF-8, and a mask of them. Add the others' reasons."""
+    texts, readable = [], np.ones(len(rows), bool)
+    for at, payload in enumerate(payloads.to_pylist()):
+        try:
+            texts.append(None if payload is None else normalized(payload, notation))
+        except UndecodableError as error:
+            reasons[int(rows[at])], readable[at] = str(error), False
+    return pa.array(texts, pa.binary()), readable
 
 
 def _reason(error: Exception) -> str:

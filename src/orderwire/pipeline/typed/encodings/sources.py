@@ -14,6 +14,12 @@ from orderwire.pipeline.errors import OptionError, SchemaLookupError
 from orderwire.pipeline.typed.encodings.framing import Framing, Reference
 from orderwire.pipeline.typed.encodings.keys import defaults_of
 from orderwire.pipeline.typed.encodings.readers import reader_of
+from orderwire.pipeline.typed.encodings.ros2_types import (
+    SUFFIXES,
+    SuppliedTypes,
+    TypeFiles,
+    paths_of,
+)
 from orderwire.pipeline.typed.remembered import KeyDecoding
 from orderwire.schemas import Schema, SchemaError
 
@@ -38,10 +44,20 @@ class SchemaSources:
         message_type: str = "",
         unframed: bool = False,
         decode_keys: bool = False,
+        types: TypeFiles = (),
     ) -> None:
         self.known: dict[Reference, Schema | str] = {}
         self._log, self._unframed, self._decode_keys = LogSchemas(client), unframed, decode_keys
-        self._files = {"value": _read_all(value_files, message_type), "key": _read_all(key_files)}
+        values = _by_id(value_files)
+        ros2 = {key: file for key, file in values.items() if file.suffix.lower() in SUFFIXES}
+        self._types = SuppliedTypes([*paths_of(types), *ros2.values()])
+        self._files = {
+            "value": {k: _read(file, message_type) for k, file in values.items() if k not in ros2},
+            "key": {key: _read(file, "") for key, file in _by_id(key_files).items()},
+        }
+        for key, file in ros2.items():
+            if unframed or key is not None:  # otherwise the records name their types
+                self._files["value"][key] = self._types.of_file(file, message_type)
         self._keyed: set[str] = set()
         self._keys_unframed = unframed
         self.key_defaults: dict[str, str] = {}
@@ -53,7 +69,11 @@ class SchemaSources:
             raise OptionError(
                 "unframed records need one schema file without an id, and no registry"
             )
-        if message_type and not any(each.name for each in self._files["value"].values()):
+        if (
+            message_type
+            and not ros2
+            and not any(each.name for each in self._files["value"].values())
+        ):
             raise OptionError("a message type needs a Protobuf schema file")
         if decode_keys and not registry and not key_files:
             raise OptionError("decoding keys needs a schema registry or a key schema file")
@@ -136,7 +156,12 @@ class SchemaSources:
                 raise SchemaLookupError(f"{error}; no record was skipped") from None
             if found is None:
                 raise SchemaError(f"the log has no definition of schema {key}")
-            return found
+            if found.encoding != "cdr":
+                return found
+            preferred, *others = self._types.candidates(found) or [found]
+            for number, other in enumerate(others, 1):
+                self.known[reference.fallback(number)] = other
+            return preferred
         files = self._files[place]
         if not isinstance(key, bytes) and key in files:
             return files[key]
@@ -156,12 +181,9 @@ class SchemaSources:
         return files[None]
 
 
-def _read_all(files: SchemaFiles | None, message_type: str = "") -> dict[int | None, Schema]:
+def _by_id(files: SchemaFiles | None) -> dict[int | None, Path]:
     by_id = files if isinstance(files, Mapping) else {} if files is None else {None: files}
-    return {
-        key if key is None else int(key): _read(Path(file), message_type)
-        for key, file in by_id.items()
-    }
+    return {key if key is None else int(key): Path(file) for key, file in by_id.items()}
 
 
 def _read(path: Path, message_type: str) -> Schema:
@@ -180,7 +202,7 @@ def _read(path: Path, message_type: str) -> Schema:
     except (ValueError, RecursionError) as error:
         raise OptionError(
             f"schema file {path}: {error}. Expected Avro (.avsc), JSON Schema (.json), Protobuf "
-            "(.proto) or a descriptor set"
+            "(.proto), a descriptor set, or for values ROS 2 (.msg, .idl)"
         ) from None
     return schema
 

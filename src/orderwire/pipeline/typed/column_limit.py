@@ -1,0 +1,46 @@
+"""Shares a table's columns among its records, so that large documents leave some for the others."""
+
+import sys
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from orderwire.pipeline.typed.kinds import FIELDS_MAX, Kind, field_count, widen
+
+LARGE_FIELDS = 100
+"""A record with more fields, at all depths, is large."""
+LARGE_FIELDS_MAX = FIELDS_MAX - 100
+"""Large records extend a table only up to this many fields."""
+
+
+def is_oversized(table: Kind, record: Kind) -> bool:
+    """Return whether a record is large, and has new fields that do not all fit."""
+    if field_count(record) <= LARGE_FIELDS:
+        return False
+    needed = field_count(widen(table, record, sys.maxsize))
+    return needed > max(LARGE_FIELDS_MAX, field_count(table))
+
+
+def with_oversized(table: Kind, record: Kind) -> Kind:
+    """Widen the table's fields for such a record, but add only its top-level scalars."""
+    scalars = {
+        name: (column, kind)
+        for name, (column, kind) in record.fields.items()
+        if kind.name not in ("struct", "array")
+    }
+    widened = widen(table, record, 0)
+    return widen(widened, replace(record, fields=scalars), LARGE_FIELDS_MAX)
+
+
+def combined(table: Kind, of_tasks: Iterable[Kind]) -> Kind:
+    """Merge the types that the tasks of a batch have reached.
+
+    Each task has applied the limit only to its own records. One whose fields no longer fit is left
+    out, and so runs again with the result. The first task that adds fields is never left out.
+    """
+    initial = field_count(table)
+    for kind in of_tasks:
+        before, needed = field_count(table), field_count(widen(table, kind, sys.maxsize))
+        if before == initial or needed <= LARGE_FIELDS_MAX or needed - before <= LARGE_FIELDS:
+            table = widen(table, kind, FIELDS_MAX)
+    return table

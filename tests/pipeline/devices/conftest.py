@@ -1,0 +1,42 @@
+"""Payloads through a broker into a Delta table. The tasks run in this process."""
+
+import pytest
+from confluent_kafka import Producer
+from lake_harness.inline_spark import inline_spark
+
+from orderwire.pipeline import Lake, TopicSource, ingest_table
+
+
+class Table:
+    """A new topic with two partitions, and its table."""
+
+    def __init__(self, servers, topic, folder):
+        self.servers, self.topic, self.lake = servers, topic, Lake(folder)
+
+    def publish(self, *payloads, partition=0):
+        producer = Producer({"bootstrap.servers": self.servers, "log_level": 0, "linger.ms": 0})
+        producer.list_topics(self.topic, 30)
+        for payload in payloads:
+            producer.produce(self.topic, payload, partition=partition)
+        assert producer.flush(30) == 0
+
+    def ingest(self, *payloads, **options):
+        """Return the numbers of rows and of dead letters that were added."""
+        self.publish(*payloads)
+        source = TopicSource(bootstrap=self.servers)
+        done = ingest_table(
+            inline_spark(), source, self.lake, topics=self.topic, table="t", **options
+        )
+        return done.rows, done.dead_letters
+
+    def column(self, name):
+        order = [("_partition", "ascending"), ("_offset", "ascending")]
+        return self.lake.read_arrow("t").sort_by(order)[name].to_pylist()
+
+    def reasons(self):
+        return self.lake.read_arrow("t_dead_letters")["reason"].to_pylist()
+
+
+@pytest.fixture
+def table(servers, new_topic, tmp_path):
+    return Table(servers, new_topic("devices", 2), tmp_path / "lake")

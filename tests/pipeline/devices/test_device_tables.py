@@ -1,0 +1,74 @@
+"""What an ingest says about devices' payloads, and that following its advice works."""
+
+import json
+from datetime import UTC, datetime
+
+from pyspark.sql import types
+
+DOUBLE = types.DoubleType()
+
+
+def struct(**fields):
+    return types.StructType([types.StructField(*field) for field in fields.items()])
+
+
+def warnings(caplog, text):
+    return [each for each in caplog.messages if text in each]
+
+
+def test_text_that_has_only_numbers_is_reported_and_can_be_converted(table, caplog):
+    table.ingest(
+        '{"temp":"9.5","zip":"01067","name":"1","tags":[{"v":"2,5"}]}', '{"temp":"34.9","name":"a"}'
+    )
+    (warning,) = warnings(caplog, "only numbers")
+    assert "the text in 'tags.v', 'temp' has" in warning
+    caplog.clear()
+    schema = struct(temp=DOUBLE, tags=types.ArrayType(struct(v=DOUBLE)))
+    assert table.ingest('{"temp":"7"}', schema=schema, decimal_comma=True) == (1, 0)
+    assert (table.column("temp"), table.column("tags")[0]) == ([9.5, 34.9, 7], [{"v": 2.5}])
+    assert warnings(caplog, "only numbers") == []
+
+
+def test_tags_of_mixed_types_keep_their_numbers(table, caplog):
+    tags = {"speed": 630, "count": 1200, "state": "RUN"}
+    payload = json.dumps({"values": [{"id": name, "v": v} for name, v in tags.items()]}).encode()
+    table.ingest(payload)
+    assert "--bad-fields null" in warnings(caplog, "field values.v")[0]
+    assert table.ingest(payload, schema=struct(values=types.ArrayType(struct(v=DOUBLE)))) == (0, 1)
+    assert table.reasons() == ["$.values[].v: 'RUN' does not fit type double"]
+    assert table.ingest(bad_fields="null", retry_dead_letters=True) == (1, 0)
+    stored = [{tag["id"]: tag["v"] for tag in row} for row in table.column("values")]
+    assert stored == [tags | {"state": None}] * 2
+    assert table.column("_raw")[1] == payload
+    assert len(warnings(caplog, "1 values of 'values[].v' are unreadable")) == 1
+
+
+def test_a_table_remembers_how_its_payloads_are_written(table, caplog):
+    payload = '{"t":"23,5","unit":"°C","at":"2024-10-27 02:30","h":ovf}'.encode("latin-1")
+    assert table.ingest(payload) == (0, 1)
+    assert table.ingest(charset="latin-1", retry_dead_letters=True) == (1, 0)
+    schema = struct(t=DOUBLE, at=types.TimestampType())
+    table.ingest(schema=schema, decimal_comma=True, time_zone="Europe/Berlin")
+    caplog.clear()
+    assert table.ingest(payload) == (1, 0)
+    assert (table.column("t"), table.column("unit")) == ([23.5] * 2, ["°C"] * 2)
+    assert table.column("at") == [datetime(2024, 10, 27, 0, 30, tzinfo=UTC)] * 2
+    assert len(warnings(caplog, "1 local times in 'at' were repeated")) == 1
+    assert len(warnings(caplog, "1 values of 'h' are unreadable")) == 1
+
+
+def test_csv_and_json_share_a_table(table):
+    assert table.ingest("1.5,2") == (0, 1)
+    assert "--format csv" in table.reasons()[0]
+    table.ingest(schema=struct(b=DOUBLE, a=DOUBLE), payload_format="csv", retry_dead_letters=True)
+    table.ingest('{"a":3}')
+    assert (table.column("a"), table.column("b"), table.reasons()) == ([2, 3], [1.5, None], [])
+
+
+def test_large_documents_of_two_tasks_leave_columns(table, caplog):
+    for partition, name in enumerate(("info", "definitions")):
+        table.publish(json.dumps({name: dict.fromkeys(range(510), 1)}), partition=partition)
+    table.ingest()
+    table.ingest('{"temperature":21.5}')
+    assert table.column("temperature") == [None, 21.5, None]
+    assert len(warnings(caplog, "1 records have more fields than the table has room for")) == 1
