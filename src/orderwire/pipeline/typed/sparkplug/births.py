@@ -97,6 +97,8 @@ class History(msgspec.Struct):
     """In the order of arrival."""
     metrics: dict[str, list[Definition]] = {}
     """By digest, because most births repeat the previous one."""
+    reads_latin1: bool = False
+    """False if release 0.4.0 saved it, to which a birth with such text was unreadable."""
 
     def event_of(self, value: bytes, headers: Iterable[Any], timestamp_ms: int) -> Event:
         """Describe a record, and add its metrics."""

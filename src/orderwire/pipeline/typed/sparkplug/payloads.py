@@ -1,13 +1,14 @@
 """Sparkplug B's Protobuf messages, and the values that its data types put into them."""
 
 import zlib
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any
 
 import numpy as np
 from google.protobuf import descriptor_pb2
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from orderwire.pipeline.typed.values import UndecodableError
 from orderwire.schemas.protobuf import message_class
@@ -72,7 +73,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @cache
-def _payload_class() -> Any:
+def _payload_class(text_as_bytes: bool = False) -> Any:
     types = descriptor_pb2.FieldDescriptorProto
     file = descriptor_pb2.FileDescriptorProto(name="sparkplug.proto", syntax="proto3")
     for message_name, fields in _MESSAGES.items():
@@ -83,6 +84,8 @@ def _payload_class() -> Any:
             field = message.field.add(name=name, number=number, label=label)
             if kind in _MESSAGES:
                 field.type, field.type_name = types.TYPE_MESSAGE, f".{kind}"
+            elif kind == "string" and text_as_bytes:
+                field.type = types.TYPE_BYTES
             else:
                 field.type = getattr(types, f"TYPE_{kind.upper()}")
             if choice := {"?": f"has_{name}", "|": "value"}.get(described[0]):
@@ -97,20 +100,52 @@ def _payload_class() -> Any:
 def parse(data: bytes) -> tuple[Any, bool]:
     """Return a payload, and whether its metrics are all that it holds. Raises UndecodableError."""
     try:
-        payload = _payload_class().FromString(data)
+        payload, is_utf8 = _parse_leniently(data)
         if payload.uuid == _COMPRESSED:
             inflater = zlib.decompressobj(32 + zlib.MAX_WBITS)
             data = inflater.decompress(payload.body, INFLATED_BYTES_MAX)
             if not inflater.eof:
                 raise zlib.error(f"the body is cut off, or exceeds {INFLATED_BYTES_MAX} bytes")
-            payload = _payload_class().FromString(data)
+            payload, is_utf8 = _parse_leniently(data)
     except (DecodeError, zlib.error) as error:
         raise UndecodableError(f"not a Sparkplug B payload: {error}") from None
     size = payload.ByteSize()
     payload.DiscardUnknownFields()
     if size and not payload.ByteSize():
         raise UndecodableError("not a Sparkplug B payload: it has none of its fields")
-    return payload, size == payload.ByteSize() and not payload.uuid and not payload.body
+    has_more = size != payload.ByteSize() or payload.uuid or payload.body
+    return payload, is_utf8 and not has_more
+
+
+def _parse_leniently(data: bytes) -> tuple[Any, bool]:
+    """Return a payload, and whether all its text was UTF-8, as Protobuf requires."""
+    try:
+        return _payload_class().FromString(data), True
+    except (DecodeError, UnicodeDecodeError):  # the latter from the library's Python backend
+        payload = _payload_class(text_as_bytes=True).FromString(data)
+        _transcode(payload, _payload_class().DESCRIPTOR)
+        return _payload_class().FromString(payload.SerializeToString()), False
+
+
+def _transcode(message: Any, descriptor: Any) -> None:
+    """Convert to UTF-8 the fields that `descriptor` declares as text."""
+    for field, value in message.ListFields():
+        declared = descriptor.fields_by_name[field.name]
+        if declared.type == declared.TYPE_MESSAGE:
+            for each in [value] if isinstance(value, Message) else value:
+                _transcode(each, declared.message_type)
+        elif declared.type == declared.TYPE_STRING and isinstance(value, bytes):
+            setattr(message, field.name, _text(value).encode())
+        elif declared.type == declared.TYPE_STRING:
+            value[:] = [_text(each).encode() for each in value]
+
+
+def _text(data: bytes) -> str:
+    """Older devices send Latin-1, or Windows' extension of it."""
+    for encoding in ("utf-8", "cp1252"):
+        with suppress(UnicodeDecodeError):
+            return data.decode(encoding)
+    return data.decode("latin-1")
 
 
 def typed_value(holder: Any, number: int) -> tuple[str | None, Any]:
@@ -179,7 +214,7 @@ def _shortest(single: np.float32) -> float:
 
 def _array(item: str, data: bytes) -> list[Any]:
     if item == "String":
-        return data.decode().removesuffix("\0").split("\0") if data else []
+        return list(map(_text, data.removesuffix(b"\0").split(b"\0"))) if data else []
     if item == "Boolean":
         count = int.from_bytes(data[:4], "little")
         if len(data) < 4 + (count + 7) // 8:

@@ -86,7 +86,10 @@ def _update(
     refuse_unanswered(partitions, bounds)
     known = position.ends if topic_id == position.topic_id else {}
     ends = {where.partition: marks.high for where, marks in bounds.items()}
-    if ends == known:
+    reread = not position.reads_latin1 and any(
+        not event.metrics for history in histories.values() for event in history.events
+    )
+    if ends == known and not reread:
         return False
     added: dict[str, list[Event]] = defaultdict(list)
     for where, (low, high) in bounds.items():
@@ -95,7 +98,7 @@ def _update(
             if history.events and (origin := origin_of(name)) and "BIRTH" in origin.message_type:
                 stamp, number, sent_ms = history.events[-1].at
                 added[name].append(Event((stamp, number, sent_ms + 1)))  # before the deleted ones
-        wanted = OffsetRange(*where, start if low <= start <= high else low, high)
+        wanted = OffsetRange(*where, start if low <= start <= high and not reread else low, high)
         for each in chain.from_iterable(client.read(wanted, ReadLimits())):
             if (name := name_of(each.key())) and (value := each.value()):
                 history = histories.setdefault(name, History())
@@ -109,6 +112,7 @@ def _update(
             e.metrics: history.metrics[e.metrics] for e in history.events if e.metrics
         }
     position.topic_id, position.ends = topic_id, ends
+    position.reads_latin1 = True
     return True
 
 
