@@ -20,6 +20,7 @@ from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program
 from broker_harness.persistent_topics import administer, asynchronous, consume, produce
 from certificates import Authority
 from confluent_kafka.admin import NewTopic
+from registry_harness import sparkplug
 from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, TransientLocal
@@ -573,3 +574,96 @@ def test_samples_wait_for_the_server_and_thousands_of_topics_arrive(stack, serve
     multiple([(topic, b"") for topic in topics], "127.0.0.1", server.port)
     assert [reader.take(WAIT_S).topic for _ in topics] == topics
     assert running.stop() == 0
+
+
+@BOTH
+def test_a_shared_subscription_forwards_its_share(stack, server, bridge, ana, protocol):
+    reader = ana.reader("plant/**", order=Fifo())
+    take = subscribe(stack, server, "$share/g/plant/#")
+    running = bridge(server.url, "--in=$share/g/plant/#", "--protocol", protocol)
+    running.wait_for("connected to")
+    server.publish("plant/a", lines=range(20))
+    until(lambda: running.count("in") + running.count("in", "unselected") == 10)
+    assert running.count("in") == 10
+    shares = payloads(reader, 10) + [take().payload for _ in range(10)]
+    assert sorted(map(int, shares)) == [*range(20)]
+    assert running.stop() == 0
+
+
+@pytest.mark.release
+@BOTH
+def test_a_shared_subscription_does_not_loop(server, bridge, ana, protocol):
+    writer = ana.writer(Topic("a", Fifo()))
+    running = bridge(server.url, "--in=$share/g/a", "--out=a", "--protocol", protocol)
+    running.wait_for("connected to")
+    writer.wait_matched(1, WAIT_S)
+    writer.write(b"out")
+    until(lambda: running.count("in", "looped") == 1)
+    assert running.count("in") == 0
+
+
+@asynchronous
+async def test_a_server_that_limits_the_filters_per_packet_gets_them_all():
+    filters, subscribed = [f"f/{n:02}" for n in range(12)], []
+
+    async def serve(reader, writer):
+        with contextlib.closing(writer):
+            while len(subscribed) < len(filters):
+                kind, size = await reader.readexactly(2)
+                body = await reader.readexactly(size)
+                if kind == 0x10:
+                    writer.write(b"\x20\x02\x00\x00")
+                    continue
+                names = [body[at : at + 4].decode() for at in range(4, size, 7)]
+                if len(names) > 8:
+                    return
+                subscribed.extend(names)
+                writer.write(bytes([0x90, 2 + len(names), *body[:2], *[1] * len(names)]))
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as listener:
+        port = listener.sockets[0].getsockname()[1]
+        limited = Server(host="127.0.0.1", port=port, client_id="a", session_s=0)
+        with contextlib.closing(Connection(limited, Protocol.V311, print, print)) as connection:
+            await connection.open()
+            assert await connection.subscribe(filters) == 1
+    assert subscribed == filters
+
+
+def test_sparkplug_gaps_are_counted_and_logged_also_across_a_restart(tmp_path, log, server, bridge):
+    def run(*messages):
+        options = "--in=spBv1.0/#", "--durability=persistent", "--kafka-topic=sparkplug"
+        running = bridge(server.url, *options, f"--brokers={log.address}").wait_for("connected to")
+        for count, (kind, seq) in enumerate(messages, 1):
+            (file := tmp_path / "payload").write_bytes(sparkplug.payload(sent_ms=1, seq=seq))
+            server.publish(f"spBv1.0/hall/{kind}/edge", "-q", 0, "-f", file)
+            until(lambda count=count: running.count("in") == count)
+        assert running.stop() == 1
+        return running.log
+
+    assert "2 dropped in (lost)" in run(("NBIRTH", 0), ("NDATA", 1), ("NDATA", 4))
+    assert "5 dropped in (lost)" in run(("NDATA", 10))
+    headers = [dict(each.headers()) for each in consume(log.address, "sparkplug")]
+    assert [each.get("sparkplug-skipped") for each in headers] == [None, None, b"2", b"5"]
+
+
+def test_the_commands_of_an_outage_expire_and_state_does_not(stack, server, bridge, ana):
+    server.kill()
+    command, state = (ana.writer(Topic(name, Fifo())) for name in ("command", "state"))
+    running = bridge(server.url, "--out=*", "--retain=state", "--max-age-ms=1")
+    for writer in (command, state):
+        writer.wait_matched(1, WAIT_S)
+        writer.write(b"old")
+    until(lambda: running.metric("pending_messages", direction="out") == 2)
+    server.start()
+    assert subscribe(stack, server, "#")().topic == "state"
+    assert running.stop() == 1
+    assert "1 forwarded out, 1 dropped out (stale)" in running.log
+
+
+@pytest.mark.release
+def test_the_server_gets_the_rest_of_a_commands_lifetime(stack, server, bridge, ana):
+    writer, take = ana.writer(Topic("a", Fifo())), subscribe(stack, server, "a")
+    bridge(server.url, "--out=a", "--max-age-ms=600000").wait_for("connected to")
+    writer.wait_matched(1, WAIT_S)
+    writer.write(b"go")
+    assert 600 - WAIT_S <= take().properties.MessageExpiryInterval <= 600

@@ -7,9 +7,10 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire import Fifo, Sample, Topic
+from orderwire import Fifo, LocalProtocolError, Sample, Topic
 from orderwire.bridges.mqtt.adapter import Echoes
 from orderwire.bridges.mqtt.names import (
+    check_shared,
     filters_for,
     is_shortened,
     is_topic,
@@ -108,3 +109,19 @@ def test_usage_errors(options, error, monkeypatch):
     assert result.exit_code == 2
     assert error in result.output
     assert "secret" not in result.output
+
+
+@pytest.mark.parametrize(
+    ("patterns", "message"),
+    [
+        (["$share/g"], "expected"),
+        (["$share/*/a"], "expected"),
+        (["$share/g/a/**/b"], "only at the end"),
+        (["$share/g/a/**", "a/b"], "overlaps 'a/b'"),
+        (["$share/g/a/*", "$share/g/*/b"], "overlaps"),
+    ],
+)
+def test_a_shared_subscription_that_would_discard_or_repeat_is_refused(patterns, message):
+    check_shared(["$share/g/a/**", "$share/g/b", "c/**", "c/d"])
+    with pytest.raises(LocalProtocolError, match=message):
+        check_shared(patterns)

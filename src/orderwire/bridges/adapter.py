@@ -68,6 +68,11 @@ class Adapter(ABC):
     async def flush(self) -> None:  # noqa: B027
         """Wait until the other system has acknowledged all that was sent."""
 
+    async def try_flush(self) -> bool:
+        """Like `flush`, but return False instead of letting a stalled topic delay the others."""
+        await self.flush()
+        return True
+
     @property
     def unacknowledged(self) -> int:
         """The samples that `flush` waits for."""

@@ -18,6 +18,7 @@ STALL_S = 3.0
 """A longer wait is logged and fails /readyz."""
 WATCH_S = 0.25
 """Interval of the checks for stalls and failed appends."""
+_REFUSALS = ("denied", "invalid", "not_logged", "too_large")
 
 
 class Report:
@@ -104,7 +105,14 @@ class Report:
         """Return the reasons for which /readyz fails."""
         down = [f"not connected to {side}" for side, up in self._connected.items() if not up]
         stalled = [f"stalled: {what}" for what in +self._stalls]
-        return [*down, *stalled, *self._problems.values()]
+        return [*down, *stalled, *self._problems.values(), *self._total_refusal()]
+
+    def _total_refusal(self) -> list[str]:
+        """A message that the log refuses also counts as forwarded, to live readers."""
+        reasons = [why for why in _REFUSALS if self.dropped["in", why]]
+        if reasons and self.events["in", "forwarded"] == self.dropped["in", "not_logged"]:
+            return [f"every incoming message so far was dropped: {', '.join(reasons)}"]
+        return []
 
     def summary(self) -> str:
         """Describe the totals in one line."""

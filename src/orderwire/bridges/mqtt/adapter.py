@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import socket
 import ssl
 import time
@@ -22,7 +23,7 @@ from orderwire.bridges.mqtt.connection import (
     UnsupportedError,
     pack,
 )
-from orderwire.bridges.mqtt.names import is_shortened, is_topic, to_mqtt
+from orderwire.bridges.mqtt.names import is_shortened, is_topic, to_mqtt, unshared
 from orderwire.bridges.mqtt.packets import Message
 from orderwire.bridges.mqtt.properties import (
     KEY,
@@ -33,9 +34,10 @@ from orderwire.bridges.mqtt.properties import (
     properties_of,
 )
 from orderwire.bridges.mqtt.sessions import Sessions
+from orderwire.bridges.mqtt.sparkplug import NAMESPACE, SKIPPED, Sequences
 from orderwire.bridges.mqtt.subscription import Subscription
 from orderwire.bridges.names import topic_name
-from orderwire.kernel import MessageTooLargeError
+from orderwire.kernel import NS_PER_S, MessageTooLargeError
 from orderwire.kernel.backoff import Backoff
 from orderwire.participant import Sample
 from orderwire.participant.durability import TransientLocal
@@ -53,6 +55,11 @@ ORDERED_TOPICS_MAX = 32
 ECHO_S = 30.0
 ECHOES_MAX = 65_536
 """How long, and for how many publications, an MQTT 3.1.1 server's echo is expected."""
+LATE_S = 5.0
+"""Without a maximum age, the bridge warns when it publishes an older live sample."""
+QUIET_S = 30.0
+"""The bridge warns if it has been connected for this long without a first message."""
+_WATCH_S = 1.0
 _PACKET_OVERHEAD_BYTES = 9
 _RETAINED = TransientLocal()
 _BRIEF_S = 2 * RECONNECT_MAX_S
@@ -105,15 +112,16 @@ class MqttAdapter(Adapter):
         origin: str | None = None,
         retained: Selection | None = None,
         sessions: Sessions | None = None,
+        max_age_s: float = 0,
     ) -> None:
         """`protocols` are tried in order. `origin` names the server for loop prevention.
 
         All samples of the `retained` topics are published as retained. `sessions` chooses the
-        client id, instead of `server`.
+        client id, instead of `server`. Unless `max_age_s` is 0, older samples are not published.
         """
         import paho.mqtt.client  # noqa: F401 (a missing extra fails before joining)
 
-        super().__init__(topics_in, topics_out)
+        super().__init__(Selection([*map(unshared, topics_in.patterns)]), topics_out)
         self._server, self._protocols = server, protocols
         self._address = join_address(server.host, server.port)
         self._given_origin = origin
@@ -121,13 +129,15 @@ class MqttAdapter(Adapter):
         self._aliases: set[bytes] = set()
         """All names of the server, including those that it has without `origin`."""
         self._retained, self._sessions = retained, sessions
+        self._max_age_s = max_age_s
         self._subscription = Subscription(topics_in, self.report, lasts=bool(server.session_s))
+        self._sequences = Sequences(self.report, self._subscription.receives_all)
         self._served_until_ns = time.monotonic_ns()
         """Earlier samples predate this bridge, or reached it before it joined again."""
         self._connection: Connection | None = None
         self._named: Connection | None = None
         """The connection from which `_origins` derive."""
-        self._has_connected = self._subscribed = self._stopping = False
+        self._has_connected = self._has_received = self._subscribed = self._stopping = False
         self._routes: dict[str, tuple[Channel, dict[str, bytes]] | None] = {}
         self._owed: dict[int, Message] = {}
         """Written and not acknowledged, by packet id. A resumed session delivers them again."""
@@ -151,7 +161,10 @@ class MqttAdapter(Adapter):
         self._inbound, self._subscribed = inbound, False
         inbound.ordered_topics_max = ORDERED_TOPICS_MAX
         self._routes.clear()
-        tasks = [*map(asyncio.ensure_future, [self._stay_connected(), self._acknowledge()])]
+        if (spool := inbound.participant.spool) is not None:
+            self._sequences.load(spool.directory)
+        work = self._stay_connected(), self._acknowledge(), self._watch()
+        tasks = [*map(asyncio.ensure_future, work)]
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -159,6 +172,23 @@ class MqttAdapter(Adapter):
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+            self._sequences.expire(math.inf)
+            if spool is not None:
+                self._sequences.save(spool.directory)
+
+    async def _watch(self) -> None:
+        """Report the messages that do not arrive."""
+        quiet_s = 0.0
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            self._sequences.expire(time.monotonic())
+            if self.topics_in and self._window and not self._has_received:
+                quiet_s += _WATCH_S
+                if quiet_s >= QUIET_S:
+                    self.report.warn(
+                        f"no message has matched --in for {QUIET_S:g} s; check the patterns, and "
+                        "that the server's ACL lets this client read them"
+                    )
 
     async def _stay_connected(self) -> None:
         backoff, reported = Backoff(RECONNECT_MIN_S, RECONNECT_MAX_S), ""
@@ -192,6 +222,7 @@ class MqttAdapter(Adapter):
                 self.report.gap("the MQTT server has lost the session and the messages in it")
         # Subscribing again would repeat the retained messages.
         if not (self._subscribed and connection.session_present):
+            self._subscribed = False  # the connection may end after some of the filters
             await self._subscription.establish(connection)
         if self._sessions is not None:
             self._sessions.save(connection.session_present or self._has_connected)
@@ -320,6 +351,9 @@ class MqttAdapter(Adapter):
         self, message: Message, connection: Connection, channel: Channel, headers: dict[str, bytes]
     ) -> None:
         inbound, key, payload = self._inbound, None, message.payload
+        self._has_received = True
+        if NAMESPACE in message.topic and (gap := self._sequences.check(message, time.monotonic())):
+            headers = headers | {SKIPPED: gap}
         if connection.protocol is Protocol.V5:
             looped = False
             if own := message.properties and headers_of(message.properties):
@@ -394,16 +428,38 @@ class MqttAdapter(Adapter):
         flag = sample.headers.get(RETAIN)
         return is_transient_local(sample) if flag is None else flag == b"1"
 
+    def _lifetime_s(self, sample: Sample) -> float:
+        """Return how much longer a sample may be delivered. A retained one is state, and stays."""
+        if self._retains(sample):
+            return math.inf
+        age_s = (self._inbound.participant.now_ns() - sample.stamp) / NS_PER_S
+        if self._max_age_s:
+            return self._max_age_s - max(0, age_s)
+        if age_s > LATE_S and sample.meta != FROM_LOG:
+            self.report.warn(
+                f"publishing samples that are over {LATE_S:g} s old; if they are commands, give "
+                "--max-age-ms to drop them instead"
+            )
+        return math.inf
+
     def _publish(self, sample: Sample) -> None:
         connection = self._connection
         assert connection is not None
+        if (lifetime_s := self._lifetime_s(sample)) <= 0:
+            self._attempts = 0
+            text = f"dropping samples of {sample.topic!r} that are older than --max-age-ms"
+            self.report.drop("out", "stale", text)
+            return
         topic, limits, properties = _mqtt_name(sample.topic), connection.limits, None
         if TOPIC in sample.headers:
             whole = sample.headers[TOPIC].decode(errors="replace")
             topic = whole if topic_name(whole) == sample.topic and is_topic(whole) else topic
         if connection.protocol is Protocol.V5:
             try:
-                properties = pack("PUBLISH", properties_of(sample, self._inbound.participant.name))
+                attributes = properties_of(sample, self._inbound.participant.name)
+                if lifetime_s < math.inf:  # it also expires in the queue of an absent subscriber
+                    attributes["MessageExpiryInterval"] = math.ceil(lifetime_s)
+                properties = pack("PUBLISH", attributes)
             except MessageTooLargeError as error:
                 self.report.drop("out", "too_large", f"dropping a sample of {topic!r}: {error}")
                 return
@@ -413,7 +469,10 @@ class MqttAdapter(Adapter):
                     text = f"dropping samples of {topic!r} above the server's {largest} bytes"
                     self.report.drop("out", "too_large", text)
                     return
-        elif connection.protocol is Protocol.V311 and sample.topic in self.topics_in:
+        elif sample.topic in self.topics_in and (
+            # Bridge mode prevents no echo through a shared subscription.
+            connection.protocol is Protocol.V311 or not self._subscription.receives_all(topic)
+        ):
             self._echoes.expect(topic, sample.data)
         retain = self._retains(sample) and bool(limits.get("RetainAvailable", True))
         qos = min(1, limits.get("MaximumQoS", 1))

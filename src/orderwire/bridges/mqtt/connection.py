@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.bridges.mqtt.names import is_shared
 from orderwire.bridges.mqtt.packets import Message, parse_publish
 
 KEEPALIVE_S = 15
@@ -179,20 +180,34 @@ class Connection:
 
         A server that supports it labels the messages of these filters with `identifier`.
         """
+        # Servers limit the filters in a packet without advertising it, and disconnect above that.
+        return min([await self._subscribe(each, identifier) for each in filters], default=1)
+
+    async def _subscribe(self, topic_filter: str, identifier: int) -> int:
         from paho.mqtt.subscribeoptions import SubscribeOptions
 
+        shared = is_shared(topic_filter)
+        if shared and not self.limits.get("SharedSubscriptionAvailable", True):
+            raise RefusedError(f"it has no shared subscriptions such as {topic_filter!r}")
         options: Any = 1
         properties = None
         if self.protocol is Protocol.V5:
-            options = SubscribeOptions(qos=1, noLocal=True, retainAsPublished=True)
+            # No Local on a shared subscription is a protocol error.
+            options = SubscribeOptions(qos=1, noLocal=not shared, retainAsPublished=True)
             if identifier and self.limits.get("SubscriptionIdentifierAvailable", True):
                 properties = pack("SUBSCRIBE", {"SubscriptionIdentifier": identifier})
         self._response = self._loop.create_future()
-        self.client.subscribe([(each, options) for each in filters], properties=properties)
-        _, reasons, _ = await self._await_response()
-        for each, reason in zip(filters, reasons, strict=False):
+        self.client.subscribe([(topic_filter, options)], properties=properties)
+        try:
+            _, reasons, _ = await self._await_response()
+        except ConnectionError as error:
+            raise ConnectionError(
+                f"{error} while subscribing to {topic_filter!r}; if this repeats, check the "
+                "client's permissions and the server's limit on subscriptions"
+            ) from None
+        for reason in reasons:
             if reason.is_failure:
-                raise RefusedError(f"subscription to {each!r} refused: {reason}")
+                raise RefusedError(f"subscription to {topic_filter!r} refused: {reason}")
         return int(min((reason.value for reason in reasons), default=1))
 
     def unsubscribe_nowait(self, filters: list[str]) -> int:

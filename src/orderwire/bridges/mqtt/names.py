@@ -1,7 +1,7 @@
 """MQTT's topic names and filters, and their Orderwire counterparts."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import combinations
 from urllib.parse import unquote
 
@@ -9,6 +9,8 @@ from orderwire.bridges.names import EMPTY, encode, escape
 from orderwire.kernel import LocalProtocolError
 
 STRING_BYTES_MAX = 65_535
+_SHARED = re.compile(r"^(\$share/[^/*]+|\$queue)/")
+"""`$queue` is EMQX's shared subscription without a group."""
 _FORBIDDEN = re.compile(
     "[\x00-\x1f\x7f-\x9f\ufdd0-\ufdef"
     + "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
@@ -54,6 +56,38 @@ def pattern_of(text: str) -> str:
                 "whole level, as in 'plant/*/temp' or 'plant/#'"
             )
     return "/".join(wildcards.get(level) or escape(level) or EMPTY for level in levels)
+
+
+def is_shared(pattern: str) -> bool:
+    """Return whether a pattern or filter is a shared subscription."""
+    return _SHARED.match(pattern) is not None
+
+
+def unshared(pattern: str) -> str:
+    """Return `plant/#` for `$share/GROUP/plant/#`, and any other pattern or filter as it is."""
+    return _SHARED.sub("", pattern)
+
+
+def check_shared(patterns: Sequence[str]) -> None:
+    """Raise LocalProtocolError unless each shared subscription can have exactly its own filter.
+
+    A wider one would take messages from the group's other members.
+    """
+    for pattern in patterns:
+        levels = pattern.split("/")
+        if levels[0] != "$share" and not is_shared(pattern):
+            continue
+        if not is_shared(pattern) or "**" in levels[:-1]:
+            raise LocalProtocolError(
+                f"pattern {pattern!r}: expected $share/GROUP/FILTER, with # or ** only at the end"
+            )
+        [own] = filters_for([unshared(pattern)])
+        for other in filters_for(each for each in patterns if each != pattern):
+            if matches(own, unshared(other)):
+                raise LocalProtocolError(
+                    f"the shared subscription {pattern!r} overlaps {other!r}, so messages would "
+                    "arrive twice; remove one of them"
+                )
 
 
 def filters_for(patterns: Iterable[str]) -> list[str]:

@@ -45,7 +45,7 @@ def parse_publish(header: int, packet: bytes | bytearray, has_properties: bool) 
     try:
         message.topic = _slice(packet, 2, end).decode()
         if has_properties:
-            size, at = _varint(packet, at)
+            size, at = read_varint(packet, at)
             if size:
                 _read_properties(_slice(packet, at, at + size), message)
                 at += size
@@ -63,7 +63,7 @@ def _read_properties(data: bytes | bytearray, message: Message) -> None:
     while at < len(data):
         kind, at = data[at], at + 1
         if kind == _SUBSCRIPTION_IDENTIFIER:
-            identifier, at = _varint(data, at)
+            identifier, at = read_varint(data, at)
             message.subscriptions += (identifier,)
         elif kind in _IGNORED_BYTES:
             at += _IGNORED_BYTES[kind]
@@ -81,9 +81,10 @@ def _read_properties(data: bytes | bytearray, message: Message) -> None:
         message.properties = SimpleNamespace(**found)
 
 
-def _varint(data: bytes | bytearray, at: int) -> tuple[int, int]:
+def read_varint(data: bytes | bytearray, at: int, bytes_max: int = 4) -> tuple[int, int]:
+    """Return a variable-length integer and its end. Raises IndexError."""
     value = 0
-    for count in range(4):
+    for count in range(bytes_max):
         byte = data[at + count]
         value |= (byte & 127) << 7 * count
         if byte < 128:

@@ -16,6 +16,8 @@ from typing import IO
 
 import msgspec
 
+from orderwire.bridges.mqtt.names import unshared
+from orderwire.bridges.state import state_directories
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.files import make_directories, write_atomically
 from orderwire.kernel.names import overlap
@@ -58,9 +60,8 @@ class Sessions:
     def __init__(
         self, server: str, owner: str, patterns: Sequence[str], client_id: str | None
     ) -> None:
-        if not os.path.isabs(state := os.environ.get("XDG_STATE_HOME", "")):
-            state = os.path.expanduser("~/.local/state")
-        self._directory = Path(state, "orderwire", "mqtt-sessions")
+        places = [each / "mqtt-sessions" for each in state_directories()]
+        self._directory = next((each for each in places if os.access(each, os.W_OK)), places[0])
         self._server, self._patterns = server, tuple(sorted(patterns))
         self._owner = "" if client_id else owner
         self._lock: IO[bytes] | None = None
@@ -136,7 +137,7 @@ class Sessions:
         except OSError as error:
             _LOG.warning(
                 "cannot record the MQTT session in %s (%s), so a change of --in may abandon it; "
-                "set $XDG_STATE_HOME, or give --mqtt-client-id %s",
+                "set $STATE_DIRECTORY, or give --mqtt-client-id %s",
                 *(self._directory, error.strerror, client_id),
             )
 
@@ -147,7 +148,7 @@ class Sessions:
             is_distinct = each.server == self._server or (
                 each.client_id != self.current.client_id and each.client_id not in self._known
             )
-            pairs = product(each.patterns or (), self._patterns)
+            pairs = product(map(unshared, each.patterns or ()), map(unshared, self._patterns))
             if is_distinct and any(overlap(*pair) for pair in pairs):
                 yield each
         sizes = range(len(self._patterns) - 1, 0, -1)

@@ -11,8 +11,17 @@ from collections.abc import Sequence
 
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.connection import Connection
-from orderwire.bridges.mqtt.names import filters_for, filters_matching, is_topic, matches
+from orderwire.bridges.mqtt.names import (
+    check_shared,
+    filters_for,
+    filters_matching,
+    is_shared,
+    is_topic,
+    matches,
+    unshared,
+)
 from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.names import topic_name
 from orderwire.bridges.report import Report
 
 _LOG = logging.getLogger(__name__)
@@ -23,6 +32,11 @@ SEARCH_LEVELS_MAX, SEARCH_CHARACTERS_MAX = 8, 1_024
 SEARCH_INTERVAL_S = 1.0
 
 
+def _delivered(patterns: Sequence[str]) -> Selection:
+    """A server that does not know a prefix for sharing takes it as a part of the name."""
+    return Selection([*patterns, *map(unshared, patterns)])
+
+
 class Subscription:
     """Subscribes to the `--in` patterns, removes old filters and recognises their copies.
 
@@ -31,8 +45,10 @@ class Subscription:
     """
 
     def __init__(self, topics: Selection, report: Report, *, lasts: bool) -> None:
-        """`lasts`: the session outlives its connections."""
-        self._topics, self._report = topics, report
+        """`lasts`: the session outlives its connections. Raises LocalProtocolError."""
+        check_shared(topics.patterns)
+        self._topics, self._report = _delivered(topics.patterns), report
+        self._whole = Selection([each for each in topics.patterns if not is_shared(each)])
         self.earlier: Sequence[str] | None = None
         self._filters = filters_for(topics.patterns)
         self._identifier = 1 + secrets.randbelow(_IDENTIFIER_MAX) if lasts else 0
@@ -69,11 +85,15 @@ class Subscription:
             return True
         if any(matches(each, topic) for each in self._filters):
             return False
-        if name in Selection(self.earlier or ()):  # queued before its filter was removed
+        if name in _delivered(self.earlier or ()):  # queued before its filter was removed
             return True
         self._report.warn("skipping messages of a filter that an earlier run left in the session")
         self._remove_filters_of(topic, connection)
         return False
+
+    def receives_all(self, topic: str) -> bool:
+        """Return whether an MQTT topic is selected, and not shared with other clients."""
+        return topic_name(topic) in self._whole
 
     def is_copy(self, message: Message, connection: Connection) -> bool:
         """Return whether the previous message was the same publication, through another filter.

@@ -6,13 +6,13 @@ import click
 
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.bridges.foxglove import FoxgloveAdapter
+from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import progress
-from orderwire.cli.shell.help import SectionedCommand
 
 
-@click.command("foxglove", cls=SectionedCommand, epilog="Example:  orderwire bridge foxglove")
+@click.command("foxglove", cls=BridgeCommand, epilog="Example:  orderwire bridge foxglove")
 @click.option(
     "--out",
     "patterns",

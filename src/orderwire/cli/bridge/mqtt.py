@@ -15,10 +15,10 @@ from orderwire.bridges.mqtt.adapter import MqttAdapter
 from orderwire.bridges.mqtt.connection import Protocol, Server
 from orderwire.bridges.mqtt.names import pattern_of
 from orderwire.bridges.mqtt.sessions import CLIENT_ID_MAX, Sessions
+from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import progress
-from orderwire.cli.shell.help import SectionedCommand
 
 PASSWORD_VARIABLE = "ORDERWIRE_MQTT_PASSWORD"
 SESSION_S = 7 * 24 * 3_600
@@ -80,7 +80,7 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
 
 @click.command(
     "mqtt",
-    cls=SectionedCommand,
+    cls=BridgeCommand,
     epilog="Example:  orderwire bridge mqtt --url mqtt://localhost --in 'plant/**'",
 )
 @click.option(
@@ -118,6 +118,13 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
     "samples, and messages that were retained on another MQTT server.",
 )
 @click.option(
+    "--max-age-ms",
+    type=click.IntRange(0, SESSION_S * 1_000),
+    default=0,
+    help="Drop older --out samples, such as the commands of an outage, unless they are retained. "
+    "Default: 0, which is no limit.",
+)
+@click.option(
     "--origin",
     metavar="NAME",
     help="Name of the server, for loop prevention. Give all its bridges the same one if they reach "
@@ -137,6 +144,7 @@ def command(
     mqtt_client_id: str | None,
     origin: str | None,
     retain: tuple[str, ...] = (),
+    max_age_ms: int = 0,
 ) -> None:
     """Exchange topics with an MQTT server. Patterns may also use + and #.
 
@@ -154,6 +162,8 @@ def command(
         raise click.UsageError(f"--origin {origin!r} must be one word")
     if retain and not flow.patterns_out:
         raise click.UsageError("--retain has no effect without --out")
+    if max_age_ms and not flow.patterns_out:
+        raise click.UsageError("--max-age-ms has no effect without --out")
     if username and password and not secure and not is_loopback(host):
         progress("warning: the MQTT password is sent unencrypted; use mqtts://")
     tls = _tls_context(mqtt_ca, mqtt_cert, mqtt_key) if secure else None
@@ -184,6 +194,7 @@ def command(
             origin=origin,
             retained=retained,
             sessions=sessions,
+            max_age_s=max_age_ms / 1_000,
         )
 
     run_bridge(joining, flow, create)

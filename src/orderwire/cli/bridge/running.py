@@ -15,6 +15,7 @@ from orderwire.aio.net.deployment import address_from_environment
 from orderwire.bridges.adapter import Adapter, Selection
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.outbound import Outbound, send_log
+from orderwire.bridges.report import Report
 from orderwire.cli.bridge.spooling import with_default_spool
 from orderwire.cli.options.joining import Joining, tell_drop
 from orderwire.cli.options.persistence import (
@@ -51,6 +52,7 @@ _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
 """Reasons of `Dropped` that follow from a reader leaving."""
 _REJOINED = MembershipLostError, PersistenceError, TimeoutError, ConnectionError
 _DURABILITIES = {
+    "source": None,
     "volatile": Volatile(),
     "transient-local": TransientLocal(),
     "persistent": Persistent(),
@@ -119,8 +121,8 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--durability",
         type=click.Choice(list(_DURABILITIES)),
-        help="Durability of the --in topics; persistent also appends them to the log. Default: "
-        "that of the other system.",
+        help="Durability of the --in topics; only persistent appends them to the log. Default: "
+        "source, which is that of the other system.",
     )
     @click.option(
         "--prefix",
@@ -136,7 +138,10 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
         "name. Default: one Kafka topic each.",
     )
     @spreads_topics
-    @spools("with --durability persistent, a directory in $XDG_STATE_HOME/orderwire/spool")
+    @spools(
+        "with --durability persistent, a directory in $STATE_DIRECTORY/spool or "
+        "$XDG_STATE_HOME/orderwire/spool"
+    )
     @click.option("--no-spool", is_flag=True, help="Keep persistent samples only in memory.")
     @click.option(
         "--position",
@@ -169,8 +174,7 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
 
 def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> None:
     """Run the adapter until Ctrl-C or SIGTERM, and exit with status 1 if any message was lost."""
-    has_log = joining.brokers or joining.address or address_from_environment()
-    if (flow.durability == "persistent" or flow.position) and not has_log:
+    if (flow.durability == "persistent" or flow.position) and not _has_log(joining):
         raise click.UsageError(
             "--durability persistent and --position need a log: give --brokers, or the --address "
             "that `orderwire up` prints"
@@ -185,6 +189,7 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
     async def work(stop: asyncio.Event) -> int:
         with optional_imports():
             bridge = _Bridge(joining, flow, create(), stop)
+            _report_risks(bridge.report, joining, flow)
             monitor = None
             if joining.http is not None:
                 from orderwire.aio.monitoring.monitor import Monitor
@@ -201,6 +206,33 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
         return EXIT_FAILED if bridge.report.has_loss else EXIT_GOOD
 
     run_until_stopped(work)
+
+
+def _has_log(joining: Joining) -> bool:
+    return bool(joining.brokers or joining.address or address_from_environment())
+
+
+def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
+    """Fail /readyz if the bridge keeps less than its options suggest, unless they accept that."""
+    if not flow.patterns_in or not _has_log(joining):
+        return
+    if flow.durability is None:
+        report.set_problem(
+            "log",
+            "the --in topics are not logged: give --durability persistent to record them, or "
+            "--durability source to deliver them only to live readers",
+        )
+    elif flow.durability != "persistent":
+        if joining.brokers and not flow.position:
+            report.warn(
+                "nothing is logged: --brokers has no effect without --durability persistent"
+            )
+    elif joining.spool is None and not flow.no_spool:
+        report.set_problem(
+            "spool",
+            "the default spool is unusable, so an outage of the log can lose messages: give "
+            "--spool DIR, or --no-spool to accept this",
+        )
 
 
 class _Bridge:

@@ -1,4 +1,4 @@
-"""The default spool of a persistent bridge, in the user's state directory."""
+"""The default spool of a persistent bridge, in its state directory."""
 
 import contextlib
 import hashlib
@@ -11,6 +11,7 @@ import click
 from msgspec.structs import replace
 
 from orderwire.aio.net.deployment import address_from_environment
+from orderwire.bridges.state import state_directories
 from orderwire.cli.options.joining import Joining
 from orderwire.participant.persistent.spool.store import LOCK_WAIT_S, Store, waiting_samples
 
@@ -36,16 +37,13 @@ def default_spool(kind: str, identity: object, patterns: object) -> Path | None:
     Bridges with equal `identity` differ only in their patterns. One that has no directory yet
     takes over that of such a bridge that is not running, because its patterns may have changed.
     """
+    roots = [each / "spool" for each in state_directories() if each.is_absolute()]
+    prefix = f"{kind}-{_digest(identity)}-"
     try:
-        root = _state_home() / "orderwire" / "spool"
-        prefix = f"{kind}-{_digest(identity)}-"
-        own = root / f"{prefix}{_digest(patterns)}"
-        earlier = [] if own.exists() else root.glob(f"{prefix}*")
-        for other in sorted(earlier, key=waiting_samples, reverse=True):
-            with contextlib.suppress(OSError), _opened(other, 0):
-                other.rename(own)
-                break
-        for other in sorted(root.glob("*-*-*")):
+        if not roots:
+            raise OSError("this user has no home directory")
+        own = _choose([root / f"{prefix}{_digest(patterns)}" for root in roots], prefix)
+        for other in _spools(roots, "*-*-*"):
             if other != own and (samples := waiting_samples(other)):
                 _LOG.warning(
                     "%d samples of a bridge that is not running wait in %s; to upload them, start "
@@ -54,18 +52,32 @@ def default_spool(kind: str, identity: object, patterns: object) -> Path | None:
                 )
         with _opened(own, LOCK_WAIT_S):
             return own
-    except (OSError, ModuleNotFoundError, RuntimeError) as error:  # the last: no home directory
-        _LOG.warning(
-            "running without a spool, so an outage of the log can lose messages: %s. Give --spool "
-            "DIR, or --no-spool to accept this",
-            error,
-        )
+    except (OSError, ModuleNotFoundError) as error:
+        _LOG.warning("running without a spool: %s", error)
         return None
 
 
-def _state_home() -> Path:
-    given = Path(os.environ.get("XDG_STATE_HOME", ""))
-    return given if given.is_absolute() else Path.home() / ".local" / "state"
+def _choose(places: list[Path], prefix: str) -> Path:
+    """Return the place that has this bridge's spool, or else the first. A spool is never copied."""
+    if not any(map(os.path.exists, places)):
+        earlier = _spools([each.parent for each in places], f"{prefix}*")
+        for other in sorted(earlier, key=waiting_samples, reverse=True):
+            with contextlib.suppress(OSError), _opened(other, 0):
+                return other.rename(other.with_name(places[0].name))
+    existing = []
+    for place in filter(os.path.exists, places):
+        if os.access(place, os.W_OK):
+            existing.append(place)
+        else:
+            _LOG.warning("any samples in the spool %s stay there until it is writable", place)
+    if len(existing) > 1:
+        return max(existing, key=waiting_samples)
+    return existing[0] if existing else places[0]
+
+
+def _spools(roots: list[Path], pattern: str) -> list[Path]:
+    """A service may be denied access to the user's directory."""
+    return [each for root in filter(os.path.isdir, roots) for each in sorted(root.glob(pattern))]
 
 
 def _digest(value: object) -> str:

@@ -17,7 +17,7 @@ from orderwire.kernel.paths import is_url
 from orderwire.kernel.text import decode_text
 
 BYTES_MAX = 1 << 20
-_PATH = "orderwire.config"
+CONFIG_PATH = "orderwire.config"
 """Key in `Context.meta` of the path of --config."""
 
 
@@ -54,10 +54,13 @@ class ConfiguredCommand(click.Command):
     def _run(self, ctx: click.Context) -> Any:
         return super().invoke(ctx)
 
+    def _read(self, path: Path) -> dict[str, Any]:
+        return parse_toml(path)
+
     def _load(self, context: click.Context, _option: click.Parameter, path: Path | None) -> None:
-        context.meta[_PATH] = path
+        context.meta[CONFIG_PATH] = path
         if path is not None and not context.resilient_parsing:
-            values = read_config(path, self._options)
+            values = read_config(path, self._options, self._read(path))
             context.default_map = {str(self._options[key].name): values[key] for key in values}
 
     @contextmanager
@@ -72,7 +75,7 @@ class ConfiguredCommand(click.Command):
                 for key in dict.fromkeys(re.findall(r"(?<![\w-])--([\w-]+)", text))
                 if key in self._options and (source := self._source(context, key))
             ]
-            path = context.meta.get(_PATH)
+            path = context.meta.get(CONFIG_PATH)
             if isinstance(error, click.MissingParameter) and path is not None:
                 sources.append(f"Pass it, or add its key to {path}")
             if sources:
@@ -88,7 +91,7 @@ class ConfiguredCommand(click.Command):
             if os.environ.get(name):
                 return f"the environment variable {name}"
         if option.name in (context.default_map or ()):
-            return f"the key {key!r} in {context.meta[_PATH]}"
+            return f"the key {key!r} in {context.meta[CONFIG_PATH]}"
         return None
 
 
@@ -111,12 +114,19 @@ def unknown_key(key: str, known: Mapping[str, object], otherwise: str) -> str:
     return f"unknown key {key!r}; " + (f"did you mean {close[0]!r}?" if close else otherwise)
 
 
-def read_config(path: Path, options: Mapping[str, click.Option]) -> dict[str, Any]:
-    """Return the file's values by key, as the command line would give them. Raises UsageError."""
+def read_config(
+    path: Path, options: Mapping[str, click.Option], table: dict[str, Any] | None = None
+) -> dict[str, Any]:
+    """Return the file's values by key, as the command line would give them. Raises UsageError.
+
+    `table` is the file's content, if it is already parsed. Any long name of an option is its key.
+    """
+    if table is None:
+        table = parse_toml(path)
+    keys = {name: key for key, option in options.items() for name in option.opts}
     values: dict[str, Any] = {}
-    for written, value in parse_toml(path).items():
-        key = written.replace("_", "-")
-        if key not in options:
+    for written, value in table.items():
+        if (key := keys.get(f"--{written.replace('_', '-')}")) is None:
             hint = "keys are the long options of --help, at the top level of the file"
             raise click.UsageError(f"{path}: {unknown_key(written, options, hint)}")
         if key in values:

@@ -301,3 +301,25 @@ def test_mutated_records_become_rows_or_dead_letters(plant):
         mutant[rng.randrange(len(sent))] = rng.randrange(256)
         plant.publish("NBIRTH", value=bytes(mutant))
     assert all(plant.decode("NBIRTH"))  # it checks that none is lost
+
+
+def test_text_that_is_not_utf8_is_read_as_latin1(plant):
+    unit = field(9, field(1, b"Einheit \xb0") + field(2, field(1, TEXT) + field(8, b"\xb0C")))
+    names = b"K\xfchler", "Rücklauf"
+    plant.publish("NBIRTH", metric(names[0], 1, INT32, 5, more=unit), metric(names[1], 2, TEXT))
+    plant.publish("NDATA", metric(alias=1, value=7), metric(alias=2, value=b"5 \x80", at=STRING))
+    rows, dead = plant.decode("NDATA", "name", "long_value", "string_value")
+    assert (rows, dead) == ([("Kühler", 7, None), ("Rücklauf", None, "5 €")], {})
+    [(properties, raw), _], _ = plant.decode("NBIRTH", "properties", "_raw")
+    assert json.loads(properties) == {"Einheit °": "°C"}
+    assert b"K\xfchler" in raw
+
+
+def test_a_latin1_birth_that_was_saved_as_unreadable_is_read_again(plant):
+    plant.publish("NBIRTH", metric(b"\xb0C", 1, INT32, 5), time_ms=1, sent_ms=AT_MS)
+    plant.publish("NDATA", metric(alias=1, value=7), time_ms=2)
+    plant.decode("NDATA")
+    [file] = (plant.folder / FOLDER).iterdir()
+    saved = {key: json.loads(file.read_bytes())[key] for key in ("version", "topic_id", "ends")}
+    file.write_text(json.dumps(saved | {"events": [[[1_000_000, 0, 0], None, ""]], "metrics": {}}))
+    assert plant.decode("NDATA", "name", "long_value") == ([("°C", 7)], {})

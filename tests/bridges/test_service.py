@@ -1,0 +1,214 @@
+"""A bridge as a service: its file, its state directory and its readiness."""
+
+import configparser
+import os
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program
+from broker_harness.persistent_topics import consume, persistent
+from click.testing import CliRunner
+from loopback import free_members
+from snippets import snippets
+from view_cluster import until
+
+from orderwire import sync
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.bridges.mqtt.sessions import Sessions
+from orderwire.bridges.report import Report
+from orderwire.cli.bridge import running
+from orderwire.cli.bridge.spooling import default_spool
+from orderwire.cli.main import main
+
+MANUAL = Path(__file__).parents[2] / "docs" / "operating" / "deployment.md"
+MQTT = "mqtt", "--url=mqtt://127.0.0.1:1"
+LOG = "127.0.0.1:1"
+SANDBOX = """
+mount --bind "$STATE_DIRECTORY" "$STATE_DIRECTORY"
+mount --bind "$TMPDIR" "$TMPDIR"
+for path in / "$HOME" "$0"; do
+    mount -o remount,bind,ro "$(findmnt -n -f -o TARGET -T "$path")"
+done
+cd "$STATE_DIRECTORY"
+exec setpriv --no-new-privs --bounding-set=-all "$0" "$@"
+"""
+"""The unit's ProtectSystem, ProtectHome, PrivateTmp and NoNewPrivileges, in a mount namespace."""
+
+
+def readiness(address):
+    try:
+        response = urllib.request.urlopen(f"http://{address}/readyz", timeout=WAIT_S)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        return response.read().decode()
+
+
+@pytest.fixture
+def prepare(monkeypatch):
+    """Return a function that runs a command up to the point at which its bridge would connect."""
+    bridges = []
+
+    async def run(bridge):
+        bridges.append(bridge)
+
+    def invoke(*arguments, env=None):
+        result = CliRunner().invoke(main, ["bridge", *map(str, arguments)], env=env)
+        assert result.exit_code == 0, result.output
+        return bridges.pop()
+
+    monkeypatch.setattr(running._Bridge, "run", run)
+    monkeypatch.setattr(running, "log_to_stderr", lambda: None)
+    return invoke
+
+
+def problems(bridge):
+    return [each for each in bridge.unready() if not each.startswith("not connected")]
+
+
+@pytest.mark.parametrize("system", [MQTT, ("ros2",), ("dds",)])
+@pytest.mark.parametrize("log", [f"--brokers={LOG}", f"--address={LOG}", None])
+def test_a_bridge_with_a_log_is_not_ready_unless_it_logs_or_declines(prepare, caplog, system, log):
+    arguments = *system, "--in=a", *filter(None, [log])
+    env = {} if log else {"ORDERWIRE_ADDRESS": LOG}
+    [problem] = problems(prepare(*arguments, env=env))
+    assert "--durability persistent" in problem
+    assert problem in caplog.messages
+    for durability in ("persistent", "source", "volatile"):
+        assert not problems(prepare(*arguments, f"--durability={durability}", env=env))
+
+
+def test_a_bridge_without_a_log_or_input_is_ready(prepare):
+    assert not problems(prepare(*MQTT, "--in=a"))
+    assert not problems(prepare(*MQTT, "--out=a", f"--address={LOG}"))
+
+
+def test_a_missing_default_spool_must_be_accepted(prepare, state_home):
+    state_home.touch()
+    arguments = *MQTT, "--in=a", f"--brokers={LOG}", "--durability=persistent"
+    [problem] = problems(prepare(*arguments))
+    assert "--no-spool" in problem
+    assert not problems(prepare(*arguments, "--no-spool"))
+
+
+@pytest.mark.parametrize(("reason", "live"), [("denied", 0), ("not_logged", 3)])
+def test_a_bridge_that_has_dropped_everything_is_not_ready(reason, live):
+    report = Report()
+    report.set_connected("orderwire", True)
+    report.events["in", "forwarded"] = live
+    report.drop("in", reason, "refused", 3)
+    assert report.unready() == [f"every incoming message so far was dropped: {reason}"]
+    report.events["in", "forwarded"] += 1
+    assert not report.unready()
+
+
+@pytest.mark.extended
+def test_a_bridge_that_logs_nothing_still_forwards(stack, tmp_path):
+    server = Mosquitto(stack, tmp_path)
+    bridge = Bridge(stack, tmp_path, "mqtt", f"--url={server.url}", "--in=a", f"--brokers={LOG}")
+    bridge.wait_for("connected to")
+    server.publish("a", "-m", "1")
+    until(lambda: bridge.count("in") == 1)
+    assert "--durability persistent" in readiness(bridge.http)
+    assert bridge.stop() == 0
+
+
+@pytest.mark.parametrize("form", ["--config {}", "--config={} mqtt", "mqtt --config {}"])
+def test_the_command_line_overrides_the_file(prepare, tmp_path, form):
+    file = tmp_path / "bridge.toml"
+    file.write_text(
+        'system = "mqtt"\nurl = "mqtt://127.0.0.1:1"\nin = ["a/#", "b c"]\nprefix = "one"\n'
+        f'durability = "persistent"\nbrokers = "{LOG}"\nspool = "here"\n'
+    )
+    bridge = prepare(*form.format(file).split(), "--prefix=two")
+    assert (bridge._flow.patterns_in, bridge._flow.prefix) == (("a/#", "b c"), "two")
+    assert bridge._joining.spool == tmp_path / "here"
+
+
+@pytest.mark.parametrize(
+    ("system", "text", "message"),
+    [
+        ((), 'in = "a"', "key 'system' is missing; expected one of ros2, dds, mqtt, foxglove"),
+        ((), 'system = ["mqtt"]', "key 'system' is ['mqtt']"),
+        (("mqtt",), 'system = "ros2"', "but this is `bridge mqtt`"),
+        (("mqtt",), 'broker = "a"', "did you mean 'brokers'?"),
+        (("foxglove",), "port = -1", "--port is set by the key 'port'"),
+    ],
+)
+def test_a_wrong_file_is_explained(tmp_path, system, text, message):
+    (file := tmp_path / "bridge.toml").write_text(text)
+    result = CliRunner().invoke(main, ["bridge", *system, f"--config={file}"])
+    assert (result.exit_code, message in result.output) == (2, True), result.output
+
+
+def test_state_in_the_users_directory_stays_in_use(tmp_path, monkeypatch):
+    earlier = default_spool("mqtt", "server", ["a"])
+    with sync.Participant("ana", brokers=LOG, spool=earlier) as ana:
+        ana.writer(persistent("a")).write(b"kept")
+    before = Sessions("server", "host", ["a"], "chosen")
+    before.save(resumed=False)
+    before.close()
+
+    monkeypatch.setenv("STATE_DIRECTORY", f"{tmp_path}/service:{tmp_path}/second")
+    assert default_spool("mqtt", "another", ["a"]).parent == tmp_path / "service" / "spool"
+    assert default_spool("mqtt", "server", ["a"]) == earlier
+    (empty := tmp_path / "service" / "spool" / earlier.name).mkdir()
+    assert default_spool("mqtt", "server", ["a"]) == earlier
+    renamed = default_spool("mqtt", "server", ["a", "b"])
+    assert (renamed.parent, earlier.exists(), empty.exists()) == (earlier.parent, False, True)
+    after = Sessions("server", "host", ["b"], "chosen")
+    after.close()
+    assert after.current.patterns == ("a",)
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
+def test_the_manuals_unit_records_through_an_outage_and_a_restart(stack, tmp_path):
+    blocks = [each.code for each in snippets(MANUAL.read_text())]
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.read_string(next(each for each in blocks if "[Unit]" in each).replace("%i", "bridge"))
+    command = unit["Service"]["ExecStart"].replace("/etc/orderwire", str(tmp_path))
+    command = command.replace("/opt/orderwire/bin", str(Path(sys.executable).parent))
+    server, (log, http) = Mosquitto(stack, tmp_path), free_members("log", "http").values()
+    config = next(each for each in blocks if 'system = "mqtt"' in each)
+    for port, address in {1883: server.address, 9092: log, 9101: http}.items():
+        config = config.replace(f'127.0.0.1:{port}"', f'{address}"')
+    (tmp_path / "bridge.toml").write_text(config)
+    state, output = tmp_path / unit["Service"]["StateDirectory"], tmp_path / "journal"
+    folders = {"STATE_DIRECTORY": state, "HOME": tmp_path / "home", "TMPDIR": tmp_path / "tmp"}
+    for folder in folders.values():
+        folder.mkdir(parents=True)
+
+    def start():
+        sandbox = program("unshare"), "--mount", "--propagation=private", "sh", "-ec", SANDBOX
+        with output.open("w") as file:
+            env = folders | {"PATH": os.environ["PATH"], "ORDERWIRE_RUNTIME_DIR": tmp_path / "tmp"}
+            process = subprocess.Popen([*sandbox, *command.split()], env=env, stderr=file)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        until(lambda: "connected to" in output.read_text() or process.poll(), seconds=WAIT_S)
+        assert process.poll() is None, output.read_text()
+        return process
+
+    def stop(process):
+        process.terminate()
+        assert process.wait(WAIT_S) == 0, output.read_text()
+
+    def has_spooled():
+        with urllib.request.urlopen(f"http://{http}/metrics", timeout=WAIT_S) as response:
+            return b"\norderwire_spool_samples 5" in response.read()
+
+    service = start()
+    server.publish("plant/boiler", lines=range(5))
+    until(has_spooled, seconds=WAIT_S)
+    stop(service)
+    assert {each.name for each in state.iterdir()} == {"spool", "mqtt-sessions"}
+    stack.enter_context(BrokerProcess.start(tmp_path / "log", listen=log, tied=True))
+    service = start()
+    until(lambda: not has_spooled() and readiness(http) == "ok\n", seconds=WAIT_S)
+    stop(service)
+    assert [int(each.value()) for each in consume(log, "plant")] == [*range(5)]
