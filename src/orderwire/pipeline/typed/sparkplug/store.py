@@ -45,7 +45,7 @@ def read_lifecycle(client: TopicClient, table: Location, topic: str) -> Lifecycl
     """
 
     def history_of(name: str) -> History:
-        history = _load(file := _file(table, name), History)
+        history = _load(file := history_file(table, name), History)
         if _update(client, kafka_name(name), history, {name: history}, lambda _: name):
             put(file, msgspec.json.encode(history), sync=True)
         return history
@@ -62,13 +62,14 @@ def read_shared(client: TopicClient, table: Location, topic: str) -> dict[str, H
             return name if origin and origin.message_type in LIFECYCLE else ""
         return ""
 
-    shared = _load(file := _file(table, f"in {topic}"), SharedHistory)
+    shared = _load(file := history_file(table, f"in {topic}"), SharedHistory)
     if _update(client, topic, shared, shared.topics, name_of):
         put(file, msgspec.json.encode(shared), sync=True)
     return shared.topics
 
 
-def _file(table: Location, name: str) -> Location:
+def history_file(table: Location, name: str) -> Location:
+    """Return the file with a topic's births or deaths."""
     return table / FOLDER / f"{hashlib.sha256(name.encode()).hexdigest()[:32]}.json"
 
 
