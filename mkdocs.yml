@@ -49,6 +49,7 @@ nav:
       - guides/fleets.md
       - guides/spark.md
       - guides/lake.md
+      - guides/device-payloads.md
       - guides/streaming-audit.md
       - guides/change-feeds.md
       - guides/other-systems.md
