@@ -238,7 +238,8 @@ class Converter:
                     return convert(value)
                 problem = "is not of type"
             except (ValueError, ArithmeticError, RecursionError):
-                problem = "does not fit type"
+                is_word = type(value) not in accepted and not is_number(value, comma=kind.comma)
+                problem = "is not of type" if is_word else "does not fit type"
             if kind.declared and self._nulls_bad_fields:
                 self._note(UNREADABLE, path)
                 return None
