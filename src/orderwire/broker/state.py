@@ -543,6 +543,7 @@ def log_config(topics: TopicStore, topic: Topic) -> LogConfig:
         segment_ms=number("segment.ms"),
         retention_bytes=number("retention.bytes") if "delete" in policy else -1,
         retention_ms=number("retention.ms") if "delete" in policy else -1,
+        retains_from_arrival=topics.config(topic, "orderwire.retention.from") == "arrival",
         max_message_bytes=number("max.message.bytes"),
         timestamp_after_max_ms=number("message.timestamp.after.max.ms"),
         timestamp_before_max_ms=number("message.timestamp.before.max.ms"),

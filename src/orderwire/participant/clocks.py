@@ -11,6 +11,7 @@ from orderwire.aio.net.clock import AdjustedClock
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, ProcessId, parsed
 from orderwire.ordering.clock_sync import POLL_NS, ClockSync, Outgoing, PeerClock, Reading
+from orderwire.participant.wall_time import PeerWall, WallTime
 
 _LOG = logging.getLogger(__name__)
 
@@ -18,8 +19,6 @@ READING_PREFIX = b"\xc1"
 """First byte of a clock reading. MessagePack never uses it, so no other control message does."""
 REPORTED_OFFSET_NS = 100 * NS_PER_MS
 """Smallest wall-clock offset that is logged."""
-LEAD_MAX_NS = NS_PER_S
-"""A group time that is further ahead of the wall clocks is not used as UTC."""
 STRIKES_MAX = 18
 """Score at which a peer is reported: 3 per reading with too large a skew, -1 per good one."""
 
@@ -55,6 +54,7 @@ class Clocks:
         clock_id: int | None = None,
     ) -> None:
         self.clock = AdjustedClock(endpoint.clock)
+        self.wall_time = WallTime(self.clock, self._peer_walls, trusted=trusted)
         self.has_synced = False
         """Whether any peer's reading has arrived."""
         self.on_settled: Callable[[], None] | None = None
@@ -64,8 +64,6 @@ class Clocks:
         self.on_refused: Callable[[ProcessId], None] = lambda peer: None
         self._endpoint = endpoint
         self._names = names
-        self._trusted = trusted
-        self._reported_lead = False
         self._sync = ClockSync(anchored=trusted, clock_id=clock_id)
         self._users: list[ClockUser] = []
         self._lifetimes_ns: set[int] = set()
@@ -89,6 +87,8 @@ class Clocks:
 
     def disconnected(self, peer: ProcessId) -> None:
         """Forget a peer's clock."""
+        if peer in self._peers and self._peers[peer].trusted:
+            self.wall_time.origin_ns()  # learns its time for later
         self.refused.pop(peer, None)
         self._sync.disconnected(peer)
         if self._peers.pop(peer, None) is not None:
@@ -108,7 +108,7 @@ class Clocks:
         self._apply(self._sync.receive(peer, reading, *self._read()))
         self._endpoint.link(peer).clock_offset_ns = self._sync.local_offset_ns(peer)
         if peer not in self._peers:
-            self._peers[peer] = _Reported()
+            self._peers[peer] = _Reported(trusted=reading.trusted)
             for user in self._users:
                 user.peer_changed(peer, True)
             self._arm()
@@ -139,23 +139,6 @@ class Clocks:
         """Return the measured ε: a bound on the group-time difference of any two members."""
         return 2 * max((clock.skew_ns for clock in self.measured().values()), default=0)
 
-    def time_limit_ns(self) -> int | None:
-        """Return UTC if the group time is ahead of it, by a trusted or the median wall clock."""
-        utc_ns = self.clock.wall_ns()
-        if not self._trusted:
-            offsets = sorted([0, *(clock.offset_ns for clock in self.measured().values())])
-            utc_ns += offsets[len(offsets) // 2]
-        if (lead_ns := self.clock.now() - utc_ns) <= LEAD_MAX_NS:
-            return None
-        if not self._reported_lead:
-            self._reported_lead = True
-            _LOG.warning(
-                "the group time is %.0f s ahead of the wall clock, because a member's clock is or "
-                "was ahead. Kafka records get the wall-clock time; Sample.stamp stays ahead",
-                lead_ns / NS_PER_S,
-            )
-        return utc_ns
-
     def close(self) -> None:
         """Stop measuring."""
         self._closed = True
@@ -163,6 +146,14 @@ class Clocks:
         if self._timer is not None:
             self._timer.cancel()
         self._settle()
+
+    def _peer_walls(self) -> list[PeerWall]:
+        now, wall = self._read()
+        return [
+            PeerWall(clock.offset_ns, reported.trusted)
+            for peer, reported in self._peers.items()
+            if (clock := self._sync.peer_clock(peer, now, wall)) is not None
+        ]
 
     def _refuse(self, peer: ProcessId, lead_ns: int) -> None:
         name = self._names[peer]
@@ -197,6 +188,7 @@ class Clocks:
                 self._endpoint.send_control(peer, READING_PREFIX + msgspec.msgpack.encode(reading))
         if by_ns := self._sync.adjustment_ns - self.clock.adjustment_ns:
             self.clock.step(by_ns)
+            self.wall_time.follow_group()
             for user in self._users:
                 user.clock_stepped(by_ns)
 
@@ -246,8 +238,9 @@ class Clocks:
 
 
 class _Reported(msgspec.Struct):
-    """What has been logged about one peer."""
+    """What has been logged about one peer, and whether its wall clock is known to be right."""
 
+    trusted: bool
     offset_ns: int = 0
     strikes: int = 0
     imprecise: bool = False

@@ -393,7 +393,7 @@ class Participant(Subscribing, Requesting, Spooling):
             trusted=self._clock is None and (self._members.on_one_machine or is_synchronised()),
             clock_id=origin_ns if self._clock is None else None,
         )
-        self._persistent.time_limit_ns = clocks.time_limit_ns
+        self._persistent.use_wall_time(clocks.wall_time)
         self._transfers.catch_up = clocks.catch_up
         if isinstance(self._members, Discovering):
             # Peers ignore acknowledgements from a member that has left the discovery domain.

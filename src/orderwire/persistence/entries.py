@@ -27,6 +27,8 @@ class Entry(msgspec.Struct, gc=False):
     spread: Spread | None = None
     bounds: dict[int, int] | None = None
     """`Merge.bounds` from before its release, if a position needs that."""
+    correction_ns: int = 0
+    """`stamp` minus the group time of the write."""
 
 
 class Partition:

@@ -21,7 +21,7 @@ from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
 from orderwire.persistence.entries import Held
 from orderwire.persistence.entries import Partition as Partition
-from orderwire.persistence.records import Cause
+from orderwire.persistence.records import Cause, cause_time
 from orderwire.persistence.spread import SpreadStream
 
 ENTRY_BYTES = 512
@@ -64,8 +64,12 @@ class Merge:
         since: int | None = None,
         replays: bool = True,
         now: int = 0,
+        correction_ns: int = 0,
     ) -> None:
-        """Start at the timestamp `since`. Unless it `replays`, live samples need no log."""
+        """Start at the timestamp `since`. Unless it `replays`, live samples need no log.
+
+        `since` and `now` are record times, which are `correction_ns` ahead of live timestamps.
+        """
         self.delivered: dict[int, int] = {}
         """Stream → last sequence number released."""
         self.topics: dict[int, str] = {}
@@ -82,11 +86,12 @@ class Merge:
         self.lost = 0
         """Causes and samples that the log lacks, and offsets deleted before they were fetched."""
         self.out_of_order = 0
-        self._latest = 0, 0, 0
-        """In a total order: the stream, sequence number and timestamp of the last release."""
+        self._latest = 0, 0, 0, 0
+        """In a total order: the last release's stream, sequence number, time and correction."""
         self._reads = reads
         self._limits = limits
         self._since = -inf if since is None else since
+        self._correction_ns = correction_ns
         self.replays = replays
         self._offsets: dict[int, int] = {}
         """Stream → offset of its last released entry."""
@@ -269,12 +274,12 @@ class Merge:
             or self.replaying
             or self._held
             or stream in self._waived
-            or (causes and not self._ready(causes, False))
+            or (causes and not self._ready(self._live_causes(causes, stamp), False))
         ):
             return False
         self.delivered[stream], self._offsets[stream] = sequence + count - 1, offset
         if self.agreed:
-            self._latest = stream, sequence, stamp
+            self._latest = stream, sequence, stamp, 0
         return True
 
     def defer(self, entry: Entry, previous_stamp: int) -> None:
@@ -284,9 +289,10 @@ class Merge:
         if stream in self._spread:
             self._spread[stream].heard_at = self._probed_at
         if last is None:
-            if self.replays and entry.stamp < self._since:
+            since = self._since - self._correction_ns
+            if self.replays and entry.stamp < since:
                 return
-            last = sequence - 1 if previous_stamp < self._since else 0
+            last = sequence - 1 if previous_stamp < since else 0
             if last:
                 self.resume(stream, last, entry.topic)
         if sequence > last:
@@ -557,6 +563,8 @@ class Merge:
             self._count_gap(partition, entry)
         self.delivered[entry.stream] = entry.sequence - 1
         causes = entry.causes
+        if causes and entry.correction_ns:
+            causes = _in_record_time(causes, entry.stamp, entry.correction_ns)
         if entry.stream in self._predecessors:
             causes += (self._predecessors[entry.stream],)
         if causes and not self._ready(causes, entry.offset < partition.overdue):
@@ -592,6 +600,10 @@ class Merge:
             for held in self._held.values()
             if (older := held.entries[0]).stamp < first.stamp
         )
+
+    def _live_causes(self, causes: tuple[Cause, ...], stamp: int) -> tuple[Cause, ...]:
+        by_ns = self._correction_ns
+        return _in_record_time(causes, stamp + by_ns, by_ns) if by_ns else causes
 
     def _ready(self, causes: Iterable[Cause], overdue: bool) -> bool:
         for cause in causes:
@@ -676,10 +688,11 @@ class Merge:
         No sample waits for those of a group that has since started afresh, or for a cause that
         timed out before the reader's position.
         """
-        stream, sequence, stamp = self._latest
-        self._latest = entry.stream, entry.sequence, entry.stamp
+        stream, sequence, stamp, correction_ns = self._latest
+        self._latest = entry.stream, entry.sequence, entry.stamp, entry.correction_ns
         return (
             entry.stamp < stamp - OVERTAKEN_NS
+            and entry.stamp - entry.correction_ns < stamp - correction_ns - OVERTAKEN_NS
             and entry.stream != stream
             and all(each.stream != stream or each.sequence < sequence for each in entry.causes)
         )
@@ -830,7 +843,12 @@ class Merge:
             and self._incarnations.setdefault((entry.source, entry.topic), stream) != stream
         ):
             return False
-        return self._ready(entry.causes, False) and (last > 0 or not self._overtakes(entry))
+        causes = self._live_causes(entry.causes, entry.stamp)
+        return self._ready(causes, False) and (last > 0 or not self._overtakes(entry))
+
+
+def _in_record_time(causes: tuple[Cause, ...], stamp: int, correction_ns: int) -> tuple[Cause, ...]:
+    return tuple(each._replace(stamp=cause_time(each, stamp, correction_ns)) for each in causes)
 
 
 def _head(entry: Entry, partition: int) -> tuple[int, int, int]:

@@ -17,6 +17,8 @@ from orderwire.kernel.names import NAME_BYTES_MAX, is_name
 
 ALIASES_TOPIC = "_orderwire_aliases"
 """Lists the mappings that `topic_name` cannot reverse. Key: topic name; value: Kafka topic."""
+CLOCK_TOPIC = "_orderwire_clock"
+"""Writers append an empty record to it to read the brokers' clock."""
 
 _LENGTH_MAX = 249
 _ESCAPED = re.compile(rb"[^A-Za-z0-9/-]|(?<![A-Za-z0-9])-|-(?![A-Za-z0-9])")

@@ -26,6 +26,7 @@ _Positive = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 _Name = Annotated[str, msgspec.Meta(max_length=255)]
+_SKEW_NS = 1_000_000_000
 _NO_CAUSES = msgspec.Raw(b"[]")
 
 
@@ -51,6 +52,7 @@ class RecordHeader(msgspec.Struct, array_like=True, gc=False):
     """Where it was appended. A copy of the record in another topic counts as a plain record."""
     source: str
     stamp: _Signed
+    """The record time: the live sample's group time, plus any correction (`correction_of`)."""
     causes: tuple[Cause, ...] = ()
     """Predecessors, in addition to the earlier records of the stream and their causes."""
     run: str = ""
@@ -99,13 +101,20 @@ class _UnparsedSpread(SpreadHeader):
     causes: msgspec.Raw = _NO_CAUSES  # type: ignore[assignment]
 
 
+class _Correction(msgspec.Struct):
+    correction_ns: _Signed
+
+
 encode_header = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(RecordHeader).decode
 _decode_spread = msgspec.json.Decoder(SpreadHeader).decode
 _decode_unparsed: Any = msgspec.json.Decoder(_UnparsedCauses).decode
 _decode_unparsed_spread: Any = msgspec.json.Decoder(_UnparsedSpread).decode
 _cached_causes = lru_cache(256)(msgspec.json.Decoder(tuple[Cause, ...]).decode)
+_decode_correction = msgspec.json.Decoder(_Correction).decode
 _TWO = ord("2")
+CORRECTED_END = b"}]"
+"""How the header of a record with a corrected time ends."""
 
 
 def constant_parts(header: RecordHeader) -> tuple[str, str, str]:
@@ -113,6 +122,31 @@ def constant_parts(header: RecordHeader) -> tuple[str, str, str]:
     names = encode_header((header.topic, header.kafka_topic, header.source)).decode()
     trace = encode_header((header.run, header.process)).decode()
     return f"[{header.version},{header.stream},", f",{names[1:-1]},", f",{trace[1:-1]},"
+
+
+def with_correction(header: bytes, correction_ns: int) -> bytes:
+    """Add a last item to an encoded header: its `stamp` minus that of the live sample."""
+    return b'%b,{"correction_ns":%d}]' % (header[:-1], correction_ns)
+
+
+def correction_of(header: bytes | None) -> int:
+    """Return what `with_correction` has added, or 0."""
+    if not header or not header.endswith(CORRECTED_END):
+        return 0
+    try:
+        return _decode_correction(header[header.rfind(b"{") : -1]).correction_ns
+    except UNREADABLE:
+        return 0
+
+
+def cause_time(cause: Cause, stamp: int, correction_ns: int) -> int:
+    """Estimate a cause's record time from the record time and the correction of its effect.
+
+    A cause has the group time if it was received live, and the record time if it was replayed.
+    The later of the possible values is safe: a reader then waits for the cause.
+    """
+    earlier, later = sorted((cause.stamp, cause.stamp + correction_ns))
+    return later if later <= stamp + _SKEW_NS else earlier
 
 
 def decode_header(value: bytes | None) -> RecordHeader | None:

@@ -1,28 +1,36 @@
 """A member's local clock: the wall clock's origin, advanced by the monotonic clock.
 
 A process reads the wall clock once, when it starts; from then on only the monotonic clock moves
-its time.  A wall clock that is stepped during the run changes nothing.
+its time. A step of the wall clock shows only in `GroupClock.wall_origin_ns`.
 
-Two processes that started before and after such a step would differ by it for ever.  On one machine
-they need not: they share the monotonic clock, and `shared_origin_ns` gives them the same origin.
+The processes of one machine share the monotonic clock. `shared_origin_ns` gives them the same
+origin too, as long as the wall clock agrees with it.
 """
 
+import contextlib
 import ctypes
 import logging
 import os
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import msgspec
 
-from orderwire.kernel import NS_PER_US, Instant
+from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Instant
 
 _LOG = logging.getLogger(__name__)
 
+STEP_MIN_NS = NS_PER_S
+"""A smaller change of a clock's origin is not treated as a step."""
+UNSET_BEFORE_NS = 1_577_836_800 * NS_PER_S
+"""The start of 2020. A wall clock that shows an earlier time has not been set."""
+
 _ORIGIN_READINGS = 16
 """Tries to read both clocks without being interrupted between the two."""
+
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 _TIME_ERROR = 5
 """What adjtimex(2) returns while nothing disciplines the clock."""
@@ -54,6 +62,15 @@ class GroupClock:
         """Return the time of the group."""
         return self.origin_ns + self.monotonic_ns()  # type: ignore[return-value]
 
+    def wall_origin_ns(self) -> int:
+        """Internal: return wall minus monotonic time as it is now, to within a millisecond."""
+        return _origin(self.wall_ns, self.monotonic_ns, NS_PER_MS)
+
+    @property
+    def boot_id(self) -> str:
+        """Internal: equal in processes that have the same monotonic clock; empty if unknown."""
+        return _boot_id() if self.monotonic_ns is _uptime_ns else ""
+
 
 class AdjustedClock(GroupClock):
     """A copy of a local clock that is stepped to the time on which the members agree."""
@@ -71,7 +88,20 @@ class AdjustedClock(GroupClock):
         self.origin_ns += by_ns
 
 
-def _origin(wall_ns: Callable[[], int], monotonic_ns: Callable[[], int]) -> int:
+@cache
+def _boot_id() -> str:
+    try:
+        boot = _BOOT_ID.read_text(encoding="ascii").strip()
+    except OSError:
+        return ""
+    try:  # a restarted container may have another time namespace with the same offsets
+        offsets = Path("/proc/self/timens_offsets").read_text(encoding="ascii").split()
+    except OSError:
+        return boot
+    return " ".join([boot, *offsets[-2:]])
+
+
+def _origin(wall_ns: Callable[[], int], monotonic_ns: Callable[[], int], enough_ns: int = 0) -> int:
     """Return wall minus monotonic time, from the reading with the shortest interruption."""
     best: tuple[int, int] | None = None
     for _ in range(_ORIGIN_READINGS):
@@ -81,42 +111,54 @@ def _origin(wall_ns: Callable[[], int], monotonic_ns: Callable[[], int]) -> int:
         reading = (after - before, wall - (before + after) // 2)
         if best is None or reading[0] < best[0]:
             best = reading
+        if best[0] < enough_ns:
+            break
     assert best is not None
     return best[1]
 
 
 def shared_origin_ns(folder: Path | None = None) -> int | None:
-    """Return wall minus monotonic time as the first process of this user read it since the boot.
+    """Return wall minus monotonic time as this user's first process since the last step read it.
 
     It is kept in a file, in the user's runtime folder or in shared memory.  Returns None where
     that cannot be: then each process reads the clocks itself.
     """
     try:
         folder = folder or Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        boot = _BOOT_ID.read_text(encoding="ascii").strip()
         # In a namespace of its own the monotonic clock counts from another instant.
         namespace = os.stat("/proc/self/ns/time").st_ino
         path = folder / f"orderwire-clock-2-{os.getuid()}-{boot}-{namespace}"
+        origin_ns = _origin(time.time_ns, _uptime_ns)
         if not path.exists():
-            mine = path.with_name(f"{path.name}.{os.getpid()}")
-            created = os.open(mine, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            try:
-                with os.fdopen(created, "w", encoding="ascii") as file:
-                    file.write(str(_origin(time.time_ns, _uptime_ns)))
-                os.link(mine, path)
-            except FileExistsError:
-                pass  # another process was quicker
-            finally:
-                mine.unlink()
-        with path.open(encoding="ascii") as file:
-            if os.fstat(file.fileno()).st_uid != os.getuid():
-                raise OSError(f"{path} is owned by another user")
-            return int(file.read(32))
+            with contextlib.suppress(FileExistsError):  # another process was quicker
+                _write_origin(path, origin_ns, os.link)
+        elif abs(_read_origin(path) - origin_ns) > STEP_MIN_NS:
+            _write_origin(path, origin_ns, os.replace)
+        return _read_origin(path)
     except (OSError, ValueError) as error:
         _LOG.info(
             "cannot share a clock origin on this host; each member reads the wall clock: %s", error
         )
         return None
+
+
+def _read_origin(path: Path) -> int:
+    with path.open(encoding="ascii") as file:
+        if os.fstat(file.fileno()).st_uid != os.getuid():
+            raise OSError(f"{path} is owned by another user")
+        return int(file.read(32))
+
+
+def _write_origin(path: Path, origin_ns: int, publish: Callable[[Path, Path], None]) -> None:
+    mine = path.with_name(f"{path.name}.{os.getpid()}")
+    created = os.open(mine, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with os.fdopen(created, "w", encoding="ascii") as file:
+            file.write(str(origin_ns))
+        publish(mine, path)
+    finally:
+        mine.unlink(missing_ok=True)
 
 
 class ClockError(msgspec.Struct, frozen=True):

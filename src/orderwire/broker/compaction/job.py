@@ -59,7 +59,7 @@ class Compaction:
         overdue = False
         for segment in log.closed_segments:
             if segment.next_offset > cleaned:
-                age_ms = now_ms - segment.retained_from_ms(now_ms + config.timestamp_after_max_ms)
+                age_ms = segment.age_ms(now_ms, config)
                 young = config.min_compaction_lag_ms > max(age_ms, 0)
                 if young or segment.next_offset > stable:
                     break

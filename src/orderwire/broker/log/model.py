@@ -63,6 +63,8 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The log's owner syncs before it acknowledges an append that leaves this many unsynced."""
     flush_ms: int = UNLIMITED
     """The log's owner starts a sync this long after an append."""
+    retains_from_arrival: bool = False
+    """Whether a record's age counts from its append, whatever its timestamp."""
 
     def __post_init__(self) -> None:
         if self.cleanup_policy not in ("delete", "compact", "compact,delete"):

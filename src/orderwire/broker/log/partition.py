@@ -750,7 +750,7 @@ class PartitionLog:
         limit = self.end_offset if upper is None else min(upper, self.end_offset)
 
         def expired(segment: Segment) -> bool:
-            age_ms = now_ms - segment.retained_from_ms(now_ms + config.timestamp_after_max_ms)
+            age_ms = segment.age_ms(now_ms, config)
             return 0 <= config.retention_ms < age_ms or segment.next_offset <= self.start_offset
 
         if self._active.size and expired(self._active):

@@ -6,6 +6,7 @@ from contextlib import suppress
 from orderwire.broker.log.empty import is_compacted, is_empty
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
+from orderwire.broker.log.model import LogConfig
 from orderwire.broker.log.producer_history import ProducerHistory
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.log.scan import NO_TIME, Scan, scan
@@ -165,12 +166,15 @@ class Segment:
             return header.max_timestamp
         return stored_max_timestamp(self.file.read(position, header.size_bytes))
 
-    def retained_from_ms(self, latest_ms: int) -> int:
-        """Return the time that retention counts from.
+    def age_ms(self, now_ms: int, config: LogConfig) -> int:
+        """Return the age of the newest record, for retention and the compaction lag.
 
-        This is the largest timestamp, or the last append if that is missing or after `latest_ms`.
+        It counts from the last append if the largest timestamp is missing or too far ahead.
         """
-        return self.newest_ms if 0 <= self.newest_ms <= latest_ms else self.written_ms
+        is_valid = 0 <= self.newest_ms <= now_ms + config.timestamp_after_max_ms
+        if config.retains_from_arrival or not is_valid:
+            return now_ms - self.written_ms
+        return now_ms + config.clock_offset_ms - self.newest_ms
 
     def header_at(self, position: int, offset: int, epochs: EpochHistory) -> BatchHeader:
         """Read and check the header of the batch that must stand here.  Raises LogDamaged."""

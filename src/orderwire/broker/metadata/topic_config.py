@@ -418,6 +418,14 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "unclean.leader.election.enable",
         ),
         ConfigKey(
+            "orderwire.retention.from",
+            ConfigType.STRING,
+            "timestamp",
+            "Whether retention.ms and min.compaction.lag.ms count from a record's timestamp or "
+            "from its arrival. Persistent writers set arrival, unless the topic has a value.",
+            _one_of("timestamp", "arrival"),
+        ),
+        ConfigKey(
             "orderwire.mode",
             ConfigType.STRING,
             "active-standby",

@@ -15,7 +15,11 @@ from typing import Any
 from orderwire.kernel import PersistenceError
 from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.participant.persistent.kafka_topics import REFUSALS, KafkaTopics
+from orderwire.participant.persistent.log_clock import LogClock
 from orderwire.participant.persistent.stream import Buffer, Stream
+from orderwire.participant.persistent.timestamps import NO_TIMESTAMP, Timestamps
+from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION, Cause
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema
@@ -40,15 +44,6 @@ _COMPACTED = (
     "it is compacted, and a key that moves leaves its old value behind, which reappears once the "
     "key's tombstone has expired"
 )
-_REFUSALS = {
-    "_AUTHENTICATION",
-    "TOPIC_EXCEPTION",
-    "INVALID_REPLICATION_FACTOR",
-    "INVALID_PARTITIONS",
-    "INVALID_CONFIG",
-    "INVALID_REQUEST",
-    "POLICY_VIOLATION",
-}
 _INTERRUPTIONS = {
     "_MSG_TIMED_OUT",
     "_PURGE_INFLIGHT",
@@ -63,6 +58,7 @@ _INTERRUPTIONS = {
     "REQUEST_TIMED_OUT",
 }
 """Delivery errors that a stopped producer reports instead of retrying."""
+_UNREACHABLE = {"_TIMED_OUT", "_TIMED_OUT_QUEUE", "_TRANSPORT"}
 _SEQUENCE_ERRORS = {"OUT_OF_ORDER_SEQUENCE_NUMBER", "UNKNOWN_PRODUCER_ID"}
 _PARTITION_ERRORS = {"_GAPLESS_GUARANTEE", *_SEQUENCE_ERRORS}
 """Fatal errors that one partition causes."""
@@ -78,12 +74,15 @@ class _Producer:
         self.stopped = False
         self.refusal = ""
         """Why no other producer would succeed either."""
+        self.disconnected = asyncio.Event()
+        """Set when the client has lost its connections to all brokers."""
         self.client = brokers.client(
             kafka().Producer,
             {
                 "linger.ms": 1,
                 "message.max.bytes": limit + RECORD_BYTES_DEFAULT,
                 "batch.size": min(limit, RECORD_BYTES_DEFAULT) // 2,
+                "error_cb": partial(_report, brokers, self.disconnected),
                 **brokers.quiet,
             }
             | ({} if client_id is None else {"client.id": client_id}),
@@ -110,6 +109,12 @@ class _Producer:
                     self.refusal = failure.args[0].str()
 
 
+def _report(brokers: Brokers, disconnected: asyncio.Event, error: Any) -> None:
+    if error.name() == "_ALL_BROKERS_DOWN":
+        disconnected.set()
+    brokers.report(error)
+
+
 def _refusal(errors: Iterable[Any]) -> str:
     """Describe the first delivery error that a retry would not cure, if there is one."""
     for error in errors:
@@ -126,21 +131,33 @@ def _is_new_partition(stream: Stream, error: Any) -> bool:
     return stream.router is not None and error.name() == "_UNKNOWN_PARTITION"
 
 
+def _retries_timestamps(stream: Stream) -> bool:
+    """Whether the stream's errors come from a refused timestamp, and it will send another."""
+    if stream.timestamps is None or all(e.name() != "INVALID_TIMESTAMP" for e in stream.errors):
+        return False
+    return stream.timestamps.retries(stream.acknowledged + 1)
+
+
 class Appender:
     """Creates Kafka topics and feeds idempotent producers from a bounded buffer."""
 
-    def __init__(self, brokers: Brokers, producer_config: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, brokers: Brokers, wall: WallTime, producer_config: Mapping[str, Any] | None = None
+    ) -> None:
         self._producer_config = producer_config or {}
         self.buffer = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
         self.streams: list[Stream] = []
         self._brokers = brokers
         self._admin = brokers.client(kafka().admin.AdminClient, {})
+        self._wall = wall
+        self._topics = KafkaTopics(lambda: self._admin, self._request)
+        self._log_clock = LogClock(brokers, self._topics, wall)
+        self._reconnecting: asyncio.Task[None] | None = None
         self._producers: list[_Producer] = []
         self._producer(RECORD_BYTES_DEFAULT)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._preparing: set[asyncio.Task[None]] = set()
-        self._with_lanes: set[str] = set()
         self._lane_client_id = f"orderwire-{secrets.token_hex(4)}"
         """Brokers send all clients of one host that have the same id to one replication lane."""
         self._following: asyncio.Task[None] | None = None
@@ -229,6 +246,7 @@ class Appender:
         for pending in (
             self._timer,
             self._following,
+            self._reconnecting,
             *self._preparing,
             *self._stored_schemas.values(),
         ):
@@ -238,6 +256,7 @@ class Appender:
             producer.client.purge(blocking=False)
             producer.poll()
         self._producers.clear()
+        self._log_clock.close()
         self._admin = None
 
     async def _until(self, done: Callable[[], bool]) -> None:
@@ -279,10 +298,18 @@ class Appender:
             if stream.in_flight:
                 return False
             errors = [each for each in stream.errors if not _is_new_partition(stream, each)]
+            if _retries_timestamps(stream):
+                errors = []
             if refusal := _refusal(errors) or producer.refusal:
                 self.fail(stream, refusal)
                 return False
             stream.attach(self._producer(producer.limit, producer.client_id))
+        if stream.producer.disconnected.is_set():
+            # Records wait here, because their times cannot be corrected in the producer's queue.
+            self._reconnecting = self._reconnecting or self._loop.create_task(
+                self._await_response(stream.kafka_topic)
+            )
+            return False
         more = False
         try:
             more = stream.produce()
@@ -295,6 +322,22 @@ class Appender:
             self.fail(stream, stream.ending[1])
         return more
 
+    async def _await_response(self, name: str) -> None:
+        """Let disconnected producers continue once a broker responds, even with an error."""
+        while True:
+            try:
+                await self._describe_topic(name)
+                break
+            except kafka().KafkaException as failure:
+                if failure.args[0].name() not in _UNREACHABLE:
+                    break
+                await asyncio.sleep(RETRY_S)
+        for producer in self._producers:
+            producer.poll()  # errors from before the response
+            producer.disconnected.clear()
+        self._reconnecting = None
+        self._step()
+
     def _producer(self, limit: int, client_id: str | None = None) -> _Producer:
         for producer in self._producers:
             if (producer.limit, producer.client_id) == (limit, client_id) and not producer.stopped:
@@ -306,8 +349,14 @@ class Appender:
         written = 0 if previous is None else previous.written
         self._own.add(stream.id)
         try:
-            limit, compacted = await self._ensure(stream.kafka_topic, stream.durability)
-            stream.set_limits(limit, compacted)
+            settings = await self._topics.ensure(stream.kafka_topic, stream.durability)
+            stream.set_limits(settings.record_bytes_max, settings.compacted)
+            this_boot = stream.timeline.wall is not None
+            stream.timestamps = Timestamps(
+                stream.kafka_topic, settings, self._log_clock, this_boot=this_boot
+            )
+            if settings.expiry_ms is not None:
+                await self._log_clock.wait()
             stream.may_overtake = partial(self._may_overtake, stream)
             if stream.router is not None:
                 stream.router.partitions = await self._add_partitions(stream)
@@ -323,8 +372,8 @@ class Appender:
         except kafka().KafkaException as error:
             self.fail(stream, error.args[0].str())
         if not stream.failure:
-            has_lanes = stream.kafka_topic in self._with_lanes
-            stream.attach(self._producer(limit, self._lane_client_id if has_lanes else None))
+            client_id = self._lane_client_id if settings.has_lanes else None
+            stream.attach(self._producer(settings.record_bytes_max, client_id))
             stream.prepared.set()
 
     def _may_overtake(self, stream: Stream, cause: Cause) -> bool:
@@ -332,8 +381,8 @@ class Appender:
         shared = parse_shared(cause.topic)
         return (
             (shared[1] == stream.kafka_topic if shared else cause.topic == stream.topic)
-            and cause.stamp >= self._brokers.created_ns
             and cause.stream not in self._own
+            and self._wall.is_since_opening(cause.stamp)
         )
 
     async def _describe_topic(self, name: str) -> Any:
@@ -358,7 +407,7 @@ class Appender:
                 await self._request(self._admin.create_partitions, more)
             except kafka().KafkaException as failure:
                 error = failure.args[0]
-                if error.name() in _REFUSALS or is_denied(error):
+                if error.name() in REFUSALS or is_denied(error):
                     if obstacle or not count:
                         raise
                     obstacle = error.str()  # or another writer was first, as the count will show
@@ -419,10 +468,15 @@ class Appender:
         while not refusal and not (results and results[0] is None):  # KafkaError cannot be compared
             results.clear()
             try:
-                limit, _ = await self._ensure(topic, durability)
-                producer = self._producer(limit)
+                settings = await self._topics.ensure(topic, durability)
+                producer = self._producer(settings.record_bytes_max)
                 producer.client.produce(
-                    topic, value, key, PARTITION, lambda error, _: results.append(error)
+                    topic,
+                    value,
+                    key,
+                    PARTITION,
+                    lambda error, _: results.append(error),
+                    timestamp=NO_TIMESTAMP,  # which a wrong clock cannot invalidate
                 )
                 await self._until(lambda: bool(results))
                 if results[0] is not None:
@@ -432,42 +486,6 @@ class Appender:
                     refusal = error.args[0].str()
                 self._step()
         return refusal
-
-    async def _ensure(self, name: str, durability: Persistent) -> tuple[int, bool]:
-        """Create a missing topic; return its record size limit and whether it is compacted."""
-        admin, retention = kafka().admin, durability.retention_ms
-        config = {} if retention is None else {"retention.ms": str(retention)}
-        if name == SCHEMAS_TOPIC:
-            config["cleanup.policy"] = "compact"
-        if durability.record_bytes_max > RECORD_BYTES_DEFAULT:
-            config["max.message.bytes"] = str(durability.record_bytes_max)
-        if durability.mode is not None:
-            config["orderwire.mode"] = durability.mode
-        topic = admin.NewTopic(
-            name, durability.partitions or 1, durability.replicas or -1, config=config
-        )
-        missing = False
-        while True:
-            try:
-                if missing:
-                    await self._request(self._admin.create_topics, topic)
-                resource = admin.ConfigResource("topic", name)
-                found = await self._request(self._admin.describe_configs, resource)
-                if (mode := found.get("orderwire.mode")) and mode.value == "active-active-lanes":
-                    self._with_lanes.add(name)
-                limit = min(int(found["max.message.bytes"].value), durability.record_bytes_max)
-                return limit, "cleanup.policy" in found and "compact" in found[
-                    "cleanup.policy"
-                ].value
-            except kafka().KafkaException as failure:
-                error = failure.args[0]
-                if error.name() in _REFUSALS or (missing and is_denied(error)):
-                    raise
-                if is_denied(error):  # the right to write does not include DescribeConfigs
-                    return durability.record_bytes_max, False
-                missing = not missing and error.name() == "UNKNOWN_TOPIC_OR_PART"
-                self._admin.poll(0)
-                await asyncio.sleep(0 if missing else RETRY_S)
 
     async def _request(self, call: Any, subject: Any) -> Any:
         async with self._request_slots:

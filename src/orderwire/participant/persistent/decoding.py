@@ -10,11 +10,13 @@ from orderwire.participant.samples import NO_HEADERS, TOMBSTONE, Headers, Sample
 from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import (
+    CORRECTED_END,
     HEADER,
     PARTITION,
     SCHEMA_HEADER,
     Cause,
     SpreadHeader,
+    correction_of,
     decode_header,
     decode_header_cached,
 )
@@ -46,7 +48,7 @@ def entries_of(
     narrow = True
     causes: tuple[Cause, ...] = ()
     for message in messages:
-        header, size = None, ENTRY_BYTES
+        header, size, correction_ns = None, ENTRY_BYTES, 0
         try:
             pairs = message.headers()
         except (UnicodeDecodeError, SystemError):
@@ -84,6 +86,8 @@ def entries_of(
                 continue
             causes, number, place = header.causes, header.number, header.place
             stamp = latest = header.stamp
+            if encoded.endswith(CORRECTED_END):
+                correction_ns = correction_of(encoded)
         data, key, headers, meta = message.value(), message.key(), NO_HEADERS, None
         if data is None:
             data, meta = b"", TOMBSTONE
@@ -92,7 +96,7 @@ def entries_of(
             name, key = split_key(key)
             if not (name and matches(name)):
                 ordering = stream, sequence, topic, source, latest, causes, size, offset
-                entries.append(Entry(*ordering, None, spread))
+                entries.append(Entry(*ordering, None, spread, correction_ns=correction_ns))
                 continue
         if key is not None:
             size += len(key)
@@ -108,7 +112,7 @@ def entries_of(
         if schema and schemas is not None:
             schemas.attach(sample, schema)
         size += len(data)
-        entries.append(
-            Entry(stream, sequence, topic, source, latest, causes, size, offset, sample, spread)
-        )
+        entry = Entry(stream, sequence, topic, source, latest, causes, size, offset, sample, spread)
+        entry.correction_ns = correction_ns
+        entries.append(entry)
     return entries

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, LocalProtocolError, ProcessId
+from orderwire.kernel import NS_PER_MS, NS_PER_US, LocalProtocolError, ProcessId
 from orderwire.kernel.names import overlap
 from orderwire.participant.durability import Durability, Persistent, Position, Start
 from orderwire.participant.persistent.appender import Appender
@@ -19,6 +19,7 @@ from orderwire.participant.persistent.reader import PersistentReader
 from orderwire.participant.persistent.spool.writer import SpoolWriter
 from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.persistent.tail import Tail
+from orderwire.participant.persistent.timeline import Timeline
 from orderwire.participant.persistent.writer import PersistentWriter
 from orderwire.participant.reader import Overflow
 from orderwire.participant.routing.outlet import Outlet
@@ -28,6 +29,7 @@ from orderwire.participant.total.domain import TotalDomain
 from orderwire.participant.transient.history import History
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.transient.transfers import Transfers
+from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.merge import Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, parse_shared, shared_name
 from orderwire.persistence.records import ARRAY_SCHEMA, Cause
@@ -84,11 +86,19 @@ class PersistentEndpoints:
         """The same appender, if it has a spool."""
         self._continued: set[TopicDomain] = set()
         self._streams: dict[tuple[TopicDomain, str, Persistent, Schema | None], Stream] = {}
-        self.time_limit_ns: Callable[[], int | None] = lambda: None
-        """See `Clocks.time_limit_ns`."""
+        self._wall: WallTime
         self._keepers: dict[int, Keeper] = {}
         self._own: set[int] = set()
         self._reading: set[asyncio.Task[None]] = set()
+
+    def use_wall_time(self, wall: WallTime) -> None:
+        """Set the source of record times, before a spool or an endpoint is opened."""
+        self._wall = wall
+        wall.on_group_step = self._group_stepped
+
+    def _group_stepped(self) -> None:
+        for stream in self._streams.values():
+            stream.timeline.group_stepped(stream.written + 1, self._wall.group_origin_ns)
 
     def _require_brokers(self, subject: str) -> None:
         if self.brokers.servers is None:
@@ -105,7 +115,9 @@ class PersistentEndpoints:
         from orderwire.participant.persistent.spool.appender import SpoolAppender  # loads SQLite
 
         self._require_brokers(f"the spool {directory}")
-        self._appender = self.spool = SpoolAppender(self.brokers, directory, bytes_max, live_count)
+        self._appender = self.spool = SpoolAppender(
+            self.brokers, self._wall, directory, bytes_max, live_count
+        )
         await self.spool.start()
 
     def problems(self) -> list[str]:
@@ -128,7 +140,7 @@ class PersistentEndpoints:
         assert isinstance(topic.durability, Persistent)
         self._require_brokers(f"persistent topic {topic.name!r}")
         if self._appender is None:
-            self._appender = Appender(self.brokers)
+            self._appender = Appender(self.brokers, self._wall)
         name = topic.name
         if "*" in name:
             schema_name = None if topic.schema is None else topic.schema.name
@@ -142,7 +154,7 @@ class PersistentEndpoints:
             if self._run is not None:
                 stream.header.run = f"{self._run}/{topic.order.label}"
             stream.header.process = process
-            stream.time_limit_ns = self.time_limit_ns
+            stream.timeline = Timeline.begin(self._wall)
             self._streams[key] = stream
             self._own.add(stream.id)
             self._appender.open(stream)
@@ -187,7 +199,9 @@ class PersistentEndpoints:
             durability = subject.durability
             only = subject.name, durability.kafka_topic or kafka_name(subject.name)
         replays = start not in (None, "latest")
-        since: int | None = None if replays else domain.clock.now()
+        correction_ns = self._wall.correction_ns()
+        now = domain.clock.now() + correction_ns
+        since = None if replays else now
         if isinstance(start, datetime):
             age = start.astimezone(UTC) - datetime.fromtimestamp(0, UTC)
             since = age // timedelta(microseconds=1) * NS_PER_US
@@ -203,11 +217,11 @@ class PersistentEndpoints:
             return matches(cause.topic) and cause.stream not in ignored and tail.finds(cause.topic)
 
         limits = MergeLimits(cause_timeout_ns=durability.cause_timeout_ms * NS_PER_MS)
-        merge = Merge(reads, limits, since=since, replays=replays, now=domain.clock.now())
+        merge = Merge(
+            reads, limits, since=since, replays=replays, now=now, correction_ns=correction_ns
+        )
         merge.agreed = domain.tells_changes
         group = start.name if isinstance(start, Position) else None
-        if not replays and (limit_ns := self.time_limit_ns()) is not None:
-            since = limit_ns - NS_PER_S  # the tail seeks by record timestamp
         tail = Tail(self.brokers, merge, matches, only, since, group)
         tail.finds_shared = not durability.kafka_topic
         options["overflow"] = Overflow.HOLD  # the merge enforces the queue's limits

@@ -8,7 +8,7 @@ cdef int64_t _NS_PER_MS
 cdef class Record:
     cdef object data, key, headers, causes, rank, envelope, stream
     cdef bytes encoded_causes
-    cdef int64_t sequence, number, stamp, place, previous
+    cdef int64_t sequence, number, stamp, place, previous, correction_ns
 
     cdef meta(self)
     cpdef kept(self)
@@ -29,8 +29,8 @@ cdef class Buffer:
 @cython.final
 cdef class Stream:
     cdef public object id, topic, durability, kafka_topic, header, prepared, producer
-    cdef public object ending, failure, sizes, schema, schema_header, time_limit_ns, router
-    cdef public object may_overtake
+    cdef public object ending, failure, sizes, schema, schema_header, router
+    cdef public object may_overtake, timeline, timestamps
     cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful, produced, stamp
     cdef public bint compacted, failure_raised, has_inline_schema
     cdef public list errors
@@ -52,6 +52,8 @@ cdef class Stream:
 
     cdef _route(self, Py_ssize_t at, Record record)
 
-    @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, limit_ns=int64_t, headers=list,
+    @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, stamp=int64_t, headers=list,
+                   correction_ns=int64_t, corrected_before=int64_t, timestamp=int64_t,
+                   offset_ms=int64_t, earliest_ms=int64_t, latest_ms=int64_t,
                    record=Record, is_traced=bint, start=str, names=str, trace=str, causes_json=str)
     cpdef bint produce(self) except -1

@@ -16,6 +16,8 @@ from orderwire.participant.durability import Persistent
 from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.brokers import kafka
 from orderwire.participant.persistent.meta import FIXED, TAG
+from orderwire.participant.persistent.timeline import Timeline, TimelineState
+from orderwire.participant.persistent.timestamps import UNADJUSTED, Timestamps
 from orderwire.participant.transient.history import Kept
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import (
@@ -29,6 +31,7 @@ from orderwire.persistence.records import (
     SpreadHeader,
     constant_parts,
     encode_header,
+    with_correction,
 )
 from orderwire.persistence.routing import Route, Router
 from orderwire.persistence.schemas import reference
@@ -51,7 +54,6 @@ _OVERTAKES = (
     "Compaction would then keep the older value. Set cleanup.policy=delete, or let the log's order "
     "decide with Fifo() or Persistent(record_causes=False)"
 )
-_NO_LIMIT = 2**63 - 1
 _NS_PER_MS = NS_PER_MS
 _pack = FIXED.pack
 
@@ -68,6 +70,8 @@ class Record:
     stamp: int
     place: int
     rank: int
+    correction_ns: int
+    """Record time minus `stamp`. Set when the record is produced."""
     envelope: Envelope | None
     """If there is none, the remaining attributes are the fields of the metadata."""
     stream: int
@@ -161,8 +165,9 @@ class Stream:
         self.has_inline_schema = inline_schema is not None
         self._schema_reference = reference(schema) if schema else b""
         self.schema_header = reference(schema, inline_schema or b"{}") if schema else b""
-        self.time_limit_ns: Callable[[], int | None] = lambda: None
-        """Caps record timestamps, which govern retention and seeks by time."""
+        self.timeline = Timeline(TimelineState())
+        self.timestamps: Timestamps | None = None
+        """Set once the settings of the Kafka topic are known."""
         self._records: list[Record] = []
         """Kept until they are acknowledged, so that another producer can take over."""
         self.router = Router(kafka().murmur2, self.id) if durability.partitions else None
@@ -274,16 +279,29 @@ class Stream:
             last = min(last, self.ending[0])
         if last <= before:
             return False
+        record = self._records[0]
+        self.timeline.forget_before(record.sequence)
+        record = self._records[before - self._released]
+        correction_ns, corrected_before = self.timeline.correction(record.sequence)
+        timestamps, stamp = self.timestamps, record.stamp + correction_ns
+        adjustment = UNADJUSTED if timestamps is None else timestamps.adjustment(stamp)
+        if adjustment is None:
+            return False
+        offset_ms, earliest_ms, latest_ms = adjustment
         produce, log = self.producer.client.produce, self.kafka_topic
         report: Any = self._report
-        limit_ns, is_traced = self.time_limit_ns() or _NO_LIMIT, bool(self.header.run)
+        is_traced = bool(self.header.run)
         partition, route, wide = PARTITION, None, None
         start, names, trace = constant_parts(self.header)
         previous_causes: tuple[Cause, ...] = ()
         causes_json = "[]"
         for sequence in range(before + 1, last + 1):
             record = self._records[sequence - self._released - 1]
-            causes = record.causes
+            if record.sequence >= corrected_before:
+                return True
+            if sequence > self._encoded or not is_traced:  # else the trace has its checksum
+                record.correction_ns = correction_ns
+            causes, stamp = record.causes, record.stamp + record.correction_ns
             if self.compacted and record.key is None:
                 self.end_after(sequence - 1, "a compacted topic requires key=")
                 break
@@ -301,20 +319,18 @@ class Stream:
                 report = partial(self._report_route, route)
             if route is not None and route.spread is not None:
                 wide = wide or self._spread_header(route)
-                wide.sequence, wide.stamp, wide.number = (
-                    record.sequence,
-                    record.stamp,
-                    record.number,
-                )
+                wide.sequence, wide.stamp, wide.number = record.sequence, stamp, record.number
                 wide.causes, wide.place, wide.spread = causes, record.place, route.spread
                 header = encode_header(wide)
             else:
                 if causes is not previous_causes:
                     previous_causes, causes_json = causes, encode_header(causes).decode()
                 header = (
-                    f"{start}{record.sequence}{names}{record.stamp},{causes_json}{trace}"
+                    f"{start}{record.sequence}{names}{stamp},{causes_json}{trace}"
                     f"{record.number},{record.place}]"
                 ).encode()
+            if record.correction_ns:
+                header = with_correction(header, record.correction_ns)
             headers = [(HEADER, header)]
             if schema := self._schema_reference:
                 if self.has_inline_schema and self._has_schema(sequence, now):
@@ -326,7 +342,8 @@ class Stream:
                 self._encoded = sequence
                 if is_traced:
                     self._checksum += record_checksum(record.key, record.data, headers)
-            timestamp = min(record.stamp, limit_ns) // _NS_PER_MS
+            timestamp = (record.stamp + correction_ns) // _NS_PER_MS + offset_ms
+            timestamp = min(max(timestamp, earliest_ms), latest_ms)
             try:  # keyword arguments would double the cost
                 produce(log, record.data, record.key, partition, report, None, timestamp, headers)
             except BufferError:

@@ -15,6 +15,7 @@ from orderwire.persistence.records import (
     Cause,
     RecordHeader,
     SpreadHeader,
+    correction_of,
     decode_header,
 )
 from orderwire.trace.log_progress import LogProgress, record_checksum
@@ -31,6 +32,8 @@ class _Record(NamedTuple):
     offset: int
     header: RecordHeader
     checksum: int
+    correction_ns: int
+    """The header's timestamp minus that of the live sample."""
     past: Mapping[int, int] = {}
     """By stream, the last cause that this record and its predecessors list."""
     from_start: bool = False
@@ -57,7 +60,8 @@ class LogChecks:
         """Key records by stream. They have the columns of the Spark source."""
         for row in records:
             headers = [(each["key"], each["value"]) for each in row["headers"] or ()]
-            header = decode_header(dict(headers).get(HEADER))
+            encoded = dict(headers).get(HEADER)
+            header = decode_header(encoded)
             if (
                 header is None
                 or header.kafka_topic != row["topic"]
@@ -68,7 +72,9 @@ class LogChecks:
                 yield Finding("foreign")
                 continue
             checksum = record_checksum(row["key"], row["value"], headers)
-            record = _Record(row["partition"], row["offset"], header, checksum)
+            record = _Record(
+                row["partition"], row["offset"], header, checksum, correction_of(encoded)
+            )
             yield Finding("records")
             yield (header.stream, header.sequence, _RECORD, *record[:2]), record
             for cause in header.causes:
@@ -125,8 +131,8 @@ class LogChecks:
                 continue
             position, stamp = sends[writer]
             if not total:  # there, a sample takes its place in the order when it is delivered
-                if stamp != header.stamp:
-                    yield record.violates("L4", f"has timestamp {header.stamp}, its send {stamp}")
+                if stamp != (written := header.stamp - record.correction_ns):
+                    yield record.violates("L4", f"has timestamp {written}, its send {stamp}")
                     continue
                 yield (writer, position, header.sequence), record
             for receiver, position, delivered in deliveries:
@@ -226,7 +232,9 @@ class _StreamCheck:
 
     def cause(self, cause: Cause, effect: str) -> Output:
         if self._last is not None and cause.sequence == self._sequence:
-            if (cause.topic, cause.stamp) != (self._last.header.topic, self._last.header.stamp):
+            header = self._last.header
+            stamps = header.stamp, header.stamp - self._last.correction_ns  # replayed, or live
+            if cause.topic != header.topic or cause.stamp not in stamps:
                 problem = f"gives its cause {self._last} another topic or timestamp"
                 yield Finding("L5", 1, f"record {effect} {problem}")
         elif self._never_written(cause.sequence):

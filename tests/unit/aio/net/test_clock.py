@@ -83,11 +83,24 @@ def test_the_first_process_of_a_machine_reads_the_wall_clock_for_all(
     assert first is not None
     before = GroupClock()
     now = time.time_ns
-    monkeypatch.setattr(time, "time_ns", lambda: now() - 3_600_000_000_000)
+    monkeypatch.setattr(time, "time_ns", lambda: now() - 500_000_000)
     assert shared_origin_ns(tmp_path) == first
     assert abs(GroupClock(origin_ns=first).now() - before.now()) < 100_000_000
     [file] = tmp_path.iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("step_ns", [-3_600 * 10**9, 30 * 86_400 * 10**9])
+def test_a_new_process_does_not_inherit_the_time_from_before_a_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step_ns: int
+) -> None:
+    first, now = shared_origin_ns(tmp_path), time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: now() + step_ns)
+    second = shared_origin_ns(tmp_path)
+    assert first is not None
+    assert second == pytest.approx(first + step_ns, abs=100_000_000)
+    assert shared_origin_ns(tmp_path) == second
+    assert len(list(tmp_path.iterdir())) == 1
 
 
 def test_without_a_place_to_keep_it_each_process_reads_for_itself(tmp_path: Path) -> None:

@@ -23,12 +23,14 @@ from orderwire.participant.persistent.appender import (
     raise_failures,
 )
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.participant.persistent.earlier_boots import end_ns, move_out_of_future
 from orderwire.participant.persistent.spool.backlog import Backlog, Losses
 from orderwire.participant.persistent.spool.disk import Disk
 from orderwire.participant.persistent.spool.scan import last_logged
 from orderwire.participant.persistent.spool.sockets import PRODUCER_CONFIG, reset_on_close
 from orderwire.participant.persistent.spool.watch import PROBE_S, LogWatch
 from orderwire.participant.persistent.stream import Buffer, Stream
+from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.records import Cause
 
 _LOG = logging.getLogger(__name__)
@@ -54,10 +56,15 @@ class SpoolAppender(Appender):
     """`streams` and `buffer` are those of the uploads. Writers use streams in `incoming`."""
 
     def __init__(
-        self, brokers: Brokers, directory: Path, bytes_max: int, live_count: Callable[[], int]
+        self,
+        brokers: Brokers,
+        wall: WallTime,
+        directory: Path,
+        bytes_max: int,
+        live_count: Callable[[], int],
     ) -> None:
         """`live_count` returns a number that changes while samples are sent or delivered live."""
-        super().__init__(brokers, PRODUCER_CONFIG)
+        super().__init__(brokers, wall, PRODUCER_CONFIG)
         self.incoming = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
         self._disk = Disk(directory, bytes_max, self.incoming, self._window_bytes)
         self._log = LogWatch(
@@ -82,13 +89,14 @@ class SpoolAppender(Appender):
         """Take over the spool, and begin to upload what it has. Raises OSError."""
         for found in await self._disk.open():
             key = found.state.topic, found.state.durability.kafka_topic or ""
-            backlog = Backlog.inherited(found, self.incoming, self._newest.get(key))
+            backlog = Backlog.inherited(found, self.incoming, self._wall, self._newest.get(key))
             self._number = found.number
             self._disk.account(backlog)
             self._pending[backlog] = None
             self._add(backlog, key)
         self._spawn(self._watch())
         self._spawn(self._watch_sockets())
+        self._spawn(self._watch_clock())
         if self._pending:
             _LOG.warning("uploading %s to %s", self._describe(), self._brokers)
             self._start_timer()
@@ -106,7 +114,7 @@ class SpoolAppender(Appender):
     def inherited(self) -> list[Cause]:
         """Return the last samples of earlier processes that are still to be uploaded."""
         return [
-            Cause(source.id, source.written, source.topic, source.stamp)
+            Cause(source.id, source.written, source.topic, max(source.stamp, end_ns(source)))
             for each in self._pending
             if each.is_inherited and (source := each.source).durability.record_causes
         ]
@@ -447,6 +455,8 @@ class SpoolAppender(Appender):
         source, backoff = backlog.source, Backoff(REFUSED_MIN_S, REFUSED_MAX_S)
         while not backlog.is_finished:
             await self._is_verified.wait()
+            if await move_out_of_future(source, self._backlogs, self._log_clock):
+                self._store_timelines()
             self.streams.append(upload := backlog.new_upload(self.buffer))
             try:
                 await self._prepare(upload, None)
@@ -535,6 +545,21 @@ class SpoolAppender(Appender):
         while True:
             reset_on_close()
             await asyncio.sleep(PROBE_S / 4)
+
+    async def _watch_clock(self) -> None:
+        """Store a correction of the wall clock, which cannot be reconstructed after a reboot."""
+        stored_ns = None
+        while True:
+            if (origin_ns := self._wall.origin_ns()) != stored_ns:
+                stored_ns = origin_ns
+                self._store_timelines()
+            await asyncio.sleep(PROBE_S / 4)
+
+    def _store_timelines(self) -> None:
+        for backlog in self._backlogs.values():
+            if backlog.is_on_disk:
+                self._disk.to_update[backlog] = None
+                self._disk.wake()
 
     def _holds_samples(self, only_inherited: bool) -> bool:
         return any(each.is_inherited or not only_inherited for each in self._pending)

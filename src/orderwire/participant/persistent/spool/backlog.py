@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from orderwire.kernel import Instant
 from orderwire.participant.persistent.spool.state import Chunk, Found, StreamState
 from orderwire.participant.persistent.stream import Buffer, Stream
+from orderwire.participant.persistent.timeline import Timeline
+from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.routing import Route, RouterState
 from orderwire.trace.log_progress import LogProgress
@@ -71,12 +73,15 @@ class Backlog:
         self._traced = (0, 0, 0)
 
     @classmethod
-    def inherited(cls, found: Found, buffer: Buffer, previous: "Backlog | None") -> Self:
+    def inherited(
+        cls, found: Found, buffer: Buffer, wall: WallTime, previous: "Backlog | None"
+    ) -> Self:
         """Continue a stream of an earlier process."""
         state = found.state
         source = _stream_of(state, buffer)
         source.written = source.ordered = source.acknowledged = found.last
         source.stamp = Instant(found.stamp)
+        source.timeline = Timeline.resume(state.timeline, wall)
         self = cls(found.number, source, previous)
         self.is_inherited = self.is_on_disk = True
         self.acknowledged = self.sent = state.acknowledged
@@ -100,6 +105,7 @@ class Backlog:
             offsets=self.offsets,
             topic_id=self.topic_id,
             routing=self._routing,
+            timeline=source.timeline.state(),
         )
 
     @property
@@ -140,7 +146,7 @@ class Backlog:
     def new_upload(self, buffer: Buffer) -> Stream:
         """Return a stream for `start`, once the appender has prepared it."""
         upload = _stream_of(self.state(), buffer)
-        upload.header, upload.time_limit_ns = self.source.header, self.source.time_limit_ns
+        upload.header, upload.timeline = self.source.header, self.source.timeline
         return upload
 
     def begin_at(self, upload: Stream, topic_id: str, ends: dict[int, int]) -> None:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from orderwire.participant.durability import Persistent
+from orderwire.participant.persistent.timeline import TimelineState
 from orderwire.participant.transient.history import Kept
 from orderwire.persistence.records import Cause
 from orderwire.persistence.routing import RouterState
@@ -31,6 +32,7 @@ class StreamState(msgspec.Struct, frozen=True, kw_only=True):
     topic_id: str
     routing: RouterState | None
     """The partitioner after sample `acknowledged`."""
+    timeline: TimelineState = TimelineState()
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):

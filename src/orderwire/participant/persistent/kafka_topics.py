@@ -1,0 +1,145 @@
+"""Creates the Kafka topics of persistent topics, and reads the settings that concern a writer."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, NamedTuple
+
+from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
+from orderwire.participant.persistent.brokers import RETRY_S, is_denied, kafka
+from orderwire.persistence.names import CLOCK_TOPIC
+from orderwire.persistence.schemas import SCHEMAS_TOPIC
+
+_LOG = logging.getLogger(__name__)
+
+RETENTION_FROM = "orderwire.retention.from"
+REFUSALS = {
+    "_AUTHENTICATION",
+    "TOPIC_EXCEPTION",
+    "INVALID_REPLICATION_FACTOR",
+    "INVALID_PARTITIONS",
+    "INVALID_CONFIG",
+    "INVALID_REQUEST",
+    "POLICY_VIOLATION",
+}
+"""Errors of admin requests that a retry would not cure."""
+_UNKNOWN_SETTING = {"INVALID_CONFIG", "INVALID_REQUEST", "POLICY_VIOLATION"}
+_UNLIMITED = 2**63 - 1
+_DEFAULT_RETENTION_MS = 604_800_000
+_INTERNAL_CONFIGS = {
+    SCHEMAS_TOPIC: {"cleanup.policy": "compact"},
+    CLOCK_TOPIC: {"cleanup.policy": "delete", "message.timestamp.type": "LogAppendTime"},
+}
+
+
+class TopicSettings(NamedTuple):
+    """What a Kafka topic does with the records that it is sent."""
+
+    record_bytes_max: int
+    compacted: bool
+    has_lanes: bool
+    expiry_ms: int | None
+    """The retention, if it counts from the timestamp that the writer sets."""
+    age_max_ms: int
+    """Older timestamps are refused."""
+
+
+class KafkaTopics:
+    """Its requests are retried until the brokers respond."""
+
+    def __init__(
+        self, admin: Callable[[], Any], request: Callable[[Any, Any], Awaitable[Any]]
+    ) -> None:
+        """`request` calls a method of the admin client for one subject, and returns its result."""
+        self._admin, self._request = admin, request
+        self._knows_arrival = True
+        """False once the brokers have refused a new topic with `RETENTION_FROM`."""
+
+    async def ensure(self, name: str, durability: Persistent) -> TopicSettings:
+        """Create a topic if it is missing. Raises KafkaException if the brokers refuse."""
+        missing = False
+        while True:
+            try:
+                if missing:
+                    await self._create(name, durability)
+                return await self._describe(name, durability)
+            except kafka().KafkaException as failure:
+                error = failure.args[0]
+                if error.name() in REFUSALS or (missing and is_denied(error)):
+                    raise
+                if is_denied(error):  # the right to write does not include DescribeConfigs
+                    return _settings(_config(name, durability), durability)
+                missing = not missing and error.name() == "UNKNOWN_TOPIC_OR_PART"
+                self._admin().poll(0)
+                await asyncio.sleep(0 if missing else RETRY_S)
+
+    async def _create(self, name: str, durability: Persistent) -> None:
+        async def create(config: dict[str, str]) -> None:
+            shape = durability.partitions or 1, durability.replicas or -1
+            topic = kafka().admin.NewTopic(name, *shape, config=config)
+            await self._request(self._admin().create_topics, topic)
+
+        config = _config(name, durability)
+        if self._knows_arrival:
+            try:
+                await create(config | {RETENTION_FROM: "arrival"})
+                return
+            except kafka().KafkaException as failure:
+                if failure.args[0].name() not in _UNKNOWN_SETTING:
+                    raise
+        await create(config)
+        self._knows_arrival = False
+
+    async def _describe(self, name: str, durability: Persistent) -> TopicSettings:
+        admin = kafka().admin
+        resource = admin.ConfigResource("topic", name)
+        found = await self._request(self._admin().describe_configs, resource)
+        config = {key: entry.value for key, entry in found.items() if entry.value is not None}
+        is_unset = RETENTION_FROM in found and found[RETENTION_FROM].is_default
+        if is_unset and await self._retain_from_arrival(name):
+            config[RETENTION_FROM] = "arrival"
+        return _settings(config, durability)
+
+    async def _retain_from_arrival(self, name: str) -> bool:
+        """Update a topic that an earlier release or another client created, if that is allowed."""
+        admin = kafka().admin
+        entry = admin.ConfigEntry(
+            RETENTION_FROM, "arrival", incremental_operation=admin.AlterConfigOpType.SET
+        )
+        resource = admin.ConfigResource("topic", name, incremental_configs=[entry])
+        try:
+            await self._request(self._admin().incremental_alter_configs, resource)
+        except kafka().KafkaException as failure:
+            _LOG.info("cannot set %s of %r: %s", RETENTION_FROM, name, failure.args[0].str())
+            return False
+        return True
+
+
+def _config(name: str, durability: Persistent) -> dict[str, str]:
+    config = dict(_INTERNAL_CONFIGS.get(name, {}))
+    if durability.retention_ms is not None:
+        config["retention.ms"] = str(durability.retention_ms)
+    if durability.record_bytes_max > RECORD_BYTES_DEFAULT:
+        config["max.message.bytes"] = str(durability.record_bytes_max)
+    if durability.mode is not None:
+        config["orderwire.mode"] = durability.mode
+    return config
+
+
+def _settings(config: Mapping[str, str], durability: Persistent) -> TopicSettings:
+    policy = config.get("cleanup.policy", "delete")
+    retention_ms = int(config.get("retention.ms", _DEFAULT_RETENTION_MS))
+    expires_by_timestamp = (
+        "delete" in policy
+        and retention_ms >= 0
+        and config.get(RETENTION_FROM) != "arrival"
+        and config.get("message.timestamp.type") != "LogAppendTime"
+    )
+    size = int(config.get("max.message.bytes", _UNLIMITED))
+    return TopicSettings(
+        record_bytes_max=min(size, durability.record_bytes_max),
+        compacted="compact" in policy,
+        has_lanes=config.get("orderwire.mode") == "active-active-lanes",
+        expiry_ms=retention_ms if expires_by_timestamp else None,
+        age_max_ms=int(config.get("message.timestamp.before.max.ms", _UNLIMITED)),
+    )
