@@ -35,7 +35,7 @@ def test_headers_and_timestamps_are_those_of_the_plain_encoder(
         )
         fields = {"sequence": sequence, "number": number, "stamp": stamp, "place": place}
         header = encode_header(replace(stream.header, causes=causes, **fields))
-        expected.append((b"v", b"k", stamp // 10**6, [(HEADER, header), ("a", b"b")]))
+        expected.append((b"v", b"k", max(1, stamp // 10**6), [(HEADER, header), ("a", b"b")]))
 
     def produce(log, value, key, partition, report, _, timestamp, headers):
         produced.append((value, key, timestamp, headers))

@@ -5,16 +5,13 @@ from functools import partial
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import Appended, Refused, StorageError
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
-from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Client, Outcome, Reply, Request, reply
-from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import (
     FORBIDDEN,
     Operation,
     ResourceType,
     may,
-    may_create,
     may_topic,
     may_transaction,
     unseen_topic,
@@ -76,7 +73,7 @@ def produce(
     acks = body.acks
     by_id = request.version >= BY_ID_FROM
     if broker.topics.recompresses and unconverted is None and not verified:
-        found = [_topic_name(broker, request, each, now, by_id=by_id) for each in body.topic_data]
+        found = [_topic_name(broker, request, each, by_id=by_id) for each in body.topic_data]
         names = ["" if error else name for name, error in found]
         if recompress(broker, request, names, produce, now):
             return Outcome.BUSY
@@ -99,7 +96,7 @@ def produce(
     waiting = ProduceWaiting(broker, request, responses)
     failed = hasty = durable = False
     for topic in body.topic_data:
-        name, missing = _topic_name(broker, request, topic, now, by_id=by_id)
+        name, missing = _topic_name(broker, request, topic, by_id=by_id)
         answers: list[PartitionProduceResponse] = []
         for data in topic.partition_data:
             partition = broker.partition(name, data.index)
@@ -143,7 +140,7 @@ def produce(
 
 
 def _topic_name(
-    broker: BrokerState, request: Request, topic: TopicProduceData, now: Instant, *, by_id: bool
+    broker: BrokerState, request: Request, topic: TopicProduceData, *, by_id: bool
 ) -> tuple[str, ErrorCode]:
     """Return the topic's name, and what to say if it is missing; NONE: only a partition may be.
 
@@ -158,12 +155,6 @@ def _topic_name(
         return found.name, ErrorCode.NONE
     if not may_topic(broker, request, Operation.WRITE, topic.name):
         return topic.name, ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    if broker.topics.get(topic.name) is None and broker.topics.auto_create:
-        if not may_create(broker, request, topic.name):
-            return topic.name, ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        made = made_by_itself(broker, topic.name, now)
-        if isinstance(made, Refusal):
-            return topic.name, made.error
     return topic.name, ErrorCode.NONE
 
 

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -58,6 +58,8 @@ _INTERRUPTIONS = {
     "REQUEST_TIMED_OUT",
 }
 """Delivery errors that a stopped producer reports instead of retrying."""
+_MISSING = {"UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC", "_UNKNOWN_PARTITION", "_DESTROY"}
+"""Delivery errors after the deletion of a topic. librdkafka destroys its partitions' queues."""
 _UNREACHABLE = {"_TIMED_OUT", "_TIMED_OUT_QUEUE", "_TRANSPORT"}
 _SEQUENCE_ERRORS = {"OUT_OF_ORDER_SEQUENCE_NUMBER", "UNKNOWN_PRODUCER_ID"}
 _PARTITION_ERRORS = {"_GAPLESS_GUARANTEE", *_SEQUENCE_ERRORS}
@@ -131,6 +133,10 @@ def _is_new_partition(stream: Stream, error: Any) -> bool:
     return stream.router is not None and error.name() == "_UNKNOWN_PARTITION"
 
 
+def _is_deleted(stream: Stream, error: Any) -> bool:
+    return error.name() in _MISSING and not _is_new_partition(stream, error)
+
+
 def _retries_timestamps(stream: Stream) -> bool:
     """Whether the stream's errors come from a refused timestamp, and it will send another."""
     if stream.timestamps is None or all(e.name() != "INVALID_TIMESTAMP" for e in stream.errors):
@@ -176,8 +182,11 @@ class Appender:
             self._failures = sum(bool(each.failure) for each in self.streams)
         self.streams.append(stream)
         self._brokers.rejection = None
-        task = self._loop.create_task(self._prepare(stream, self._latest.get(stream.topic)))
+        self._spawn(self._prepare(stream, self._latest.get(stream.topic)))
         self._latest[stream.topic] = stream
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
         self._preparing.add(task)
         task.add_done_callback(self._preparing.discard)
 
@@ -297,6 +306,9 @@ class Appender:
         if producer.stopped:
             if stream.in_flight:
                 return False
+            if any(_is_deleted(stream, each) for each in stream.errors):
+                self._recreate_topic(stream)
+                return False
             errors = [each for each in stream.errors if not _is_new_partition(stream, each)]
             if _retries_timestamps(stream):
                 errors = []
@@ -316,11 +328,20 @@ class Appender:
         except kafka().KafkaException as failure:
             if _is_new_partition(stream, failure.args[0]):
                 producer.stopped = True  # its successor requests the topic's metadata again
+            elif _is_deleted(stream, failure.args[0]):
+                producer.stopped = True
+                if not stream.in_flight:
+                    self._recreate_topic(stream)
             elif failure.args[0].name() != "_FATAL":  # which the next poll reports
                 stream.end_after(stream.produced, failure.args[0].str())
         if stream.ending is not None and stream.acknowledged >= stream.ending[0]:
             self.fail(stream, stream.ending[1])
         return more
+
+    def _recreate_topic(self, stream: Stream) -> None:
+        _LOG.warning("Kafka topic %r was deleted; creating it again", stream.kafka_topic)
+        stream.producer = None
+        self._spawn(self._prepare(stream, None))
 
     async def _await_response(self, name: str) -> None:
         """Let disconnected producers continue once a broker responds, even with an error."""
@@ -359,7 +380,8 @@ class Appender:
                 await self._log_clock.wait()
             stream.may_overtake = partial(self._may_overtake, stream)
             if stream.router is not None:
-                stream.router.partitions = await self._add_partitions(stream)
+                count = await self._add_partitions(stream)
+                stream.router.partitions = max(stream.router.partitions, count)
                 self._following = self._following or self._loop.create_task(self._follow())
             if topic_name(stream.kafka_topic) != stream.topic:
                 await self._register(stream)

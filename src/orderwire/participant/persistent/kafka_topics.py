@@ -24,6 +24,9 @@ REFUSALS = {
 }
 """Errors of admin requests that a retry would not cure."""
 _UNKNOWN_SETTING = {"INVALID_CONFIG", "INVALID_REQUEST", "POLICY_VIOLATION"}
+_SIZE_LIMIT = "max.message.bytes"
+_TOPIC_SOURCE = 1
+"""Kafka's DYNAMIC_TOPIC_CONFIG."""
 _UNLIMITED = 2**63 - 1
 _DEFAULT_RETENTION_MS = 604_800_000
 _INTERNAL_CONFIGS = {
@@ -54,6 +57,8 @@ class KafkaTopics:
         self._admin, self._request = admin, request
         self._knows_arrival = True
         """False once the brokers have refused a new topic with `RETENTION_FROM`."""
+        self._limits: dict[str, str] = {}
+        """The size limits that topics have had of their own."""
 
     async def ensure(self, name: str, durability: Persistent) -> TopicSettings:
         """Create a topic if it is missing. Raises KafkaException if the brokers refuse."""
@@ -95,22 +100,27 @@ class KafkaTopics:
         resource = admin.ConfigResource("topic", name)
         found = await self._request(self._admin().describe_configs, resource)
         config = {key: entry.value for key, entry in found.items() if entry.value is not None}
-        is_unset = RETENTION_FROM in found and found[RETENTION_FROM].is_default
-        if is_unset and await self._retain_from_arrival(name):
-            config[RETENTION_FROM] = "arrival"
+        # An earlier release or another client may have created the topic, or recreated it.
+        own = {key for key, entry in found.items() if entry.source == _TOPIC_SOURCE}
+        wanted = {RETENTION_FROM: "arrival"}
+        if _SIZE_LIMIT in own:
+            self._limits[name] = config[_SIZE_LIMIT]
+        elif name in self._limits and int(self._limits[name]) > int(config[_SIZE_LIMIT]):
+            wanted[_SIZE_LIMIT] = self._limits[name]
+        for key, value in wanted.items():
+            if key in config and key not in own and await self._set(name, key, value):
+                config[key] = value
         return _settings(config, durability)
 
-    async def _retain_from_arrival(self, name: str) -> bool:
-        """Update a topic that an earlier release or another client created, if that is allowed."""
+    async def _set(self, name: str, key: str, value: str) -> bool:
+        """Change a topic's setting; return whether that was possible."""
         admin = kafka().admin
-        entry = admin.ConfigEntry(
-            RETENTION_FROM, "arrival", incremental_operation=admin.AlterConfigOpType.SET
-        )
+        entry = admin.ConfigEntry(key, value, incremental_operation=admin.AlterConfigOpType.SET)
         resource = admin.ConfigResource("topic", name, incremental_configs=[entry])
         try:
             await self._request(self._admin().incremental_alter_configs, resource)
         except kafka().KafkaException as failure:
-            _LOG.info("cannot set %s of %r: %s", RETENTION_FROM, name, failure.args[0].str())
+            _LOG.info("cannot set %s of %r: %s", key, name, failure.args[0].str())
             return False
         return True
 
@@ -120,7 +130,7 @@ def _config(name: str, durability: Persistent) -> dict[str, str]:
     if durability.retention_ms is not None:
         config["retention.ms"] = str(durability.retention_ms)
     if durability.record_bytes_max > RECORD_BYTES_DEFAULT:
-        config["max.message.bytes"] = str(durability.record_bytes_max)
+        config[_SIZE_LIMIT] = str(durability.record_bytes_max)
     if durability.mode is not None:
         config["orderwire.mode"] = durability.mode
     return config
@@ -135,7 +145,7 @@ def _settings(config: Mapping[str, str], durability: Persistent) -> TopicSetting
         and config.get(RETENTION_FROM) != "arrival"
         and config.get("message.timestamp.type") != "LogAppendTime"
     )
-    size = int(config.get("max.message.bytes", _UNLIMITED))
+    size = int(config.get(_SIZE_LIMIT, _UNLIMITED))
     return TopicSettings(
         record_bytes_max=min(size, durability.record_bytes_max),
         compacted="compact" in policy,

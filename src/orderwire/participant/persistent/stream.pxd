@@ -53,7 +53,7 @@ cdef class Stream:
     cdef _route(self, Py_ssize_t at, Record record)
 
     @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, stamp=int64_t, headers=list,
-                   correction_ns=int64_t, corrected_before=int64_t, timestamp=int64_t,
+                   correction_ns=int64_t, corrected_through=int64_t, timestamp=int64_t,
                    offset_ms=int64_t, earliest_ms=int64_t, latest_ms=int64_t,
                    record=Record, is_traced=bint, start=str, names=str, trace=str, causes_json=str)
     cpdef bint produce(self) except -1

@@ -255,7 +255,7 @@ class Stream:
     def set_limits(self, record_bytes_max: int, compacted: bool) -> None:
         """Apply the Kafka topic's settings, also to the samples written before they were known."""
         self.record_bytes_max, self.compacted = record_bytes_max, compacted
-        for before, size in enumerate(self.sizes):
+        for before, size in enumerate(self.sizes, self._released):
             if size > record_bytes_max:
                 self.end_after(
                     before,
@@ -282,7 +282,7 @@ class Stream:
         record = self._records[0]
         self.timeline.forget_before(record.sequence)
         record = self._records[before - self._released]
-        correction_ns, corrected_before = self.timeline.correction(record.sequence)
+        correction_ns, corrected_through = self.timeline.correction(record.sequence)
         timestamps, stamp = self.timestamps, record.stamp + correction_ns
         adjustment = UNADJUSTED if timestamps is None else timestamps.adjustment(stamp)
         if adjustment is None:
@@ -297,7 +297,7 @@ class Stream:
         causes_json = "[]"
         for sequence in range(before + 1, last + 1):
             record = self._records[sequence - self._released - 1]
-            if record.sequence >= corrected_before:
+            if record.sequence > corrected_through:
                 return True
             if sequence > self._encoded or not is_traced:  # else the trace has its checksum
                 record.correction_ns = correction_ns

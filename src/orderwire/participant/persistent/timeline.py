@@ -58,13 +58,13 @@ class Timeline:
         self._wall_origin_ns += by_ns
 
     def correction(self, sequence: int) -> tuple[int, int]:
-        """Return what to add to a sample's stamp, and the first sample that needs another value."""
+        """Return what to add to a sample's stamp, and the last sample to which that applies."""
         self._follow_wall()
         origins = iter(self._group_origins.items())
         _, origin_ns = next(origins)
         for first, next_origin_ns in origins:
             if first > sequence:
-                return correction_ns(origin_ns, self._wall_origin_ns), first
+                return correction_ns(origin_ns, self._wall_origin_ns), first - 1
             origin_ns = next_origin_ns
         return correction_ns(origin_ns, self._wall_origin_ns), _NO_END
 

@@ -7,7 +7,7 @@ Each stream has its own window of samples in flight, so that no backlog starves 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +50,7 @@ REFUSED_MIN_S, REFUSED_MAX_S = 1.0, 30.0
 PAUSE_FACTOR, PAUSE_MAX_S = 19, 1.0
 """While there is live traffic, a large backlog pauses after each window for this multiple of the
 window's time."""
+_DELETED = "it was deleted; creating it again"
 
 
 class SpoolAppender(Appender):
@@ -122,11 +123,6 @@ class SpoolAppender(Appender):
     def _add(self, backlog: Backlog, key: tuple[str, str]) -> None:
         self._backlogs[backlog.source] = self._newest[key] = backlog
         self._spawn(self._upload(backlog))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._preparing.add(task)
-        task.add_done_callback(self._preparing.discard)
 
     # Writing.
 
@@ -471,7 +467,7 @@ class SpoolAppender(Appender):
             finally:
                 self.streams.remove(upload)
             if upload.failure:
-                if self._is_verified.is_set():
+                if self._is_verified.is_set() and upload.failure != _DELETED:
                     self._refusals[source.kafka_topic] = (
                         f"cannot append {source.topic!r} to Kafka topic {source.kafka_topic!r}: "
                         f"{upload.failure}"
@@ -480,6 +476,9 @@ class SpoolAppender(Appender):
         backlog.previous = None
         if backlog.is_inherited:
             del self._backlogs[source]
+
+    def _recreate_topic(self, stream: Stream) -> None:
+        self.fail(stream, _DELETED)  # the next upload also records the new topic's id
 
     async def _resume(self, backlog: Backlog, upload: Stream) -> None:
         """Find where the log ends, and upload from there until the backlog stops."""
