@@ -38,7 +38,7 @@ _OWN_OPTIONS = {
     "broker": "mode partitions session_ms compaction transactions pause_ms history engine master"
     " first_round",
     "pubsub": "encryption first_round",
-    "edge": "first_round",
+    "edge": "first_round parallel",
 }
 _FAULTS = {"broker": tuple(FAULTS), "pubsub": plan.FAULTS, "edge": edge_plan.FAULTS}
 
@@ -66,6 +66,13 @@ _FAULTS = {"broker": tuple(FAULTS), "pubsub": plan.FAULTS, "edge": edge_plan.FAU
     type=click.IntRange(1),
     help="Number of the first round, to repeat a round of an earlier run. With the broker "
     "workload, also give that round's --fault.",
+)
+@click.option(
+    "--parallel",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1, 16),
+    help="edge: rounds that run at the same time. They share the broker and the ingest.",
 )
 @click.option(
     "--mode",
@@ -165,6 +172,7 @@ def command(
     workload: str = "broker",
     encryption: str = "both",
     first_round: int = 1,
+    parallel: int = 1,
 ) -> None:
     """Inject random faults into a cluster and audit the result.
 
@@ -179,8 +187,8 @@ def command(
     network faults need root and are skipped otherwise.
 
     The edge workload has a ROS 2 robot and an MQTT plant, their bridges, a broker and an ingest. It
-    compares what was published with the tables and the reported losses. It needs root, Mosquitto
-    and the extras mqtt and ros2.
+    compares what was published with the tables and the reported losses. Wrong clocks are simulated
+    inside the bridges. It needs root, Mosquitto and the extras mqtt and ros2.
 
     Exit status: 0 if valid, 1 otherwise.
     """
@@ -190,7 +198,7 @@ def command(
         chosen = pubsub.Settings(
             **options, faults=fault or _FAULTS[workload], encryption=encryption, seconds_max=seconds
         )
-        _run_rounds(workload, chosen, data, as_json=as_json)
+        _run_rounds(workload, chosen, data, parallel, as_json=as_json)
         return
     if transactions and Mode(mode) is not Mode.ACTIVE_STANDBY:
         raise click.UsageError(f"{mode} has no transactions; use --mode active-standby")
@@ -340,15 +348,18 @@ def lines(told: dict[str, Any]) -> list[str]:
 
 
 def _run_rounds(
-    workload: str, settings: pubsub.Settings, data: Path | None, *, as_json: bool
+    workload: str, settings: pubsub.Settings, data: Path | None, parallel: int, *, as_json: bool
 ) -> None:
     """Run the pubsub or edge workload. Without `data`, files are kept only if it is not valid."""
-    run, rules = (edge.run, edge.RULES) if workload == "edge" else (pubsub.run, tuple(RULES))
+    rules = edge.RULES if workload == "edge" else tuple(RULES)
     folder = data or Path(tempfile.mkdtemp(prefix="orderwire-chaos-"))
     began = time.monotonic()
     keep = data is not None
     try:
-        result = run(settings, folder, progress)
+        if workload == "edge":
+            result = edge.run(settings, folder, progress, parallel)
+        else:
+            result = pubsub.run(settings, folder, progress)
         invalid = [each for each in result.rounds if each.violations]
         verdict = Verdict.INVALID if invalid else Verdict.UNKNOWN if result.odd else Verdict.VALID
         keep |= verdict is not Verdict.VALID

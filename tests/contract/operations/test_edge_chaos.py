@@ -18,7 +18,7 @@ def test_a_round_with_a_full_spool_a_kill_and_poison_is_valid(tmp_path):
     program("mosquitto")
     if problem := obstacle():
         pytest.skip(problem)
-    options = ["--workload=edge", "--rounds=1", "--seed=1", "--json", f"--data={tmp_path}"]
+    options = ["--workload=edge", "--rounds=1", "--seed=62", "--json", f"--data={tmp_path}"]
     done = CliRunner().invoke(main, ["chaos", *options])
     assert done.exit_code == 0, done.output
     report = json.loads(done.stdout)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.chaos.edge import checker
-from orderwire.chaos.edge.plan import FAULTS, draw
+from orderwire.chaos.edge import checker, history
+from orderwire.chaos.edge.plan import FAULTS, MEASURING_FAULTS, draw
 
 NS = 10**9
 
@@ -18,11 +18,29 @@ class Round:
         self.site, self.events, self.totals, self.status = site, [], "20 forwarded in", 0
         self.rows = [self.row(number) for number in range(20)]
         for row in self.rows:
-            self.add("publish", row.crc, id=row.id, topic="odom", crc=row.crc, fate="row")
+            fields = {"topic": "odom", "crc": row.crc, "fate": "row", "wall_ns": row.crc * NS}
+            self.add("publish", row.crc, id=row.id, bytes=100, **fields)
 
     def row(self, number, at=None, source="first"):
-        stamp = int(NS * (number if at is None else at))
-        return checker.Row(number, f"r odom {number}", "p", "p/odom", source, stamp, number)
+        at = number if at is None else at
+        return history.Row(number, f"r odom {number}", "p", "p/odom", source, at * 1_000, at)
+
+    def log(self, arrivals=None):
+        """Each record arrives after 0.1 s, or at the time given for its number."""
+        for row in self.rows:
+            at = (arrivals or {}).get(row.crc, row.crc + 0.1)
+            self.add("logged", at, id=row.id, bytes=500, kafka_topic="t", offset=row.offset)
+
+    def shift(self, numbers, seconds):
+        for number in numbers:
+            self.rows[number] = self.rows[number]._replace(timestamp_ms=(number + seconds) * 1_000)
+
+    def restart(self, at, kill=False):
+        if kill:
+            self.kill("bridge", at)
+        else:
+            self.add("exited", at, began=at, status=0, log="stopped: ", asked=True)
+        self.rows = [row._replace(source="second") if row.crc > at else row for row in self.rows]
 
     def add(self, kind, at=0, **fields):
         self.events.append({"kind": kind, "at": at, "process": self.site, **fields})
@@ -36,8 +54,8 @@ class Round:
 
     def broken(self, asked=True):
         exited = {"status": self.status, "log": f"stopped: {self.totals}\n", "asked": asked}
-        events = [*self.events, {"kind": "exited", "process": self.site, **exited}]
-        site = checker.Site(self.site, "p", events, self.rows)
+        events = [*self.events, {"kind": "exited", "at": 99, "process": self.site, **exited}]
+        site = history.Site(self.site, "p", events, self.rows)
         return {rule for rule, _ in checker.check([site], self.rows)}
 
 
@@ -46,10 +64,11 @@ def test_losses_must_be_counted_exactly_unless_a_bridge_was_killed():
     assert not story.broken()
     del story.rows[10:12]
     assert story.broken() == {"silent-loss", "needless-loss"}
-    story.add("fault", fault="change-patterns")
+    story.restart(9.5)
     for count, broken in (1, {"silent-loss"}), (2, set()), (3, {"false-report"}):
         story.report(count)
         assert story.broken() == broken
+    story.events.pop()
     story.kill("bridge", 9.5)
     assert not story.broken()
     story.report(7)
@@ -92,7 +111,7 @@ def test_duplicates_need_a_cause_that_the_manual_lists(site, killed, repeated, i
         ("integrity", lambda story: story.rows.append(story.row(99))),
         ("integrity", lambda story: story.rows.append(story.rows.pop()._replace(crc=1))),
         ("integrity", lambda story: story.rows.append(story.rows.pop()._replace(robot="q"))),
-        ("order", lambda story: story.rows.append(story.rows.pop()._replace(stamp_ns=1))),
+        ("order", lambda story: story.rows.append(story.rows.pop()._replace(offset=1))),
         ("exit-status", lambda story: setattr(story, "status", 1)),
         ("exit-status", lambda story: setattr(story, "totals", "1 gaps of unknown size")),
     ],
@@ -113,10 +132,108 @@ def test_a_bridge_must_not_end_by_itself_or_stay_ready_while_cut_off():
     assert not story.broken()
 
 
-def test_the_checker_is_independent_and_every_fault_has_its_turn():
-    tree = ast.parse(Path(checker.__file__).read_text())
+@pytest.mark.parametrize(
+    ("lost", "is_stored", "is_allowed"),
+    [(2, False, False), (9, False, True), (9, True, False), (10, True, True), (15, False, False)],
+)
+def test_a_restart_explains_only_the_losses_around_it(lost, is_stored, is_allowed):
+    story = Round("robot")
+    if is_stored:
+        story.add("stored", 9.2)
+    story.restart(9.5, kill=True)
+    del story.rows[lost]
+    story.report(1)
+    assert story.broken() == (set() if is_allowed else {"needless-loss"})
+
+
+@pytest.mark.parametrize("site", ["robot", "plant"])
+@pytest.mark.parametrize(
+    ("lost", "reported", "broken"),
+    [
+        ([5], 1, set()),
+        ([5], 0, {"silent-loss"}),
+        ([5], 2, {"false-report"}),
+        ([4, 5], 2, {"needless-loss"}),
+        ([5, 6], 2, {"needless-loss"}),
+    ],
+)
+def test_corruption_costs_only_the_messages_that_it_hits(site, lost, reported, broken):
+    story = Round(site)
+    places = [(row.id, row.crc * 10_000) for row in story.rows]
+    story.add("damage", start=50_010, end=50_011, places=places)
+    story.rows = [row for row in story.rows if row.crc not in lost]
+    if reported:
+        story.report(reported)
+    assert story.broken() == broken
+
+
+@pytest.mark.parametrize("error_s", [-86_400, -2, 2, 7_200])
+def test_timestamps_must_follow_a_corrected_clock(error_s):
+    story = Round("plant")
+    story.add("clock", -1, error_s=error_s)
+    story.add("clock", 9.5, error_s=0)
+    story.log()
+    story.shift(range(10), error_s)
+    assert not story.broken()
+    story.shift([11], error_s)
+    assert story.broken() == {"timestamp"}
+
+
+@pytest.mark.parametrize("error_s", [-86_400, 9], ids=["uncorrected", "time of upload"])
+def test_spooled_messages_must_get_the_time_of_their_publication(error_s):
+    story = Round("robot")
+    story.add("clock", -1, error_s=-86_400)
+    story.add("clock", 12, error_s=0)
+    story.add("offline", 14.5, began=4.5)
+    story.log(dict.fromkeys(range(4, 15), 15))
+    story.shift(range(5), -86_400)
+    assert not story.broken()
+    story.shift([6], error_s)
+    assert story.broken() == {"timestamp"}
+
+
+@pytest.mark.parametrize(("start", "broken"), [(0, set()), (1, {"expired"})])
+def test_retention_must_not_delete_even_ingested_records(start, broken):
+    story = Round("robot")
+    story.log()
+    story.add("retention", starts={"t": start})
+    assert story.broken() == broken
+
+
+@pytest.mark.parametrize(
+    ("arrivals", "is_allowed"),
+    [({3: 15, 6: 10.9}, True), ({3: 15, 6: 11.1}, False), ({3: 17}, False), ({6: 17}, False)],
+)
+def test_a_large_message_must_arrive_and_delay_no_small_one(arrivals, is_allowed):
+    story = Round("robot")
+    story.events[3]["bytes"] = 300_000
+    story.add("slow", 16, began=2.5, kilobits=250)
+    story.log(arrivals)
+    assert story.broken() == (set() if is_allowed else {"starvation"})
+
+
+@pytest.mark.parametrize(("moved", "broken"), [(1_010_000, set()), (1_010_001, {"transfer"})])
+def test_a_return_may_cost_twice_the_backlog_and_a_megabyte(moved, broken):
+    story = Round("robot")
+    story.log()
+    story.add("transfer", 15, began=5, bytes=moved)
+    assert story.broken() == broken
+
+
+@pytest.mark.parametrize("module", [checker, history])
+def test_the_checker_is_independent(module):
+    tree = ast.parse(Path(module.__file__).read_text())
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
-    assert not any("orderwire" in ast.unparse(node) for node in imports)
+    assert not any("orderwire" in ast.unparse(n).replace(history.__name__, "") for n in imports)
+
+
+def test_no_broker_is_killed_during_a_measurement():
+    plans = [draw(1, number, FAULTS) for number in range(100)]
+    assert all(plan.fits_beside(plan) for plan in plans)
+    assert not draw(1, 1, ["kill-broker"]).fits_beside(draw(1, 2, MEASURING_FAULTS))
+
+
+def test_every_fault_has_its_turn():
     plans = [draw(1, number, FAULTS) for number in range(len(FAULTS))]
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS)
     assert plans[0] == draw(1, 0, FAULTS)

@@ -1,132 +1,23 @@
-"""Checks one round against the tables. It imports nothing from Orderwire.
+"""The rules for one round. Like `history`, it shares no code with what it checks."""
 
-An event is a JSON object with a `kind`, a time `at` on the monotonic clock, and its site as
-`process`. A message's id is the first three words of its text, of which the last is its number.
-
-| Kind | Fields |
-|---|---|
-| `publish`, `undecodable` | `topic`, `crc`; the first also `id`, and `fate`: `row` or `dropped` |
-| `rejected`, `acknowledged` | `id`: DDS refused the write; the MQTT server confirmed it |
-| `returned` | `id` of a message that the device has received |
-| `status` | The `status` and `text` of the bridge's /readyz, asked for at `began` |
-| `fault` | `fault`, its kind |
-| `cut` | `began`: a long interruption of the uplink ends |
-| `killed` | `what`: `bridge` or `mosquitto`; `wall_ns`; `dropped`, by the bridge's last metrics |
-| `exited` | `status` and `log` of a bridge; `asked`, whether it was sent SIGTERM |
-"""
-
+import math
 import re
-import zlib
-from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
-from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
 
-Event: TypeAlias = dict[str, Any]
+from orderwire.chaos.edge.history import MOSQUITTO_SAVE_S, Event, Row, Site, totals_of
 
-MOSQUITTO_SAVE_S = 4.0
-"""Mosquitto saves its sessions every second or two, and forgets what happened since."""
 BRIDGE_SAVE_S = 4.0
-"""A killed DDS bridge's successor may count as lost the samples of this last interval."""
+"""A DDS bridge that ends may lose, or its successor may count, the samples of this interval."""
+LATE_S = 5.0
+"""How long a small message may take beside a large one."""
+TRANSFER_EXTRA_BYTES = 1_000_000
+CLOCK_S = 1.0
+"""How far a timestamp may be off, and how long a bridge may take to follow a step of its clock."""
+_LARGE_BYTES = 100_000
 _SHOWN_MAX = 4
 _DEEP_TOPICS = ("odom", "cmd_vel")
 """The robot's writers that keep enough samples to outlast any stall of the bridge."""
-
-
-class Row(NamedTuple):
-    """A row of a table, or a dead letter, which has only `crc`."""
-
-    crc: int
-    id: str = ""
-    robot: str | None = None
-    name: str | None = None
-    source: str = ""
-    stamp_ns: int = 0
-    sequence: int = 0
-
-
-class Tables:
-    """Follows the rows that are added to a lake."""
-
-    def __init__(self, lake: Path) -> None:
-        self._lake = lake
-        self._files: set[str] = set()
-
-    def new_rows(self) -> list[Row]:
-        """Return the rows that have been committed since the last call."""
-        import pyarrow.parquet as pq
-        from deltalake import DeltaTable
-
-        rows: list[Row] = []
-        for first in self._lake.glob(f"*/_delta_log/{0:020}.json"):
-            for file in sorted(set(DeltaTable(first.parents[1]).file_uris()) - self._files):
-                self._files.add(file)
-                rows += map(_row, pq.read_table(file).to_pylist())
-        return rows
-
-
-def _row(stored: dict[str, Any]) -> Row:
-    if "reason" in stored:
-        return Row(zlib.crc32(stored["value"]))
-    text = stored.get("data") or ""
-    text = text if isinstance(text, str) else text.decode(errors="replace").removesuffix("\0")
-    names = stored["_robot"], stored["_topic_name"], stored["_source"]
-    message = " ".join(text.split(" ", 3)[:3])
-    return Row(zlib.crc32(text.encode()), message, *names, stored["_stamp_ns"], stored["_sequence"])
-
-
-class Site:
-    """What one device has published, what its bridge has reported, and its rows."""
-
-    def __init__(self, name: str, prefix: str, events: Iterable[Event], rows: list[Row]) -> None:
-        self.name, self.prefix, self.is_dds = name, prefix, name == "robot"
-        self.of: defaultdict[str, list[Event]] = defaultdict(list)
-        for event in events:
-            if event["process"] == name:
-                self.of[event["kind"]].append(event)
-        rejected = {each["id"] for each in self.of["rejected"]}
-        self.published = {e["id"]: e for e in self.of["publish"] if e["id"] not in rejected}
-        self.faults = {each["fault"] for each in self.of["fault"]}
-        self.copies: dict[str, list[Row]] = {}
-        """By id, in the order of their first copies."""
-        for row in sorted(rows, key=lambda each: (each.stamp_ns, each.sequence)):
-            if row.id in self.published or row.id in rejected:
-                self.copies.setdefault(row.id, []).append(row)
-        self.dead = Counter(row.crc for row in rows if not row.id)
-        self.missing = [each for key, each in self.published.items() if key not in self.copies]
-        totals = " ".join(map(_totals, self.of["exited"]))
-        counts = re.findall(r"(\d+) (?:dropped in \(\w+\)|earlier in)", totals)
-        self.reported = sum(map(int, counts))
-        if not self.is_dds:  # a DDS bridge reports what its killed predecessor has dropped
-            self.reported += sum(each["dropped"] for each in self.kills("bridge"))
-        self.looped = sum(map(int, re.findall(r"(\d+) looped out", totals)))
-
-    def kills(self, what: str) -> list[Event]:
-        """Return the kills of the bridge or of Mosquitto."""
-        return [each for each in self.of["killed"] if each["what"] == what]
-
-    def server_may_lack(self, message: Event) -> bool:
-        """Return whether Mosquitto may have confirmed a message, and died before saving it."""
-        confirmed = (e["at"] for e in self.of["acknowledged"] if e["id"] == message.get("id"))
-        at = next(confirmed, message["at"])
-        return any(
-            message["at"] < kill["at"] < at + MOSQUITTO_SAVE_S for kill in self.kills("mosquitto")
-        )
-
-    def unarrived(self) -> list[str]:
-        """Describe the last messages of each topic that no table has yet."""
-        last = {e["topic"]: e for e in self.published.values() if e["fate"] == "row"}
-        waiting = [e for e in last.values() if e["id"] not in self.copies]
-        return [f"{e['id']} is in no table" for e in waiting if not self.server_may_lack(e)] + [
-            f"an undecodable message of {each['topic']} is not a dead letter"
-            for each in self.of["undecodable"]
-            if not self.dead[each["crc"]] and not self.server_may_lack(each)
-        ]
-
-
-def _totals(exited: Event) -> str:
-    return "".join(re.findall(r"^stopped: .*", exited["log"], re.M))
 
 
 def _some(ids: Iterable[str]) -> str:
@@ -155,37 +46,50 @@ def false_report(site: Site) -> Iterator[str]:
 
 
 def needless_loss(site: Site) -> Iterator[str]:
-    """Outages, full spools and bad messages cost nothing but images and those messages."""
-    missing = [e for e in site.missing if e["fate"] == "row" and not site.server_may_lack(e)]
-    if site.is_dds:
-        if site.faults & {"kill-bridge", "change-patterns"}:
-            return
-        began = {e["topic"]: e["at"] for e in map(site.published.get, reversed(site.copies)) if e}
-        missing = [
-            each
-            for each in missing
-            if each["topic"] in _DEEP_TOPICS and each["at"] > began.get(each["topic"], 0)
-        ]
+    """Faults cost only images, bad or corrupt messages, and what DDS sent to no bridge."""
+    missing = [
+        each["id"]
+        for each in site.missing
+        if each["fate"] == "row"
+        and each["id"] not in site.corrupt
+        and not site.server_may_lack(each)
+        and not (site.is_dds and _dds_may_lose(site, each))
+    ]
     if missing:
-        yield f"missing are {_some(each['id'] for each in missing)}"
+        yield f"missing are {_some(missing)}"
+
+
+def _dds_may_lose(site: Site, message: Event) -> bool:
+    """Return whether it is an image, or from around the end or the start of a bridge."""
+    if message["topic"] not in _DEEP_TOPICS:
+        return True
+    at = message["at"]
+    ends = [each.get("began") or each["at"] for each in site.ends[:-1]]
+    for end in ends:
+        is_stored = any(at < each["at"] < end for each in site.of["stored"])
+        if end - BRIDGE_SAVE_S < at < end and not is_stored:
+            return True
+    bridge = sum(end < at for end in ends)
+    return bool(at < site.first_received.get((bridge, message["topic"]), math.inf))
 
 
 def duplicate(site: Site) -> Iterator[str]:
     """A message has one row. MQTT repeats what a kill left unconfirmed, and one at a change."""
-    final: dict[tuple[str, str | None], int] = {}
+    final: dict[tuple[str, str | None], Row] = {}
     for first, *others in site.copies.values():
         if not others:
-            final[first.source, first.name] = first.stamp_ns
+            final[first.source, first.name] = first
+    killed = {index for index, end in enumerate(site.ends) if end["kind"] == "killed"}
 
     def is_explained(first: Row, second: Row) -> bool:
-        spans = [k["what"] for k in site.of["killed"] if k["wall_ns"] < second.stamp_ns]
-        is_tail = first.stamp_ns >= final.get((first.source, first.name), 0)
-        if "bridge" in spans and first.source != second.source and is_tail:
+        last_single = final.get((first.source, first.name), first)
+        is_tail = first.offset >= last_single.offset
+        if site.bridges.get(first.source) in killed and first.source != second.source and is_tail:
             return True
         return any(
-            kill["wall_ns"] < second.stamp_ns
+            kill["wall_ns"] < second.timestamp_ms * 1e6
             and site.published[first.id]["at"] < kill["at"]
-            and kill["wall_ns"] - MOSQUITTO_SAVE_S * 1e9 < first.stamp_ns
+            and kill["wall_ns"] - MOSQUITTO_SAVE_S * 1e9 < first.timestamp_ms * 1e6
             for kill in site.kills("mosquitto")
         )
 
@@ -233,7 +137,7 @@ def order(site: Site) -> Iterator[str]:
 def exit_status(site: Site) -> Iterator[str]:
     """A bridge ends only when it is asked to, and with status 1 exactly if it reports a loss."""
     for each in site.of["exited"]:
-        totals = _totals(each)
+        totals = totals_of(each)
         expected = int(bool(re.search(r"[1-9]\d* (dropped|gaps|lost)", totals)))
         if not (each["asked"] and totals) or "Traceback" in each["log"]:
             yield f"the bridge ended with status {each['status']}: {each['log'][-300:]}"
@@ -249,6 +153,71 @@ def readiness(site: Site) -> Iterator[str]:
             yield f"/readyz was ok throughout a cut of {cut['at'] - cut['began']:.0f} s"
 
 
+def timestamp(site: Site) -> Iterator[str]:
+    """A record has the true time, unless its clock was wrong while it could be uploaded."""
+    wrong = []
+    for key, logged in site.logged.items():
+        sent = site.published.get(key)
+        if not sent or key not in site.copies or not _knows_true_time(site, sent, logged):
+            continue
+        longest_s = logged["at"] - sent["at"]
+        if site.is_dds and _outage_of(site, sent):  # the time of its upload is not good enough
+            longest_s = min(longest_s, BRIDGE_SAVE_S)
+        error_s = site.copies[key][0].timestamp_ms / 1e3 - sent["wall_ns"] / 1e9
+        if not -CLOCK_S <= error_s <= longest_s + CLOCK_S:
+            wrong.append(f"{key} by {error_s:+.0f} s")
+    if wrong:
+        yield f"wrong record timestamps are {_some(wrong)}"
+
+
+def _outage_of(site: Site, sent: Event) -> Event | None:
+    return next((e for e in site.of["offline"] if e["began"] < sent["at"] < e["at"]), None)
+
+
+def _knows_true_time(site: Site, sent: Event, logged: Event) -> bool:
+    since = (_outage_of(site, sent) or sent)["at"] - CLOCK_S
+    before = [each for each in site.of["clock"] if each["at"] <= since]
+    during = [each for each in site.of["clock"] if since < each["at"] < logged["at"]]
+    return not any(each["error_s"] for each in before[-1:] + during)
+
+
+def expired(site: Site) -> Iterator[str]:
+    """Retention deletes no record of a round, although the ingest may have been quicker."""
+    for each in site.of["retention"]:
+        starts = each["starts"]
+        if gone := [
+            key for key, e in site.logged.items() if e["offset"] < starts[e["kafka_topic"]]
+        ]:
+            yield f"retention has deleted {_some(gone)}"
+
+
+def starvation(site: Site) -> Iterator[str]:
+    """On a slow uplink a large message arrives, and the small ones beside it are not late."""
+    for slow in site.of["slow"]:
+        late = []
+        for key, sent in site.published.items():
+            if not slow["began"] < sent["at"] < slow["at"]:
+                continue
+            arrived = site.logged[key]["at"] if key in site.logged else math.inf
+            waited_s = min(arrived, slow["at"]) - sent["at"]
+            if sent["bytes"] < _LARGE_BYTES:
+                if waited_s > LATE_S:
+                    late.append(f"{key} by {waited_s:.1f} s")
+            elif arrived > slow["at"]:
+                rate = f"{slow['kilobits']} kbit/s"
+                yield f"{sent['bytes']} bytes were not logged in {waited_s:.0f} s at {rate}"
+        if late:
+            yield f"late at {slow['kilobits']} kbit/s are {_some(late)}"
+
+
+def transfer(site: Site) -> Iterator[str]:
+    """A returning site sends and receives at most twice its own records, plus 1 MB."""
+    for each in site.of["transfer"]:
+        own = sum(e["bytes"] for e in site.logged.values() if each["began"] < e["at"] < each["at"])
+        if each["bytes"] > 2 * own + TRANSFER_EXTRA_BYTES:
+            yield f"it transferred {each['bytes']} bytes to upload {own}"
+
+
 RULES: dict[str, Callable[[Site], Iterator[str]]] = {
     "silent-loss": silent_loss,
     "false-report": false_report,
@@ -259,6 +228,10 @@ RULES: dict[str, Callable[[Site], Iterator[str]]] = {
     "order": order,
     "exit-status": exit_status,
     "readiness": readiness,
+    "timestamp": timestamp,
+    "expired": expired,
+    "starvation": starvation,
+    "transfer": transfer,
 }
 
 

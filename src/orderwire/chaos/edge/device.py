@@ -1,9 +1,18 @@
 """A robot on Cyclone DDS or a plant on MQTT, as a process that knows nothing of Orderwire's API.
 
 It publishes numbered messages, listens to its own topics, and polls its bridge's HTTP port. The
-arguments are the site and the round's folder. Each line of standard input is a command.
+arguments are the site, the round's folder and a DDS domain. Each line of input is a command:
+
+| Command | Publishes |
+|---|---|
+| `start`, `stop` | Small messages at 20 Hz, or 5 Hz for a camera; nothing |
+| `flood` | Large messages on the site's first topic, beside the small ones |
+| `trickle` | Small messages at 1 Hz, except on the first topic |
+| `send BYTES` | One message of random text on the first topic |
+| `poison` | Messages that must not stop the others |
 """
 
+import base64
 import http.client
 import itertools
 import json
@@ -16,15 +25,24 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 from typing import Any
 
-from orderwire.chaos.edge.plan import CAMERA, HTTP, MQTT_PORT, PLANT, REFUSED, ROBOT, TOPICS
+from orderwire.chaos.edge.host_clock import open_clock
+from orderwire.chaos.edge.plan import CAMERA, HTTP, MQTT_PORT, PLANT, REFUSED, TOPICS
 from orderwire.chaos.pubsub.journal import Journal
 
 TICK_S = 0.05
-_POLL_S = 0.25
+_POLL_S = 0.5
 _FLOOD_BYTES = {CAMERA: 900 << 10, TOPICS[PLANT][0]: 20 << 10}
 _BROKEN = "broken"
+_SERIES = {
+    "forwarded": 'bridge_messages_total{direction="in",event="forwarded"',
+    "dropped": 'bridge_dropped_messages_total{direction="in"',
+    "connected": 'bridge_connected{side="(?!orderwire)',
+    "unstored": "bridge_unstored_messages",
+    "spooled": "spool_samples",
+}
 
 
 class Device(ABC):
@@ -34,12 +52,13 @@ class Device(ABC):
         self.site, self.journal, self._round = site, Journal(folder, site), folder.name
         self._numbers: dict[str, itertools.count[int]] = defaultdict(itertools.count)
 
-    def message(self, topic: str, size: int = 0, fate: str = "row") -> tuple[str, str]:
+    def message(self, topic: str, filling: str, fate: str = "row") -> tuple[str, str]:
         """Return the id and the text of a topic's next message."""
-        name = f"{self._round} {topic} {next(self._numbers[topic])}"
-        text = f"{name} ".ljust(size, "x")
+        name = f"{self._round}/{self.site} {topic} {next(self._numbers[topic])}"
+        text = f"{name} {filling}"
+        content = {"crc": zlib.crc32(text.encode()), "bytes": len(text)}
         self.journal.record(
-            "publish", id=name, topic=topic, crc=zlib.crc32(text.encode()), fate=fate
+            "publish", id=name, topic=topic, fate=fate, wall_ns=time.time_ns(), **content
         )
         return name, text
 
@@ -52,7 +71,7 @@ class Device(ABC):
         """Return whether messages would reach the bridge."""
 
     @abstractmethod
-    def publish(self, topic: str, size: int) -> None:
+    def publish(self, topic: str, filling: str) -> None:
         """Send the next message."""
 
     @abstractmethod
@@ -66,7 +85,7 @@ class Device(ABC):
 class Robot(Device):
     """A ROS 2 node: reliable, keep-last and volatile."""
 
-    def __init__(self, site: str, folder: Path) -> None:
+    def __init__(self, site: str, folder: Path, dds_domain: int) -> None:
         from cyclonedds import core, domain, idl, pub, qos, sub, topic
 
         super().__init__(site, folder)
@@ -83,8 +102,9 @@ class Robot(Device):
             ),
             _BROKEN: declare(string, data=idl.types.uint64),
         }
+        self._clock = open_clock(folder / site / "clock")
         self._refusal = core.DDSException
-        node, policy = domain.DomainParticipant(0), qos.Policy
+        node, policy = domain.DomainParticipant(dds_domain), qos.Policy
         self._writers: dict[str, Any] = {}
         self._readers: list[Any] = []
         for name, kind in self._types.items():
@@ -101,12 +121,12 @@ class Robot(Device):
         """See `Device.is_heard`."""
         return all(each.get_matched_subscriptions() for each in self._writers.values())
 
-    def publish(self, topic: str, size: int) -> None:
+    def publish(self, topic: str, filling: str) -> None:
         """See `Device.publish`."""
-        name, text = self.message(topic, size)
+        name, text = self.message(topic, filling)
         fields = (0, 0, "", "", text) if topic == CAMERA else (text,)
         try:
-            self._writers[topic].write(self._types[topic](*fields))
+            self._write(topic, self._types[topic](*fields))
         except self._refusal:  # too much is unacknowledged
             self.journal.record("rejected", id=name)
 
@@ -114,7 +134,10 @@ class Robot(Device):
         """Send a string whose length exceeds its sample."""
         sample = self._types[_BROKEN](0xFFFF_FFF0 + (zlib.crc32(self._round.encode()) << 32))
         self.undecodable(_BROKEN, sample.serialize())
-        self._writers[_BROKEN].write(sample)
+        self._write(_BROKEN, sample)
+
+    def _write(self, topic: str, sample: object) -> None:
+        self._writers[topic].write(sample, timestamp=time.time_ns() + self._clock.error_ns)
 
     def listen(self) -> None:
         """See `Device.listen`."""
@@ -148,12 +171,12 @@ class Plant(Device):
         """See `Device.is_heard`."""
         return bool(self._client.is_connected())
 
-    def publish(self, topic: str, size: int, site_name: str = "", fate: str = "row") -> None:
+    def publish(self, topic: str, filling: str, site_name: str = "", fate: str = "row") -> None:
         """See `Device.publish`."""
         from paho.mqtt.packettypes import PacketTypes
         from paho.mqtt.properties import Properties
 
-        name, text = self.message(topic, size, fate)
+        name, text = self.message(topic, filling, fate)
         properties: Any = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call]
         if site_name:
             properties.UserProperty = "site", site_name
@@ -163,11 +186,11 @@ class Plant(Device):
     def poison(self) -> None:
         """Send a byte order mark, an oversized property, invalid JSON, and to a refused topic."""
         topic, value = TOPICS[PLANT][0], b"\xff{" + self._round.encode()
-        self.publish(topic, 0, "\ufeffHall 1")
-        self.publish(topic, 0, "x" * 20_000, fate="dropped")
+        self.publish(topic, "", "\ufeffHall 1")
+        self.publish(topic, "", "x" * 20_000, fate="dropped")
         self.undecodable(topic, value)
         self._client.publish(topic, value, 1)
-        self.publish(REFUSED, 0)
+        self.publish(REFUSED, "")
 
     def listen(self) -> None:
         """Also record the server's acknowledgements."""
@@ -188,7 +211,7 @@ def _get(path: str) -> tuple[int, str]:
 
 def _watch_bridge(journal: Journal) -> None:
     def total(series: str) -> int:
-        found = re.findall(rf"^orderwire_bridge_{series}\S* (\S+)$", metrics, re.M)
+        found = re.findall(rf"^orderwire_{series}\S* (\S+)$", metrics, re.M)
         return int(sum(map(float, found)))
 
     while True:
@@ -197,18 +220,29 @@ def _watch_bridge(journal: Journal) -> None:
             (status, text), (_, metrics) = _get("/readyz"), _get("/metrics")
         except (OSError, http.client.HTTPException):
             status, text, metrics = 0, "", ""
-        forwarded = total('messages_total{direction="in",event="forwarded"')
-        dropped = total('dropped_messages_total{direction="in"')
-        journal.record(
-            "status", began=began, status=status, text=text, forwarded=forwarded, dropped=dropped
-        )
+        counts = {name: total(series) for name, series in _SERIES.items()}
+        journal.record("status", began=began, status=status, text=text, **counts)
         time.sleep(_POLL_S)
+
+
+def _publish_due(device: Device, mode: str, tick: int) -> None:
+    topics = TOPICS[device.site]
+    if mode == "flood":
+        for topic in topics:
+            device.publish(topic, "x" * _FLOOD_BYTES.get(topic, 0))
+    elif mode == "start":
+        for topic in topics:
+            if topic != CAMERA or tick % 4 == 0:
+                device.publish(topic, "")
+    elif mode == "trickle" and tick % round(1 / TICK_S) == 0:
+        for topic in topics[1:]:
+            device.publish(topic, "")
 
 
 def main() -> None:
     """Publish from `start` to `stop`, and run until the end of input."""
-    site, folder = sys.argv[1:]
-    device = (Robot if site == ROBOT else Plant)(site, Path(folder))
+    site, folder, dds_domain = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
+    device = Plant(site, folder) if site == PLANT else Robot(site, folder, dds_domain)
     commands: list[str] = []
 
     def read_commands() -> None:
@@ -226,13 +260,14 @@ def main() -> None:
                 return
             if command == "poison":
                 device.poison()
+            elif command.startswith("send "):
+                noise = Random(tick).randbytes(int(command.split()[1]) * 3 // 4)
+                device.publish(TOPICS[site][0], base64.b64encode(noise).decode())
             else:
                 mode = command
             device.journal.record("done", command=command)
             continue
-        for topic in TOPICS[site] if mode in ("start", "flood") else ():
-            if mode == "flood" or topic != CAMERA or tick % 4 == 0:
-                device.publish(topic, _FLOOD_BYTES.get(topic, 0) if mode == "flood" else 0)
+        _publish_due(device, mode, tick)
 
 
 if __name__ == "__main__":

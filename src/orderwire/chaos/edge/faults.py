@@ -1,46 +1,65 @@
-"""The faults of a round. Those of one link, one site's processes or the server do not overlap."""
+"""The faults of a round. Those of one link or of one site's processes do not overlap."""
 
 import asyncio
-import signal
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 
-from orderwire.chaos.edge.plan import LINK_FAULTS, PLANT, REFUSED
-from orderwire.chaos.edge.sites import Sites
+from orderwire.chaos.edge.clock_faults import ClockFault
+from orderwire.chaos.edge.damage import corrupt
+from orderwire.chaos.edge.deployment import Deployment
+from orderwire.chaos.edge.plan import LINK_FAULTS, MEASURING_FAULTS, NEIGHBOUR, PLANT, REFUSED
+from orderwire.chaos.edge.sites import NOTICE_S, Sites
 from orderwire.chaos.pubsub.plan import SERVER, Fault
-from orderwire.chaos.pubsub.servers import send_signal
+from orderwire.kernel import stream
 
 LONG_CUT_S = 8.0
 """A longer cut lasts until /readyz fails, or for `NOTICE_S`."""
-NOTICE_S = 25.0
+_UPLOADS = {(250, 300_000): 4, (1_000, 1_500_000): 3, (4_000, 6_000_000): 2, (250, 2_200_000): 1}
+"""Weights of an uplink's kbit/s with a sample's bytes. The last outlasts a Kafka request's 60 s."""
+_FLEET_SAMPLES, _FLEET_SAMPLE_BYTES = 10, 500_000
+_USES = {
+    **dict.fromkeys(LINK_FAULTS, ("link",)),
+    **dict.fromkeys(("wrong-clock", "corrupt-spool", *MEASURING_FAULTS), ("link", "processes")),
+    **dict.fromkeys(("step-clock", "kill-broker", "kill-ingest"), ()),
+}
+"""The parts of its site that a fault needs for itself, if not just the processes."""
 
 
-async def inject(sites: Sites, restart_ingest: Callable[[float], Awaitable[None]]) -> None:
+async def inject(sites: Sites, deployment: Deployment) -> None:
     """Run the plan's faults, and end with everything running."""
     locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def run(fault: Fault) -> None:
         await asyncio.sleep(fault.start_s)
-        async with locks[fault.member, fault.kind in LINK_FAULTS, fault.kind == "kill-ingest"]:
+        async with AsyncExitStack() as held:
+            for part in _USES.get(fault.kind, ("processes",)):
+                await held.enter_async_context(locks[fault.member, part])
             sites.journal.record("fault", process=fault.member, fault=fault.kind)
             if fault.kind == "kill-ingest":
-                await restart_ingest(fault.seconds)
+                await deployment.restart_ingest(fault.seconds / 4)
+            elif fault.kind == "kill-broker":
+                await deployment.restart_broker(fault.seconds)
             else:
                 await _FAULTS[fault.kind](sites, fault)
 
+    async def run_at(site: str) -> None:
+        async with asyncio.TaskGroup() as group:
+            for fault in sites.plan.faults:
+                if fault.member == site:
+                    group.create_task(run(fault))
+        if site != SERVER and not sites.plan.having("kill-broker"):
+            await sites.command(site, "trickle")  # saves processor time while the others finish
+
     async with asyncio.TaskGroup() as group:
-        for fault in sites.plan.faults:
-            group.create_task(run(fault))
+        for site in (SERVER, *sites.plan.sites):
+            group.create_task(run_at(site))
 
 
 async def _cut_uplink(sites: Sites, fault: Fault) -> None:
-    site, network, floods = fault.member, sites.servers.network, fault.kind == "full-spool"
-    others = [f"ip saddr != {network.addresses[site]} drop"]
-    with (
-        network.dropping(site, others),
-        network.dropping(SERVER, [f"ip saddr {network.addresses[site]} drop"]),
-    ):
+    site, floods = fault.member, fault.kind == "full-spool"
+    with sites.hosts[site].cut_off():
         began = time.monotonic()
         if floods:
             await sites.command(site, "flood")
@@ -54,31 +73,73 @@ async def _cut_uplink(sites: Sites, fault: Fault) -> None:
             sites.journal.record("cut", process=site, began=began)
 
 
+async def _slow_uplink(sites: Sites, fault: Fault) -> None:
+    """Send one large sample beside topics of 1 Hz. It gets twice the time that its bytes need."""
+    site, host = fault.member, sites.hosts[fault.member]
+    rng = stream(fault.seed, "uplink")
+    ((kilobits, size),) = rng.choices(list(_UPLOADS), list(_UPLOADS.values()))
+    await sites.catch_up(site)
+    await sites.command(site, "trickle")
+    await sites.catch_up(site)
+    with host.network.limited(host.name, kilobits):
+        began = time.monotonic()
+        await sites.command(site, f"send {size}")
+        await sites.logs_within(site, 2 * size * 8 / (kilobits * 1_000) + 15)
+        sites.journal.record("slow", process=site, began=began, kilobits=kilobits)
+    await sites.command(site, "start")
+
+
+async def _busy_fleet(sites: Sites, fault: Fault) -> None:
+    """Restart a bridge in an outage, while the second robot fills their Kafka topic."""
+    site, host = fault.member, sites.hosts[fault.member]
+    await sites.catch_up(site)
+    with host.cut_off():
+        await sites.forwards(site)
+        async with sites.bridge_down(site, kill=stream(fault.seed, "fleet").random() < 0.5):
+            for _ in range(_FLEET_SAMPLES):
+                await sites.command(NEIGHBOUR, f"send {_FLEET_SAMPLE_BYTES}")
+        await sites.catch_up(NEIGHBOUR)
+        began, before = time.monotonic(), host.network.transferred(host.name)
+    await sites.catch_up(site)
+    await sites.ready(site)
+    moved = host.network.transferred(host.name) - before
+    sites.journal.record("transfer", process=site, began=began, bytes=moved)
+
+
+async def _corrupt_spool(sites: Sites, fault: Fault) -> None:
+    """Corrupt a spool with a backlog. The device pauses, so that nothing else explains a loss."""
+    site, host, rng = fault.member, sites.hosts[fault.member], stream(fault.seed, "damage")
+
+    def damage() -> None:
+        if fields := corrupt(host.home / "orderwire" / "spool", rng):
+            sites.journal.record("damage", process=site, bridge=bridge, **fields)
+
+    bridge = rng.choice(["stopped", "killed", "killed", "running"])
+    await sites.catch_up(site)
+    with host.cut_off():
+        await asyncio.sleep(fault.seconds / 2 + 2)
+        await sites.pause(site)
+        if bridge == "running":
+            damage()
+        else:
+            async with sites.bridge_down(site, kill=bridge == "killed"):
+                damage()
+        await sites.command(site, "start")
+        await sites.forwards(site)
+    await sites.catch_up(site)
+
+
 async def _restart_bridge(sites: Sites, fault: Fault) -> None:
-    site = fault.member
-    if fault.kind == "kill-bridge":
-        await sites.kill(site, "bridge")
-    else:
-        await sites.stop_bridge(site)
-        sites.changed.add(site)
-    await asyncio.sleep(fault.seconds / 4)
-    sites.start_bridge(site)
-    await sites.connected(site)
+    async with sites.bridge_down(fault.member, kill=fault.kind == "kill-bridge"):
+        if fault.kind == "change-patterns":
+            sites.changed.add(fault.member)
+        await asyncio.sleep(fault.seconds / 4)
 
 
 async def _kill_mosquitto(sites: Sites, fault: Fault) -> None:
     await sites.kill(PLANT, "mosquitto")
     await asyncio.sleep(fault.seconds / 4)
     sites.start_mosquitto()
-
-
-async def _kill_broker(sites: Sites, fault: Fault) -> None:
-    """Kill all of `orderwire up`, as a power cut of its host would."""
-    for pid in sites.servers.services():
-        send_signal(pid, signal.SIGKILL)
-    await sites.servers.stop(signal.SIGKILL)
-    await asyncio.sleep(fault.seconds)
-    await sites.servers.start()
 
 
 async def _poison(sites: Sites, fault: Fault) -> None:
@@ -99,6 +160,10 @@ _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     **dict.fromkeys(LINK_FAULTS, _cut_uplink),
     **dict.fromkeys(("kill-bridge", "change-patterns"), _restart_bridge),
     "kill-mosquitto": _kill_mosquitto,
-    "kill-broker": _kill_broker,
     "poison": _poison,
+    "wrong-clock": lambda sites, fault: ClockFault(sites, fault).correct(),
+    "step-clock": lambda sites, fault: ClockFault(sites, fault).step(),
+    "corrupt-spool": _corrupt_spool,
+    "slow-uplink": _slow_uplink,
+    "busy-fleet": _busy_fleet,
 }

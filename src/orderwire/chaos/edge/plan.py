@@ -8,22 +8,42 @@ from orderwire.chaos.pubsub.plan import SERVER, Fault
 from orderwire.kernel import stream
 
 ROBOT, PLANT = SITES = "robot", "plant"
-TOPICS = {ROBOT: ("odom", "cmd_vel", "camera/image"), PLANT: ("line/1/temp", "line/2/temp")}
-CAMERA, REFUSED = TOPICS[ROBOT][-1], "line/9/temp"
+NEIGHBOUR = "neighbour"
+"""The second robot, in rounds with the fault `busy-fleet`."""
+CAMERA, REFUSED = "camera/image", "line/9/temp"
+TOPICS = {
+    ROBOT: (CAMERA, "odom", "cmd_vel"),
+    NEIGHBOUR: (CAMERA, "odom"),
+    PLANT: ("line/1/temp", "line/2/temp"),
+}
+"""A site's first topic has its large messages."""
 HTTP, MQTT_PORT = "127.0.0.1:9464", 1883
 """Each site has its own network namespace."""
 
 LINK_FAULTS = ("cut-uplink", "full-spool")
+CLOCK_FAULTS = ("wrong-clock", "step-clock")
+MEASURING_FAULTS = ("slow-uplink", "busy-fleet")
+"""Their limits on time and bytes hold while the broker runs."""
 HOSTS = {
     **dict.fromkeys((*LINK_FAULTS, "kill-bridge", "change-patterns", "poison"), SITES),
     "kill-mosquitto": (PLANT,),
     "kill-broker": (SERVER,),
     "kill-ingest": (SERVER,),
+    **dict.fromkeys((*CLOCK_FAULTS, "corrupt-spool", *MEASURING_FAULTS), SITES),
 }
 FAULTS = tuple(HOSTS)
 FAULTS_PER_ROUND = 4
 _DURATIONS_S = {(0, 3): 60, (3, 8): 25, (8, 16): 15}
 """Weights of ranges. Failure detection takes 10 s, so only the longest remove a member."""
+_CONFLICTS = [
+    set(CLOCK_FAULTS),
+    *({"kill-broker", kind} for kind in MEASURING_FAULTS),
+    # A spool that is small enough to fill cannot hold the large samples.
+    {"full-spool", "slow-uplink"},
+    # The checker needs the bridge's timestamps to decide what Mosquitto may repeat.
+    *({"kill-mosquitto", kind} for kind in CLOCK_FAULTS),
+]
+"""Pairs of faults that do not hit the same site in one round."""
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -31,23 +51,59 @@ class Plan(msgspec.Struct, frozen=True):
 
     number: int
     shared: list[str]
-    """The sites whose bridge has `--kafka-topic`."""
+    """The sites whose bridges share one `--kafka-topic`."""
+    standalone: list[str]
+    """The sites whose bridge has `--brokers`. The others find each other and share a group time."""
     faults: list[Fault]
 
     def prefix(self, site: str) -> str:
         """Return the `--prefix` of a site's bridge."""
         return f"round{self.number}/{site}"
 
+    def having(self, *kinds: str) -> dict[str, Fault]:
+        """Return the faults of these kinds, by site."""
+        return {fault.member: fault for fault in self.faults if fault.kind in kinds}
+
+    def fits_beside(self, other: "Plan") -> bool:
+        """Return whether two rounds may run at the same time."""
+        kinds = {fault.kind for fault in self.faults + other.faults}
+        return "kill-broker" not in kinds or kinds.isdisjoint(MEASURING_FAULTS)
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        """The sites that take part."""
+        return (*SITES, NEIGHBOUR) if self.having("busy-fleet") else SITES
+
+    @property
+    def kafka_prefixes(self) -> tuple[str, str]:
+        """How the names of the bridges' Kafka topics begin."""
+        return f"round{self.number}.", f"round{self.number}-"
+
+    @property
+    def canary_topic(self) -> str:
+        """A Kafka topic that shows when retention has run. The ingest skips it."""
+        return f"_round{self.number}-canary"
+
 
 def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     """Choose a round's faults. Consecutive rounds begin with each kind in turn."""
     chance = stream(seed, f"edge-{number}")
     chosen = [kinds[number % len(kinds)], *chance.choices(kinds, k=FAULTS_PER_ROUND - 1)]
-    faults = {}
+    faults: dict[tuple[str, str], Fault] = {}
     for kind in chosen:
         host = chance.choice(HOSTS[kind])
         (bounds,) = chance.choices(list(_DURATIONS_S), list(_DURATIONS_S.values()))
         times = round(chance.uniform(0.5, 4), 1), round(chance.uniform(*bounds), 1)
-        faults[kind, host] = Fault(kind, host, *times, chance.getrandbits(32))
-    shared = [site for site in SITES if chance.random() < 0.5]
-    return Plan(number, shared, sorted(faults.values(), key=lambda each: each.start_s))
+        fault = Fault(kind, host, *times, chance.getrandbits(32))
+        if not any(_conflict(fault, other) for other in faults.values()):
+            faults[kind, host] = fault
+    shared = [site for site in SITES if chance.random() < 0.5 or ("busy-fleet", site) in faults]
+    shared.append(NEIGHBOUR)
+    standalone = [site for site in SITES if chance.random() < 0.5]
+    standalone.append(NEIGHBOUR)
+    return Plan(number, shared, standalone, sorted(faults.values(), key=lambda each: each.start_s))
+
+
+def _conflict(one: Fault, other: Fault) -> bool:
+    meet = one.member == other.member or SERVER in (one.member, other.member)
+    return meet and {one.kind, other.kind} in _CONFLICTS

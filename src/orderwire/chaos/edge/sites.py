@@ -6,22 +6,28 @@ import signal
 import subprocess
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 from orderwire.aio.child_process import kill_group, reap
-from orderwire.aio.launch.service import ORDERWIRE
-from orderwire.chaos.edge.plan import HTTP, MQTT_PORT, PLANT, ROBOT, Plan
+from orderwire.chaos.edge.hosts import Host
+from orderwire.chaos.edge.plan import HTTP, MQTT_PORT, NEIGHBOUR, PLANT, ROBOT, TOPICS, Plan
 from orderwire.chaos.pubsub.journal import Journal, Journals
 from orderwire.chaos.pubsub.network import program
 from orderwire.chaos.pubsub.servers import Servers, until
 
 WAIT_S = 60.0
-BRIDGE = (*ORDERWIRE, "bridge")
-_SPOOL_MIB = {ROBOT: 32, PLANT: 1}
+NOTICE_S = 25.0
+"""Time for a bridge to notice an outage or a full spool."""
+BRIDGE_PYTHON = sys.executable
+_SOME_MESSAGES = 60
+_QUIET_S = 1.0
+_SMALL_SPOOL_MIB = {ROBOT: 32, PLANT: 1}
 _PATTERNS = {
+    NEIGHBOUR: (["/**"], ["/**"]),
     ROBOT: (["/odom", "/cmd_vel", "/camera/*", "/broken"], ["/**"]),
     PLANT: (["line/+/temp"], ["line/#"]),
 }
@@ -37,10 +43,15 @@ class StuckError(Exception):
 class Sites:
     """Starts, commands and stops the processes, and collects their events."""
 
-    def __init__(self, plan: Plan, servers: Servers, folder: Path) -> None:
+    def __init__(self, plan: Plan, servers: Servers, folder: Path, slot: int) -> None:
+        """Rounds that run at the same time have different slots, and so different hosts."""
         folder.mkdir()
         self.plan, self.servers, self.folder = plan, servers, folder
         self.journal, self.events = Journal(folder, "run"), Journals(folder).read
+        self.hosts = {
+            site: Host(site, f"{site}{slot}", servers.network, folder) for site in plan.sites
+        }
+        self._commanding: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.changed: set[str] = set()
         self._running: dict[tuple[str, str], tuple[Process, Path]] = {}
         self._starts: Counter[tuple[str, str]] = Counter()
@@ -49,15 +60,15 @@ class Sites:
     def _spawn(self, site: str, what: str, command: list[str], **options: Any) -> None:
         self._starts[site, what] += 1
         log = self.folder / f"{site}-{what}-{self._starts[site, what]}.log"
-        state = {"XDG_STATE_HOME": str(self.folder / site), "CYCLONEDDS_URI": ""}
-        process = self.servers.spawn(site, command, log, more=state, **options)
+        host = self.hosts[site]
+        process = self.servers.spawn(host.name, command, log, more=host.environment(), **options)
         self._running[site, what] = process, log
         self._started.append(process)
 
     def start_device(self, site: str) -> None:
         """Start a device, which waits for commands."""
         module = [sys.executable, "-P", "-m", "orderwire.chaos.edge.device"]
-        command = [*module, site, str(self.folder)]
+        command = [*module, site, str(self.folder), str(self.hosts[site].dds_domain)]
         self._spawn(site, "device", command, stdin=subprocess.PIPE, bufsize=0)
 
     def start_mosquitto(self) -> None:
@@ -78,19 +89,35 @@ class Sites:
 
     def start_bridge(self, site: str) -> None:
         """Start a bridge that logs its site's topics, and is asked to send them from the log."""
-        prefix = self.plan.prefix(site)
-        name = prefix.replace("/", "-")
-        options = ["ros2", "--dds-domain=0", "--out=/cmd_vel"]
+        plan, host, prefix = self.plan, self.hosts[site], self.plan.prefix(site)
+        options = ["ros2", f"--dds-domain={host.dds_domain}", "--out=/cmd_vel"]
         if site == PLANT:
             options = ["mqtt", f"--url=mqtt://127.0.0.1:{MQTT_PORT}", "--mqtt-client-id=bridge"]
             options.append("--out=line/#")
         options += [f"--in={each}" for each in _PATTERNS[site][site in self.changed]]
-        options += [f"--kafka-topic={name}"] * (site in self.plan.shared)
-        options += ["--durability=persistent", f"--spool-mib={_SPOOL_MIB[site]}"]
-        options += [f"--prefix={prefix}", f"--position={name}", f"--http={HTTP}"]
-        self._spawn(
-            site, "bridge", [*BRIDGE, *options, f"--address={self.servers.address}", "--insecure"]
-        )
+        options += ["--durability=persistent", f"--prefix={prefix}", f"--http={HTTP}"]
+        if site in plan.standalone:
+            options.append(f"--brokers={self.servers.brokers}")
+        else:
+            options += [f"--address={self.servers.address}", "--insecure"]
+        if site in plan.shared:
+            options.append(f"--kafka-topic=round{plan.number}-fleet")
+        if site in plan.having("full-spool"):
+            options.append(f"--spool-mib={_SMALL_SPOOL_MIB[site]}")
+        if site not in plan.having("busy-fleet"):  # a position asks for the whole Kafka topic
+            options.append(f"--position={prefix.replace('/', '-')}")
+        self._spawn(site, "bridge", [*host.orderwire(BRIDGE_PYTHON), "bridge", *options])
+
+    @asynccontextmanager
+    async def bridge_down(self, site: str, *, kill: bool = False) -> AsyncIterator[None]:
+        """Stop or kill a bridge, and start it again after the block."""
+        if kill:
+            await self.kill(site, "bridge")
+        else:
+            await self.stop_bridge(site)
+        yield
+        self.start_bridge(site)
+        await self._connected(site)
 
     async def wait(self, condition: Callable[[], object], problem: str) -> None:
         """Raise StuckError unless the condition becomes true."""
@@ -102,10 +129,12 @@ class Sites:
 
     async def command(self, site: str, command: str) -> None:
         """Send a command to a device, and wait until it is done."""
-        count, pipe = len(self._of(site, "done")), self._running[site, "device"][0].stdin
-        assert pipe is not None
-        pipe.write(f"{command}\n".encode())
-        await self.wait(lambda: len(self._of(site, "done")) > count, f"the {site} cannot {command}")
+        async with self._commanding[site]:
+            count, pipe = len(self._of(site, "done")), self._running[site, "device"][0].stdin
+            assert pipe is not None
+            pipe.write(f"{command}\n".encode())
+            problem = f"the {site} cannot {command}"
+            await self.wait(lambda: len(self._of(site, "done")) > count, problem)
 
     async def status(
         self, site: str, holds: Callable[[dict[str, Any]], object], seconds: float = WAIT_S
@@ -119,18 +148,65 @@ class Sites:
 
         return found[0] if await until(arrived, seconds, 0.1) else None
 
-    async def ready(self, site: str, messages: int = 0) -> None:
-        """Wait until a bridge is ready and has forwarded this many further messages."""
-        if first := await self.status(site, lambda each: each["status"] == 200):
-            wanted = first["forwarded"] + messages
-            if not messages or await self.status(site, lambda each: each["forwarded"] >= wanted):
-                return
+    async def _require(
+        self, site: str, holds: Callable[[dict[str, Any]], object]
+    ) -> dict[str, Any]:
+        if found := await self.status(site, lambda each: each["status"] and holds(each)):
+            return found
         raise StuckError(f"the {site}'s bridge does not work: {self._of(site, 'status')[-1:]}")
 
-    async def connected(self, site: str) -> None:
+    async def ready(self, site: str) -> None:
+        """Wait until a bridge's /readyz passes."""
+        await self._require(site, lambda each: each["status"] == 200)
+
+    async def forwards(self, site: str) -> None:
+        """Wait until a bridge has forwarded some further messages, or its spool is full."""
+        first = await self._require(site, lambda _: True)
+        wanted = first["forwarded"] + _SOME_MESSAGES
+        await self._require(
+            site, lambda each: each["forwarded"] >= wanted or "is full" in each["text"]
+        )
+
+    async def pause(self, site: str) -> None:
+        """Stop a device, and wait until its bridge reports all messages as stored."""
+        await self.command(site, "stop")
+        await asyncio.sleep(_QUIET_S)
+        await self._require(site, lambda each: not each["unstored"])
+        self.journal.record("stored", process=site)
+
+    async def uploaded(self, site: str) -> None:
+        """Wait until a stopped device's last messages are in the log, and the spool is empty."""
+        await self.catch_up(site)
+        await self._require(site, lambda each: not each["spooled"] and not each["unstored"])
+
+    async def logs_within(self, site: str, seconds: float) -> bool:
+        """Return whether each topic's latest message, or a later one, reaches the log in time."""
+
+        def latest(kind: str) -> dict[str, int]:
+            rejected = {each["id"] for each in self._of(site, "rejected")}
+            numbers = dict.fromkeys(TOPICS[site], -1)
+            for name in {each["id"] for each in self._of(site, kind)} - rejected:
+                _, topic, number = name.split()
+                numbers[topic] = max(int(number), numbers.get(topic, -1))
+            return numbers
+
+        def arrived() -> bool:
+            logged = latest("logged")
+            return all(logged[topic] >= wanted[topic] for topic in TOPICS[site])
+
+        wanted = latest("publish")
+        return await until(arrived, seconds, 0.25)
+
+    async def catch_up(self, site: str) -> None:
+        """Wait until a site's present backlog is in the log."""
+        if not await self.logs_within(site, WAIT_S):
+            raise StuckError(
+                f"the {site}'s messages are not logged: {self._of(site, 'status')[-1:]}"
+            )
+
+    async def _connected(self, site: str) -> None:
         """Wait until a bridge has reached its device's side."""
-        log = self._running[site, "bridge"][1]
-        await self.wait(lambda: "connected to" in log.read_text(), f"the {site}'s bridge is alone")
+        await self._require(site, lambda each: each["connected"])
 
     async def kill(self, site: str, what: str) -> None:
         """Send SIGKILL to a bridge or to Mosquitto."""
@@ -143,10 +219,11 @@ class Sites:
         """Send SIGTERM, and record how the bridge ends."""
         process, log = self._running.pop((site, "bridge"))
         asked = process.poll() is None
+        began = time.monotonic()
         process.terminate()
         await until(lambda: process.poll() is not None, WAIT_S)
         ending = {"status": reap(process), "log": log.read_text(), "asked": asked}
-        self.journal.record("exited", process=site, **ending)
+        self.journal.record("exited", process=site, began=began, **ending)
 
     async def stop_bridges(self) -> None:
         """Stop those that are running."""
@@ -159,3 +236,4 @@ class Sites:
         for process in self._started:
             kill_group(process.pid)
             reap(process)
+        self._started.clear()

@@ -1,8 +1,9 @@
 """Hosts for the servers and members: network namespaces on a bridge, or else loopback."""
 
 import itertools
+import json
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 from orderwire.chaos.namespaces import Namespace, Switch
 from orderwire.chaos.namespaces import program as program  # a released name
@@ -46,6 +47,15 @@ class Network:
     def on(self, host: str) -> list[str]:
         """Return the prefix that runs a command on a host, as the same process."""
         return list(self._hosts[host].prefix) if self._hosts else []
+
+    def entered(self, host: str) -> AbstractContextManager[object]:
+        """Move the calling thread, and the threads that it starts, to an isolated host."""
+        return self._hosts[host].entered()
+
+    def transferred(self, host: str) -> int:
+        """Return the bytes that an isolated host has sent and received."""
+        (link,) = json.loads(self._hosts[host].run("ip -json -stats link show wire"))
+        return int(link["stats64"]["rx"]["bytes"] + link["stats64"]["tx"]["bytes"])
 
     @contextmanager
     def dropping(self, host: str, rules: Sequence[str]) -> Iterator[None]:

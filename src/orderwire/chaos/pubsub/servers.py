@@ -47,8 +47,16 @@ class Servers:
     """One deployment. With `encrypted`, it uses certificates, TLS and SCRAM."""
 
     def __init__(
-        self, folder: Path, network: Network, *, encrypted: bool, brokers: int = BROKERS
+        self,
+        folder: Path,
+        network: Network,
+        *,
+        encrypted: bool,
+        brokers: int = BROKERS,
+        options: Sequence[str] = (),
     ) -> None:
+        """`options` are added to those of `orderwire up`."""
+        self._options = options
         self._brokers = brokers
         self.network = network
         self.encrypted = encrypted
@@ -62,6 +70,11 @@ class Servers:
     def address(self) -> str:
         """The address that `orderwire up` has printed."""
         return self._found["address"]
+
+    @property
+    def brokers(self) -> str:
+        """The addresses for Kafka clients."""
+        return self._found["brokers"]
 
     def spawn(
         self,
@@ -93,6 +106,7 @@ class Servers:
             options = [f"--tls-{kind}={path}" for kind, path in self._credentials(SERVER).items()]
             options.append(f"--users={users}")
         options += [f"--data={self.folder / 'up'}", f"--listen={self._found['address']}"]
+        options += self._options
         if self._brokers > 1:
             options += [f"--replicas={self._brokers}", "--broker-option=--session-ms=3000"]
         command = [*ORDERWIRE, "up", *options, "--no-web", "--json", "--end-with-input"]
@@ -152,9 +166,7 @@ class Servers:
 
     async def admin(self, operation: str, topics: Sequence[str]) -> None:
         """Run an operation of `orderwire.chaos.pubsub.admin` on these Kafka topics."""
-        settings = json.dumps(
-            {"bootstrap.servers": self._found["brokers"]} | self._kafka_security()
-        )
+        settings = json.dumps({"bootstrap.servers": self.brokers} | self._kafka_security())
         module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.admin")
         await self._run([*module, settings, operation, *topics], operation)
 

@@ -1,0 +1,102 @@
+"""The server side, which all rounds of a run share: `orderwire up`, the ingest and its tables."""
+
+import asyncio
+import signal
+import subprocess
+import time
+
+from orderwire.aio.child_process import kill_group, log_tail, reap
+from orderwire.aio.launch.service import ORDERWIRE
+from orderwire.chaos.edge.history import Row, Tables
+from orderwire.chaos.edge.sites import StuckError
+from orderwire.chaos.pubsub.plan import SERVER
+from orderwire.chaos.pubsub.servers import Servers, send_signal
+
+_READ_S = 1.0
+
+
+class Deployment:
+    """Rounds that kill the same program at the same time share one outage."""
+
+    def __init__(self, servers: Servers, trigger_s: int) -> None:
+        self.servers, self._trigger_s = servers, trigger_s
+        self.killed_at = 0.0
+        """When the broker or the ingest was last killed."""
+        self._tables = Tables(servers.folder / "lake")
+        self._log = servers.folder / "ingest.log"
+        self._ingest: subprocess.Popen[bytes] | None = None
+        self._has_failed = False
+        self._outage: asyncio.Task[None] | None = None
+        self._reading = asyncio.Lock()
+        self._rows: dict[str, list[Row]] = {}
+        self._read_at = 0.0
+
+    def start_ingest(self) -> None:
+        """Start `orderwire ingest --follow`, unless it is running."""
+        if self._ingest is None:
+            options = [
+                "--topic=**",
+                "--table-per=type",
+                "--follow",
+                f"--trigger={self._trigger_s}s",
+                "--master=local[1]",
+                f"--address={self.servers.address}",
+                f"--lake={self.servers.folder}/lake",
+            ]
+            if self._has_failed:  # or one round's expired records would fail all later rounds
+                options.append("--skip-gaps")
+            self._ingest = self.servers.spawn(SERVER, [*ORDERWIRE, "ingest", *options], self._log)
+
+    def _kill_ingest(self) -> None:
+        if (process := self._ingest) is not None:
+            kill_group(process.pid)
+            reap(process)
+            self._ingest = None
+
+    def check_ingest(self) -> None:
+        """Raise StuckError if the ingest has ended by itself, and start it for the other rounds."""
+        if self._ingest is not None and (status := self._ingest.poll()) is not None:
+            problem = f"ingest ended with status {status}: {log_tail(self._log)[-300:]}"
+            self._has_failed = True
+            self._kill_ingest()
+            self.start_ingest()
+            raise StuckError(problem)
+
+    async def restart_ingest(self, seconds: float) -> None:
+        """Kill the ingest with its JVM, and start it again after a pause."""
+        self.check_ingest()
+        self._kill_ingest()
+        self.killed_at = time.monotonic()
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            self.start_ingest()
+
+    async def restart_broker(self, seconds: float) -> None:
+        """Kill all of `orderwire up`, as a power cut of its host would, and start it again."""
+        if self._outage is None or self._outage.done():
+            self._outage = asyncio.create_task(self._power_cut(seconds))
+        await asyncio.shield(self._outage)
+
+    async def _power_cut(self, seconds: float) -> None:
+        self.killed_at = time.monotonic()
+        for pid in self.servers.services():
+            send_signal(pid, signal.SIGKILL)
+        await self.servers.stop(signal.SIGKILL)
+        await asyncio.sleep(seconds)
+        await self.servers.start()
+
+    async def rows(self) -> dict[str, list[Row]]:
+        """Return `Tables.rows` as of the last second."""
+        async with self._reading:
+            if time.monotonic() > self._read_at + _READ_S:
+                self._rows = await asyncio.to_thread(self._tables.rows)
+                self._read_at = time.monotonic()
+        return self._rows
+
+    async def stop(self) -> None:
+        """End all processes."""
+        if self._outage is not None:
+            self._outage.cancel()
+        self._kill_ingest()
+        await self.servers.stop()

@@ -1,0 +1,188 @@
+"""The events and rows of a round, for the checker. It imports nothing from Orderwire.
+
+An event is a JSON object with a `kind`, a time `at` on the monotonic clock, and its site as
+`process`. A message's id is the first three words of its text, of which the last is its number.
+Its fate is `row` or `dropped`. An event with `began` ends an interval. `wall_ns` is the true time.
+
+| Kind | Fields |
+|---|---|
+| `publish`, `undecodable` | `topic`, `crc`; the first also `id`, `bytes`, `wall_ns`, `fate` |
+| `rejected`, `acknowledged` | `id`: DDS refused the write; the MQTT server confirmed it |
+| `returned` | `id` of a message that the device has received |
+| `status` | The `status` and `text` of the bridge's /readyz, asked for at `began` |
+| `fault` | `fault`, its kind |
+| `cut` | `began`: a long interruption of the uplink ends |
+| `killed` | `what`: `bridge` or `mosquitto`; `wall_ns`; `dropped`, by the bridge's last metrics |
+| `exited` | `status` and `log` of a bridge; `asked`, whether it was sent SIGTERM at `began` |
+| `stored` | The device has paused, and the bridge reports all messages as stored |
+| `logged` | `id`, `bytes`, `kafka_topic` and `offset` of a record that a consumer has received |
+| `clock` | `error_s` of the host's clock from now on |
+| `offline` | `began`: an outage within one boot, of which the bridge knew |
+| `retention` | `starts`: the first offset of each Kafka topic after a retention check |
+| `damage` | `start` and `end` of a spool file's changed bytes; `places`: its ids with offsets |
+| `slow` | `began`: the uplink was limited to `kilobits` per second |
+| `transfer` | `bytes` that the host has sent and received since its return at `began` |
+"""
+
+import re
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+
+Event: TypeAlias = dict[str, Any]
+
+MOSQUITTO_SAVE_S = 4.0
+"""Mosquitto saves its sessions every second or two, and forgets what happened since."""
+HEADER_BYTES, TRAILER_BYTES = 8_192, 64
+"""Bytes before and after a message in a spool that may be needed to read it."""
+DEAD_LETTERS = ""
+
+
+class Row(NamedTuple):
+    """A row of a table, or a dead letter, which has only `crc`."""
+
+    crc: int
+    id: str = ""
+    robot: str | None = None
+    name: str | None = None
+    source: str = ""
+    timestamp_ms: int = 0
+    offset: int = 0
+
+
+class Tables:
+    """Reads a lake's tables, and each of their files once."""
+
+    def __init__(self, lake: Path) -> None:
+        self._lake = lake
+        self._files: dict[str, list[Row]] = {}
+
+    def rows(self) -> dict[str, list[Row]]:
+        """Return the committed rows by the name of their round, or under `DEAD_LETTERS`."""
+        import pyarrow.parquet as pq
+        from deltalake import DeltaTable
+
+        known, self._files = self._files, {}
+        rows = defaultdict(list)
+        for first in self._lake.glob(f"*/_delta_log/{0:020}.json"):
+            for file in DeltaTable(first.parents[1]).file_uris():
+                if file not in known:
+                    known[file] = [_row(each) for each in pq.read_table(file).to_pylist()]
+                self._files[file] = known[file]
+                for row in known[file]:
+                    rows[row.id.partition("/")[0]].append(row)
+        return dict(rows)
+
+
+def _row(stored: dict[str, Any]) -> Row:
+    if "reason" in stored:
+        return Row(zlib.crc32(stored["value"]))
+    text = stored.get("data") or ""
+    text = text if isinstance(text, str) else text.decode(errors="replace").removesuffix("\0")
+    names = stored["_robot"], stored["_topic_name"], stored["_source"]
+    message = " ".join(text.split(" ", 3)[:3])
+    numbers = stored["_timestamp_ms"], stored["_offset"]
+    return Row(zlib.crc32(text.encode()), message, *names, *numbers)
+
+
+class Site:
+    """What one device has published, what its bridge has reported, and its rows."""
+
+    def __init__(self, name: str, prefix: str, events: Iterable[Event], rows: list[Row]) -> None:
+        self.name, self.prefix, self.is_dds = name, prefix, name != "plant"
+        self.of: defaultdict[str, list[Event]] = defaultdict(list)
+        for event in events:
+            if event["process"] == name:
+                self.of[event["kind"]].append(event)
+        rejected = {each["id"] for each in self.of["rejected"]}
+        self.published = {e["id"]: e for e in self.of["publish"] if e["id"] not in rejected}
+        self.faults = {each["fault"] for each in self.of["fault"]}
+        self.logged = {each["id"]: each for each in reversed(self.of["logged"])}
+        """The first record of each message."""
+        self.ends = sorted(self.kills("bridge") + self.of["exited"], key=lambda each: each["at"])
+        """How each of the site's bridges has ended."""
+        self.bridges = self._number_sources(rows)
+        self.copies: dict[str, list[Row]] = {}
+        """By id, in the order of their first copies."""
+        for row in sorted(rows, key=self.position):
+            if row.id in self.published or row.id in rejected:
+                self.copies.setdefault(row.id, []).append(row)
+        self.dead = Counter(row.crc for row in rows if not row.id)
+        self.missing = [each for key, each in self.published.items() if key not in self.copies]
+        totals = " ".join(map(totals_of, self.of["exited"]))
+        counts = re.findall(r"(\d+) (?:dropped in \(\w+\)|earlier in)", totals)
+        self.reported = sum(map(int, counts))
+        if not self.is_dds:  # a DDS bridge reports what its killed predecessor has dropped
+            self.reported += sum(each["dropped"] for each in self.kills("bridge"))
+        self.looped = sum(map(int, re.findall(r"(\d+) looped out", totals)))
+
+    def _number_sources(self, rows: list[Row]) -> dict[str, int]:
+        """Find each bridge's index in `ends`. Its name is random, but its last message shows it."""
+        indexes: dict[str, int] = {}
+        for row in rows:
+            if sent := self.published.get(row.id):
+                index = sum(end["at"] < sent["at"] for end in self.ends)
+                indexes[row.source] = max(index, indexes.get(row.source, 0))
+        return indexes
+
+    def position(self, row: Row) -> tuple[int, int]:
+        """Return a key that sorts a topic's rows without a clock."""
+        return self.bridges.get(row.source, 0), row.offset
+
+    @cached_property
+    def first_received(self) -> dict[tuple[int, str], float]:
+        """When the first row's message was published, by the bridge's index and the topic."""
+        first: dict[tuple[int, str], float] = {}
+        for key, sent in self.published.items():
+            for row in self.copies.get(key, ()):
+                first.setdefault((self.bridges[row.source], sent["topic"]), sent["at"])
+        return first
+
+    @cached_property
+    def corrupt(self) -> set[str]:
+        """The messages whose bytes in the spool were changed or cut off."""
+        return {
+            key
+            for damage in self.of["damage"]
+            for key, offset in damage["places"]
+            if key in self.published
+            and offset - HEADER_BYTES < damage["end"]
+            and damage["start"] < offset + self.published[key]["bytes"] + TRAILER_BYTES
+        }
+
+    def kills(self, what: str) -> list[Event]:
+        """Return the kills of the bridge or of Mosquitto."""
+        return [each for each in self.of["killed"] if each["what"] == what]
+
+    def server_may_lack(self, message: Event) -> bool:
+        """Return whether Mosquitto may have confirmed a message, and died before saving it."""
+        confirmed = (e["at"] for e in self.of["acknowledged"] if e["id"] == message.get("id"))
+        at = next(confirmed, message["at"])
+        return any(
+            message["at"] < kill["at"] < at + MOSQUITTO_SAVE_S for kill in self.kills("mosquitto")
+        )
+
+    def uningested(self) -> list[str]:
+        """Describe a message that is in the log, but in no table yet."""
+        behind = self.logged.keys() - self.copies.keys()
+        return [f"{min(behind)} is in the log, but in no table"] if behind else []
+
+    def unarrived(self) -> list[str]:
+        """Also describe each topic's last message, and the dead letters, that no table has yet."""
+        found = self.uningested()
+        last = {e["topic"]: e for e in self.published.values() if e["fate"] == "row"}
+        for each in last.values():
+            if each["id"] not in self.copies and not self.server_may_lack(each):
+                found.append(f"{each['id']} is in no table")
+        for each in self.of["undecodable"]:
+            if not self.dead[each["crc"]] and not self.server_may_lack(each):
+                found.append(f"an undecodable message of {each['topic']} is not a dead letter")
+        return found
+
+
+def totals_of(exited: Event) -> str:
+    """Return the line in which a bridge that has exited lists its counts."""
+    return "".join(re.findall(r"^stopped: .*", exited["log"], re.M))
