@@ -32,6 +32,7 @@ from orderwire.aio.child_process import log_tail, reap, spawn
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.net.renewal import CHECK_S, TlsFiles, files_of
 from orderwire.aio.net.tls import Credentials
+from orderwire.aio.zookeeper.corruption import STORED, explain_corruption
 from orderwire.aio.zookeeper.ensemble import JAVA_OPTIONS, EnsembleMember
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 from orderwire.kernel.files import write_atomically
@@ -270,7 +271,7 @@ class ManagedZookeeper:
             port_number = port.getsockname()[1]
             if sys.platform != "linux":  # Others let nobody listen where a socket is bound.
                 port.close()
-            stored = data / "version-2"  # Snapshots and logs, with the brokers' SCRAM credentials.
+            stored = data / STORED  # Snapshots and logs, with the brokers' SCRAM credentials.
             stored.mkdir(exist_ok=True)
             try:
                 stored.chmod(0o700)
@@ -329,7 +330,10 @@ class ManagedZookeeper:
         while time.monotonic() < end:
             status = self._java.poll()
             if status is not None:
-                raise ZookeeperDidNotStart(f"ZooKeeper exited with status {status}: {self.said()}")
+                raise ZookeeperDidNotStart(
+                    explain_corruption(self.data, replicated=self.settings.ensemble is not None)
+                    or f"ZooKeeper exited with status {status}: {self.said()}"
+                )
             reply = _asked(self.settings.host, port, self._probe)
             if ours in reply or self._lacks_leader(reply):
                 return
