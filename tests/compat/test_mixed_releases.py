@@ -19,6 +19,7 @@ from random import Random
 
 import pytest
 import released
+from bridge_harness.processes import ROBOT_PYTHON
 from broker_harness.cluster_client import until
 from certificates import Authority
 from loopback import free_members
@@ -110,14 +111,17 @@ class Processes:
             for name in (*NAMES, "server")
         }
         script = Path(__file__).with_name("member.py")
-        self.members = {name: self._start(name, name, script) for name in NAMES}
+        self.members = {
+            "old": self._start("old", "old", script),
+            "new": self._start("new", "new", script, python=ROBOT_PYTHON),
+        }
         self.shared_server = functools.cache(self.server)
 
-    def _start(self, label, release, *arguments):
+    def _start(self, label, release, *arguments, python=sys.executable):
         log = self._folder / f"{len(self._logs)} {label}.log"
         env = {"PYTHONPATH": str(self._sources[release]), "ORDERWIRE_RUNTIME_DIR": self._folder}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        process = spawn([sys.executable, *arguments], log, env=os.environ | env, **pipes)
+        process = spawn([python, *arguments], log, env=os.environ | env, **pipes)
         self._stack.callback(reap, process)
         self._logs[log] = self._stack.enter_context(log.open())
         return process

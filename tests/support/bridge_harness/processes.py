@@ -14,6 +14,8 @@ from loopback import free_members
 from view_cluster import until
 
 WAIT_S = 60
+ROBOT_PYTHON = os.environ.get("ROBOT_PYTHON", sys.executable)
+"""The interpreter of the programs that run on a robot. `.ci/arm` sets an emulated one."""
 
 
 def program(name):
@@ -30,7 +32,7 @@ class Bridge:
     def __init__(self, stack, folder, *arguments, env=None):
         self.http = free_members("http")["http"]
         self._log = folder / f"bridge-{self.http[-5:]}.log"
-        command = [sys.executable, "-m", "orderwire", "bridge", *map(str, arguments)]
+        command = [ROBOT_PYTHON, "-m", "orderwire", "bridge", *map(str, arguments)]
         with self._log.open("w") as log:
             self.process = subprocess.Popen(
                 [*command, "--http", self.http], stderr=log, env=os.environ | (env or {})
