@@ -182,7 +182,7 @@ class _Run:
     rows: Counter[str] = field(default_factory=Counter)
     raw: Counter[str] = field(default_factory=Counter)
     refused: dict[str, str] = field(default_factory=dict)
-    usable: dict[tuple[str, Schema | None], Schema] = field(default_factory=dict)
+    undecodable: set[tuple[str, Schema | None]] = field(default_factory=set)
 
     def rounds(self, paths: Sequence[Location], staging: Location) -> Iterator[list[Share]]:
         context = self.spark.sparkContext
@@ -262,9 +262,10 @@ class _Run:
         for share, report in reports:
             for number, blocks in report.channels.items():
                 channel = self.layouts[share.path].definitions.channel(number)
-                schema = self.schema_for(channel.topic, channel.schema)
-                staged, header = share.folder / f"{number}.arrow", reference(schema)
-                piece = Piece(staged, (), str(share.path), share.identity, channel.topic, header)
+                staged = share.folder / f"{number}.arrow"
+                piece = Piece(staged, (), str(share.path), share.identity, channel.topic, b"")
+                schema = self.schema_for(piece._replace(blocks=tuple(blocks)), channel.schema)
+                piece = piece._replace(schema_header=reference(schema))
                 for offset, (messages, size) in blocks.items():
                     if (
                         owners.setdefault(digest := report.digests[offset], share.path)
@@ -274,32 +275,38 @@ class _Run:
                         tables[table_of(channel.topic)][digest].append(found)
         return tables
 
-    def schema_for(self, topic: str, schema: Schema | None) -> Schema:
-        """Return the schema, or `RAW` if it cannot be decoded."""
-        if (topic, schema) not in self.usable:
-            try:
-                if schema is None or schema.encoding == "npy":
-                    raise SchemaError("it has no schema that defines fields")
-                usable = self.completed(schema) if schema.encoding == "cdr" else schema
-                reader_of(usable)
-            except SchemaError as error:
-                _LOG.warning("topic %r is stored undecoded, in column _raw: %s", topic, error)
-                self.usable[topic, schema] = RAW
-            else:
-                self.usable[topic, schema] = usable
-        return self.usable[topic, schema]
+    def schema_for(self, piece: Piece, schema: Schema | None) -> Schema:
+        """Return the schema of a piece's messages, or `RAW` if they cannot be decoded."""
+        if (piece.topic, schema) in self.undecodable:
+            return RAW
+        try:
+            if schema is None or schema.encoding == "npy":
+                raise SchemaError("it has no schema that defines fields")
+            usable = self.completed(piece, schema) if schema.encoding == "cdr" else schema
+            reader_of(usable)
+        except SchemaError as error:
+            _LOG.warning("topic %r is stored undecoded, in column _raw: %s", piece.topic, error)
+            self.undecodable.add((piece.topic, schema))
+            return RAW
+        return usable
 
-    def completed(self, schema: Schema) -> Schema:
+    def completed(self, piece: Piece, schema: Schema) -> Schema:
         """Prefer the bag's own definition. Those before ROS 2 Iron have none in SQLite."""
         try:
             schema.decoder()
         except SchemaError as unusable:
             try:
-                return self.types.schema(schema.name)
+                return self.types.fitting(schema.name, _payloads(piece))
             except SchemaError as unknown:
                 reason = unusable if schema.definition else f"{unknown} (--types)"
                 raise SchemaError(str(reason)) from None
         return schema
+
+
+def _payloads(piece: Piece) -> Iterator[bytes]:
+    for batch in Staged((piece,)).records():
+        for value in batch["value"]:
+            yield value.as_py()
 
 
 def _parts(found: list[_Found], cores: int) -> list[Staged]:
