@@ -30,12 +30,13 @@ from registry_harness.sparkplug import (
 
 from orderwire.bridges.names import topic_name
 from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import HEADER, RecordHeader, encode_header
+from orderwire.persistence.records import HEADER, RecordHeader, encode_header, with_correction
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.source.arrow import record_batches
 from orderwire.pipeline.source.client import MemoryClient
 from orderwire.pipeline.source.offsets import TopicPartition
 from orderwire.pipeline.typed.kinds import EMPTY
+from orderwire.pipeline.typed.sparkplug.births import arrival
 from orderwire.pipeline.typed.sparkplug.rows import MetricRows
 from orderwire.pipeline.typed.sparkplug.store import FOLDER, read_lifecycle
 from orderwire.pipeline.typed.task import _READ, DecodeTask
@@ -323,3 +324,8 @@ def test_a_latin1_birth_that_was_saved_as_unreadable_is_read_again(plant):
     saved = {key: json.loads(file.read_bytes())[key] for key in ("version", "topic_id", "ends")}
     file.write_text(json.dumps(saved | {"events": [[[1_000_000, 0, 0], None, ""]], "metrics": {}}))
     assert plant.decode("NDATA", "name", "long_value") == ([("°C", 7)], {})
+
+
+def test_data_follows_its_birth_when_the_clock_is_set_back():
+    birth, data = (encode_header(RecordHeader(1, 1, 1, "", "t", "", stamp)) for stamp in (900, 110))
+    assert arrival(birth, 0, 0) < arrival(with_correction(data, -800), 0, 0)

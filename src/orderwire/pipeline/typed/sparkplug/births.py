@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.records import HEADER, decode_header
+from orderwire.persistence.records import HEADER, correction_of, decode_header
 from orderwire.pipeline.typed.sparkplug.payloads import parse
 from orderwire.pipeline.typed.values import UndecodableError
 
@@ -60,7 +60,8 @@ def origin_of(topic: str) -> Origin | None:
 def arrival(header: bytes | None, timestamp_ms: int | None, sent_ms: int) -> Arrival:
     """Return a record's place in the order of arrival, given its `HEADER`."""
     if decoded := decode_header(header):
-        return decoded.stamp, decoded.number, sent_ms
+        # The group time keeps its order when a clock that was ahead is set back.
+        return decoded.stamp - min(0, correction_of(header)), decoded.number, sent_ms
     return (timestamp_ms or 0) * NS_PER_MS, 0, sent_ms
 
 
