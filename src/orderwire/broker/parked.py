@@ -1,16 +1,28 @@
 """The requests that wait at a broker: for data, for others, for another thread, for a deadline."""
 
 import heapq
+from collections import deque
 from collections.abc import Callable, Mapping
+from typing import Protocol
 
 import msgspec
 
 from orderwire.broker.partitions import Parked
 from orderwire.broker.replies import Reply, Request
-from orderwire.kernel import Instant
+from orderwire.kernel import NS_PER_MS, Instant
 
 _STALE_DEADLINES_MAX = 1_024
 """Deadlines of requests that were answered before, beside those of twice the parked ones."""
+_STEP_NS = 2 * NS_PER_MS
+"""The shortest interval between the steps of long requests."""
+
+
+class Stepped(Parked, Protocol):
+    """A request whose work is too long for one event-loop iteration."""
+
+    def step(self, now: Instant) -> Reply | None:
+        """Do a bounded part of it, and return the reply after the last."""
+        ...
 
 
 class Aside(msgspec.Struct, frozen=True):
@@ -31,6 +43,8 @@ class ParkedRequests:
         self._deadlines: list[tuple[Instant, int]] = []
         self._woken: dict[int, Parked] = {}
         self._ready: list[tuple[int, Reply]] = []
+        self._stepped: deque[Stepped] = deque()
+        self._step_at = Instant(1)
 
     def __contains__(self, token: int) -> bool:
         """Whether a request still waits."""
@@ -65,6 +79,11 @@ class ParkedRequests:
     def hold(self, parked: Parked) -> None:
         """Keep a request until it is answered, or parked by who serves it."""
         self._parked[parked.token] = parked
+
+    def run_in_steps(self, stepped: Stepped) -> None:
+        """Keep a long request. Such requests take one step at a time, round-robin."""
+        self.hold(stepped)
+        self._stepped.append(stepped)
 
     def expect(self, request: Request) -> None:
         """Keep a join or sync until its coordinator answers it."""
@@ -119,10 +138,25 @@ class ParkedRequests:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        return self._deadlines[0][0] if self._deadlines else None
+        due = self._deadlines[0][0] if self._deadlines else None
+        if self._stepped and (due is None or self._step_at < due):
+            return self._step_at
+        return due
+
+    def _step(self, now: Instant) -> None:
+        self._step_at = Instant(now + _STEP_NS)
+        stepped = self._stepped.popleft()
+        if self._parked.get(stepped.token) is not stepped:
+            return
+        if (done := stepped.step(now)) is None:
+            self._stepped.append(stepped)
+        else:
+            self.finish(stepped, done)
 
     def wake(self, now: Instant) -> None:
         """Answer what has waited long enough with what there is."""
+        if self._stepped and self._step_at <= now:
+            self._step(now)
         while self._deadlines and self._deadlines[0][0] <= now:
             _, token = heapq.heappop(self._deadlines)
             parked = self._parked.get(token)

@@ -39,6 +39,7 @@ class Partition:
 
     __slots__ = (
         "armed",
+        "claims",
         "given_up",
         "high_watermark",
         "index",
@@ -77,6 +78,8 @@ class Partition:
         """Its files are damaged: nothing is asked of its replica any more."""
         self.waiting: dict[int, Parked] = {}
         """Parked fetches by the token of their request."""
+        self.claims: dict[bytes, tuple[str, int]] = {}
+        """By persistent stream, the spool that is about to upload it and when that claim ends."""
         self.armed: Instant | None = None
         """For when the replica's next deadline is noted."""
         self.open_at: set[int] = set()

@@ -9,11 +9,11 @@ from orderwire.broker.requests import (
     configs,
     consumer_protocol,
     elections,
-    fetch,
     groups,
     offsets,
     produce,
     reassignments,
+    stream_search,
     topics,
     transaction_admin,
     transactions,
@@ -30,7 +30,7 @@ Handler = Callable[[BrokerState, Request, Instant], Reply | Outcome]
 
 HANDLERS: Mapping[int, Handler] = {
     ApiKey.PRODUCE: produce.produce,
-    ApiKey.FETCH: fetch.fetch,
+    ApiKey.FETCH: stream_search.fetch_or_search,
     ApiKey.LIST_OFFSETS: offsets.list_offsets,
     ApiKey.METADATA: cluster.metadata,
     ApiKey.OFFSET_COMMIT: groups.offset_commit,
