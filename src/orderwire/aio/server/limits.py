@@ -25,7 +25,7 @@ class BrokerLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """A connection that has sent no whole request by then is closed."""
     frame_ns: int = 30 * NS_PER_S
     """Timeout for receiving a request, plus its size divided by `frame_bytes_per_s_min`."""
-    frame_bytes_per_s_min: int = 64 << 10
+    frame_bytes_per_s_min: int = 2 << 10
     """Minimum transfer rate of a large request."""
     idle_ns: int = 600 * NS_PER_S
     """A connection without traffic for this long is closed."""
