@@ -2,15 +2,19 @@
 
 import asyncio
 import contextlib
+import errno
 import json
 import lzma
 import os
+import shutil
 import signal
 import sqlite3
 import subprocess
 import sys
+import time
 import urllib.error
 import urllib.request
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -41,7 +45,7 @@ from orderwire import (
 )
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.participant import participant as opening
-from orderwire.participant.persistent.spool import appender, watch
+from orderwire.participant.persistent.spool import appender, searches, watch
 from orderwire.persistence.records import HEADER, decode_header
 
 pytestmark = pytest.mark.interop
@@ -63,7 +67,7 @@ for line in sys.stdin:
 def _short_waits(monkeypatch):
     monkeypatch.setattr(watch, "PROBE_S", 0.1)
     monkeypatch.setattr(appender, "PROBE_S", 0.1)
-    monkeypatch.setattr(appender, "IN_FLIGHT_S", 0.1)
+    monkeypatch.setattr(searches, "IN_FLIGHT_S", 0.1)
     monkeypatch.setattr(opening, "FIRST_ATTEMPT_S", 0.2)
 
 
@@ -138,10 +142,14 @@ async def test_the_next_process_continues_after_a_kill_and_a_torn_tail(
     with child(nowhere, spool) as run:
         run(f"a, b = writer('{name}/a'), writer('{name}/b')")
         run("for n in range(600): (a, b)[n % 3 > 0].write(b'%d' % n, key='k', headers={'h': 'v'})")
-        run("ana.flush_spool(); a.write(bytes(100_000)); ana.flush_spool()")
+        run("ana.flush_spool()")
+        (index,) = spool.glob("*.index")
+        committed = index.read_bytes()
+        run("a.write(b'torn' * 25_000); ana.flush_spool()")
         with pytest.raises(OSError, match="another participant is using it"):
             await upload(broker.address, spool)
-    os.truncate(tail := spool / "spool.db-wal", tail.stat().st_size - 1_000)
+    os.truncate(tail := spool / "spool.db", tail.read_bytes().rindex(b"torn"))
+    index.write_bytes(committed)
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
         started_ns = ben.now_ns()
         assert ben.spool.samples == 600
@@ -268,13 +276,16 @@ async def test_a_camera_leaves_space_and_bandwidth_for_a_small_topic(
 
 @asynchronous
 async def test_a_full_disk_refuses_writes_and_counts_what_closing_loses(
-    broker, nowhere, spool, name
+    broker, nowhere, spool, name, monkeypatch
 ):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "the disk is full")
+
     async with Participant("ana", brokers=nowhere, spool=spool) as ana:
-        writer, disk = ana.writer(persistent(name)), ana._persistent.spool._disk
+        writer = ana.writer(persistent(name))
         writer.write(b"stored")
         await ana.flush_spool(WAIT_S)
-        await disk.call(disk.store._pragma, "max_page_count = 1")
+        monkeypatch.setattr(os, "pwrite", refuse)
         writer.write_many([bytes(100_000)] * 3)
         await until(lambda: any("disk is full" in each for each in ana.spool.problems))
         with pytest.raises(TimeoutError, match="disk is full"):
@@ -286,7 +297,6 @@ async def test_a_full_disk_refuses_writes_and_counts_what_closing_loses(
     assert (failure.value.unacknowledged, ana.spool.lost, ana.spool.samples) == (3, 3, 1)
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
         disk = ben._persistent.spool._disk
-        await disk.call(disk.store._execute, "PRAGMA query_only = ON")  # not even a deletion fits
         await ben.flush(WAIT_S)
         await until(lambda: not disk.store.sizes and not ben.spool.problems)
     assert values(broker.address, name) == [b"stored"]
@@ -300,7 +310,7 @@ async def test_corrupt_and_oversized_samples_are_counted_and_spare_the_others(
     administer(broker.address, "create_topics", limited)
     async with Participant("ana", brokers=nowhere, spool=spool) as ana:
         writer = ana.writer(persistent(name))
-        for batch in [b"0", bytes(60_000), b"1"], [b"flipped", b"with it"], [b"2"]:
+        for batch in [b"0", bytes(60_000), b"1"], [b"flipped", b"2"], [b"flipped"], [b"3"]:
             writer.write_many(batch)
             await ana.flush_spool(WAIT_S)
     database = spool / "spool.db"
@@ -309,8 +319,82 @@ async def test_corrupt_and_oversized_samples_are_counted_and_spare_the_others(
         with pytest.raises(PersistenceError, match="3 spooled samples were dropped") as failure:
             await ben.flush(WAIT_S)
         reader = ben.reader(persistent(name), start="earliest")
-        assert await data(reader, 3) == numbers(3)
+        assert await data(reader, 4) == numbers(4)
         assert failure.value.unacknowledged == ben.spool.lost == reader.counters.lost == 3
+
+
+@pytest.mark.parametrize("killed", [False, True])
+@asynchronous
+async def test_a_bad_block_is_counted_and_recording_continues(broker, nowhere, spool, name, killed):
+    with child(nowhere, spool, killed=killed) as run:
+        run(f"w = writer('{name}')")
+        run("for n in range(60): w.write(b'%500d.' % n); ana.flush_spool()")
+    for file in spool.iterdir():
+        if (at := file.read_bytes().find(b"    30.")) >= 0:
+            with file.open("r+b") as damaged:
+                damaged.seek(at - at % 4_096)
+                damaged.write(bytes(4_096))
+    async with Participant("ben", brokers=broker.address, spool=spool) as ben:
+        ben.writer(persistent(name)).write(b"60.")
+        with pytest.raises(PersistenceError, match="are corrupt in the spool"):
+            await ben.flush(WAIT_S)
+    logged = [int(each[:-1]) for each in values(broker.address, name)]
+    assert logged == sorted({*logged, 60})
+    assert 61 - len(logged) == ben.spool.lost <= 9
+
+
+@asynchronous
+async def test_an_unreadable_spool_is_reported_kept_and_replaced(broker, nowhere, spool, name):
+    spool.mkdir()
+    (spool / "spool.db").write_bytes(content := b"text" * 999)
+    async with Participant("ana", brokers=nowhere, spool=spool) as ana:
+        ana.writer(persistent(name)).write(b"0")
+        with pytest.raises(PersistenceError, match="an unknown number of samples"):
+            await ana.close()
+    await upload(broker.address, spool)
+    assert values(broker.address, name) == [b"0"]
+    assert [each.read_bytes() for each in spool.glob("*.corrupt")] == [content]
+
+
+@asynchronous
+async def test_a_deleted_spool_is_reported_counted_and_replaced(broker, nowhere, spool, name):
+    async with Participant("ana", brokers=nowhere, spool=spool, http="127.0.0.1:0") as ana:
+        writer = ana.writer(persistent(name))
+        writer.write_many(numbers(3))
+        await ana.flush_spool(WAIT_S)
+        shutil.rmtree(spool)
+        writer.write(b"3")
+        await ana.flush_spool(WAIT_S)
+        assert "was deleted while in use" in await asyncio.to_thread(get, ana.http, "readyz")
+    with pytest.raises(PersistenceError, match="3 spooled samples were dropped"):
+        await upload(broker.address, spool)
+    assert values(broker.address, name) == [b"3"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's I/O counters")
+@asynchronous
+async def test_small_topics_write_at_most_ten_times_their_payload(nowhere, spool):
+    async with Participant("ana", brokers=nowhere, spool=spool) as ana:
+        writers = [ana.writer(persistent(f"robot/sensor{n}/value")) for n in range(20)]
+        before = psutil.Process().io_counters().write_bytes
+        for _ in range(200):  # each is one interval at 10 Hz
+            for writer in writers:
+                writer.write(os.urandom(100))
+            await ana.flush_spool(WAIT_S)
+        assert psutil.Process().io_counters().write_bytes - before <= 10 * 200 * 20 * 100
+
+
+@asynchronous
+async def test_samples_wait_for_the_sync_interval(nowhere, spool):
+    def is_stored(payload):
+        return any(payload in each.read_bytes() for each in spool.glob("*.db"))
+
+    async with Participant("ana", brokers=nowhere, spool=spool, spool_sync_ms=700) as ana:
+        writer, began = ana.writer(persistent("t")), time.monotonic()
+        for payload in b"first", b"second":
+            writer.write(payload)
+            await until(partial(is_stored, payload))
+        assert time.monotonic() - began >= 0.69
 
 
 @asynchronous
@@ -404,6 +488,8 @@ async def test_unusable_spools_are_refused_and_left_unchanged(nowhere, spool):
         {"spool": ""},
         {"spool_bytes_max": 1 << 20},
         {"spool": "a", "spool_bytes_max": 9},
+        {"spool_sync_ms": 100},
+        {"spool": "a", "spool_sync_ms": 0},
     ):
         with pytest.raises(LocalProtocolError, match="spool"):
             Participant("ana", **options)
@@ -412,11 +498,10 @@ async def test_unusable_spools_are_refused_and_left_unchanged(nowhere, spool):
     spool.mkdir()
     with contextlib.closing(sqlite3.connect(database := spool / "spool.db")) as newer:
         newer.execute("PRAGMA user_version = 2")
-    for content, problem in (database.read_bytes(), "has format 2"), (b"text" * 999, "is corrupt"):
-        database.write_bytes(content)
-        with pytest.raises(OSError, match=problem):
-            await upload(nowhere, spool)
-        assert database.read_bytes() == content
+    content = database.read_bytes()
+    with pytest.raises(OSError, match="has format 2"):
+        await upload(nowhere, spool)
+    assert database.read_bytes() == content
     with pytest.raises(OSError, match="cannot use the spool"):
         await upload(nowhere, database)
 

@@ -21,11 +21,12 @@ from orderwire.kernel import (
     PersistenceError,
     SpoolFullError,
 )
-from orderwire.kernel.names import decode, is_name, topic_name
+from orderwire.kernel.names import NAME_BYTES_MAX, decode, is_name, topic_name
 from orderwire.participant import Order, Participant, Topic, Writer
 from orderwire.participant.control import TOPICS_MAX
 from orderwire.participant.durability import (
     RECORD_BYTES_DEFAULT,
+    SMALL_RECORD_BYTES_MAX,
     Durability,
     Persistent,
     TransientLocal,
@@ -42,6 +43,10 @@ WRITERS_MAX = TOPICS_MAX - 16
 """Beyond this, the writer that was opened first is closed."""
 KAFKA_TOPICS_WARNING = 500
 """The number of persistent topics at which the bridge warns."""
+LARGE_TOPICS_MAX = 64
+"""Topics with large messages that get writers of their own in a shared Kafka topic."""
+_SMALL_BYTES_MAX = SMALL_RECORD_BYTES_MAX * 3 // 4
+"""Leaves space for a record's headers."""
 _HOLD_PAUSE_S = 0.02
 
 
@@ -111,6 +116,10 @@ class Inbound:
             Pattern(self._prefix + each + ("" if "*" in each else "/**")) for each in patterns
         ]
         self._shared: dict[tuple[str, Schema | None], Channel] = {}
+        spooled = participant.spooled_patterns() if self.shares_log else set()
+        self._large = {pattern.removesuffix("/**") for pattern in spooled}
+        """These keep their own writers after a restart, so that their messages stay in order."""
+        self._separates_large = self.shares_log and participant.spool is not None
         self.persistent = isinstance(durability, Persistent)
         self.source_waits = True
         """If false, a topic without space in the spool is dropped, so that the others continue."""
@@ -140,9 +149,33 @@ class Inbound:
                 break
         else:  # shortened, or queued for an earlier pattern
             text = f"{self._prefix}**"
+        shared = self._shared_channel(text, durability, schema)
+        return Channel(shared.topic, name, shared)
+
+    def _shared_channel(self, text: str, durability: Durability, schema: Schema | None) -> Channel:
         if (shared := self._shared.get((text, schema))) is None:
             shared = self._shared[text, schema] = self._describe(text, durability, schema)
-        return Channel(shared.topic, name, shared)
+        return shared
+
+    def _large_channel(self, name: str, shared: Channel) -> Channel:
+        """Return the channel of a topic with large messages.
+
+        A writer's samples are uploaded in order, so they would delay the pattern's other topics.
+        """
+        pattern, durability = f"{name}/**", shared.topic.durability
+        assert isinstance(durability, Persistent)
+        if name not in self._large:
+            fits = len(f"{pattern} in {durability.kafka_topic}".encode()) <= NAME_BYTES_MAX
+            if not (self._separates_large and fits):
+                return shared
+            if len(self._large) >= LARGE_TOPICS_MAX + len(self._patterns):
+                self._report.warn(
+                    f"over {LARGE_TOPICS_MAX} topics have large messages, which delay small ones "
+                    "of the same pattern on a slow uplink; give them an --in pattern of their own"
+                )
+                return shared
+            self._large.add(name)
+        return self._shared_channel(pattern, durability, shared.topic.schema)
 
     def _describe(self, name: str, durability: Durability, schema: Schema | None) -> Channel:
         if self.durability is not None and type(self.durability) is not type(durability):
@@ -170,8 +203,10 @@ class Inbound:
         if self._prefix:
             headers = (headers or {}) | self._prefix_header
         if channel.shared is not None:
-            name = channel.name.encode()
-            channel, key = channel.shared, name if key is None else b"%s %s" % (name, key)
+            name, shared = channel.name.encode(), channel.shared
+            if len(data) > _SMALL_BYTES_MAX or channel.name in self._large:
+                shared = self._large_channel(channel.name, shared)
+            channel, key = shared, name if key is None else b"%s %s" % (name, key)
         if self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))
 
@@ -385,8 +420,9 @@ class Inbound:
 
     async def keep_flushing(self) -> None:
         """Retry failed appends and report stalls, also if the adapter never flushes."""
+        spool = self.participant.spool
         while True:
-            await asyncio.sleep(WATCH_S)
+            await asyncio.sleep(max(WATCH_S, spool.sync_ms / 1_000) if spool else WATCH_S)
             await self.flush()
 
     @property

@@ -13,8 +13,12 @@ from orderwire.kernel import LocalProtocolError
 PARTITIONS_MAX = 10_000
 RECORD_BYTES_DEFAULT = 1 << 20
 RECORD_BYTES_LIMIT = 64 << 20
+SMALL_RECORD_BYTES_MAX = 16 << 10
+"""A spool uploads larger records on other connections, so that they delay no small ones."""
 SPOOL_BYTES_DEFAULT = 10 << 30
 SPOOL_BYTES_MIN = 1 << 20
+SPOOL_SYNC_MS_DEFAULT = 100
+SPOOL_SYNC_MS_MIN, SPOOL_SYNC_MS_MAX = 50, 10_000
 MODES = ("active-standby", "active-active", "active-active-lanes")
 
 
@@ -134,16 +138,30 @@ class SpoolStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Samples that were accepted and can never be uploaded, such as corrupt ones."""
     problems: tuple[str, ...]
     """Why samples cannot be uploaded or stored at present. Empty if all is well."""
+    sync_ms: int = SPOOL_SYNC_MS_DEFAULT
+    """The interval at which unacknowledged samples are written to disk."""
+
+
+class SpoolSettings(msgspec.Struct, frozen=True):
+    """A participant's spool arguments, with the defaults applied."""
+
+    directory: Path
+    bytes_max: int
+    sync_ms: int
 
 
 Start: TypeAlias = Literal["earliest", "latest"] | datetime | Position
 
 
-def spool_settings(directory: object, bytes_max: int | None) -> tuple[Path, int] | None:
-    """Check a participant's `spool` and `spool_bytes_max`. Raises `LocalProtocolError`."""
+def spool_settings(
+    directory: object, bytes_max: int | None, sync_ms: int | None
+) -> SpoolSettings | None:
+    """Check a participant's spool arguments. Raises `LocalProtocolError`."""
     if directory is None:
         if bytes_max is not None:
             raise LocalProtocolError("spool_bytes_max= has no effect without spool=")
+        if sync_ms is not None:
+            raise LocalProtocolError("spool_sync_ms= has no effect without spool=")
         return None
     if not isinstance(directory, str | os.PathLike) or not directory or "\0" in str(directory):
         raise LocalProtocolError(f"spool={directory!r} must be the path of a directory")
@@ -151,7 +169,15 @@ def spool_settings(directory: object, bytes_max: int | None) -> tuple[Path, int]
         raise LocalProtocolError(
             f"spool_bytes_max={bytes_max!r} must be a whole number, at least {SPOOL_BYTES_MIN}"
         )
-    return Path(os.path.expanduser(directory)).absolute(), bytes_max or SPOOL_BYTES_DEFAULT
+    if sync_ms is not None and (
+        type(sync_ms) is not int or not SPOOL_SYNC_MS_MIN <= sync_ms <= SPOOL_SYNC_MS_MAX
+    ):
+        raise LocalProtocolError(
+            f"spool_sync_ms={sync_ms!r} must be a whole number from {SPOOL_SYNC_MS_MIN} to "
+            f"{SPOOL_SYNC_MS_MAX}"
+        )
+    path = Path(os.path.expanduser(directory)).absolute()
+    return SpoolSettings(path, bytes_max or SPOOL_BYTES_DEFAULT, sync_ms or SPOOL_SYNC_MS_DEFAULT)
 
 
 def _require_positive(name: str, value: object) -> None:

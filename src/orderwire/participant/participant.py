@@ -127,6 +127,8 @@ class Participant(Subscribing, Requesting, Spooling):
             participant or the next one with that directory. Opening then succeeds even if the
             discovery server is unreachable, and the participant joins when it responds.
         spool_bytes_max: Size limit of the spool; 10 GiB by default.
+        spool_sync_ms: Interval between the spool's writes to disk; 100 by default. A longer one
+            wears flash less, and a kill or a power cut costs that much more.
         trace: Where to write an event trace for `orderwire audit`.
         record: Directory for recorded protocol inputs, one file per ordering domain. Replay them
             with `orderwire sim replay --inputs FILE`.
@@ -176,6 +178,7 @@ class Participant(Subscribing, Requesting, Spooling):
         broker_config: Mapping[str, Any] | None = None,
         spool: Path | str | None = None,
         spool_bytes_max: int | None = None,
+        spool_sync_ms: int | None = None,
         trace: Trace | None = None,
         record: Path | str | None = None,
         insecure: bool = False,
@@ -232,7 +235,7 @@ class Participant(Subscribing, Requesting, Spooling):
         self._persistent = PersistentEndpoints(
             self.name, self._brokers, None if trace is None else trace.run
         )
-        self._spool_settings = spool_settings(spool, spool_bytes_max)
+        self._spool_settings = spool_settings(spool, spool_bytes_max, spool_sync_ms)
         self._excluded = ""
         """Why a participant that started without its discovery domain cannot join it."""
         self._recorders = Recorders(trace, record)
@@ -303,7 +306,7 @@ class Participant(Subscribing, Requesting, Spooling):
                 outputs.callback(self._drops.close)
             stack.push(lambda *_: setattr(self, "_closed", True))
             if self._spool_settings is not None:
-                await self._persistent.open_spool(*self._spool_settings, self._live_count)
+                await self._persistent.open_spool(self._spool_settings, self._live_count)
             if isinstance(self._members, Discovering) and self._members.awaited():
                 # So that the first write reaches the readers that are already running.
                 await matching.wait_known(self._members.awaited, CONNECT_S)

@@ -42,8 +42,8 @@ def test_headers_and_timestamps_are_those_of_the_plain_encoder(
         reports.append(report)
 
     stream.attach(SimpleNamespace(client=SimpleNamespace(produce=produce)))
-    stream.produce()  # only one record is in flight before the first acknowledgement
+    stream.produce(100)  # only one record is in flight before the first acknowledgement
     reports[0](None, None)
     stream.release()
-    stream.produce()
+    stream.produce(100)
     assert produced == expected

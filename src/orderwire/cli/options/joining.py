@@ -72,6 +72,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
     http: str | None = None
     spool: Path | None = None
     spool_mib: int | None = None
+    spool_sync_ms: int | None = None
 
     @property
     def finds_others(self) -> bool:
@@ -157,6 +158,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
                 http=self.http,
                 spool=self.spool,
                 spool_bytes_max=self.spool_mib and self.spool_mib << 20,
+                spool_sync_ms=self.spool_sync_ms,
             )
         if self.interest_only or self.gateways.backbones(insecure=True):
             raise click.UsageError(
@@ -186,6 +188,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
             http=self.http,
             spool=self.spool,
             spool_bytes_max=self.spool_mib and self.spool_mib << 20,
+            spool_sync_ms=self.spool_sync_ms,
         )
 
 

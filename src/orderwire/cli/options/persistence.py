@@ -11,6 +11,9 @@ from orderwire.participant.durability import (
     PARTITIONS_MAX,
     RECORD_BYTES_LIMIT,
     SPOOL_BYTES_DEFAULT,
+    SPOOL_SYNC_MS_DEFAULT,
+    SPOOL_SYNC_MS_MAX,
+    SPOOL_SYNC_MS_MIN,
     Persistent,
 )
 
@@ -41,7 +44,7 @@ def spreads_topics(function: F) -> F:
 
 
 def spools(default: str) -> Callable[[F], F]:
-    """Add `--spool` and `--spool-mib` to `Joining`. `default` describes the former's default."""
+    """Add the spool's options to `Joining`. `default` describes the default of `--spool`."""
     directory = click.option(
         "--spool",
         type=click.Path(file_okay=False, path_type=Path),
@@ -54,7 +57,13 @@ def spools(default: str) -> Callable[[F], F]:
         type=click.IntRange(1),
         help=f"Size limit of the spool, in MiB. Default: {SPOOL_BYTES_DEFAULT >> 20}.",
     )
-    return lambda function: directory(limit(function))
+    interval = click.option(
+        "--spool-sync-ms",
+        type=click.IntRange(SPOOL_SYNC_MS_MIN, SPOOL_SYNC_MS_MAX),
+        help="Interval between the spool's writes to disk. A longer one wears flash less, and a "
+        f"power cut costs that much more. Default: {SPOOL_SYNC_MS_DEFAULT}.",
+    )
+    return lambda function: directory(limit(interval(function)))
 
 
 def persistent_from_options(

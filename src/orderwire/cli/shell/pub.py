@@ -192,6 +192,8 @@ def command(
     require_persistent(durability, spool=joining.spool)
     if joining.spool_mib and joining.spool is None:
         raise click.UsageError("--spool-mib has no effect without --spool")
+    if joining.spool_sync_ms and joining.spool is None:
+        raise click.UsageError("--spool-sync-ms has no effect without --spool")
     required = int(not rank) if wait_readers is None else wait_readers
     schema = schema_from_options(type_name, schema_paths)
     in_mqtt = topic_name(topic) if topic.startswith("/") else None

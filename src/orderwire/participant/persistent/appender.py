@@ -17,7 +17,7 @@ from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.kafka_topics import REFUSALS, KafkaTopics
 from orderwire.participant.persistent.log_clock import LogClock
-from orderwire.participant.persistent.stream import Buffer, Stream
+from orderwire.participant.persistent.stream import STEP_RECORDS_MAX, Buffer, Stream
 from orderwire.participant.persistent.timestamps import NO_TIMESTAMP, Timestamps
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
@@ -72,7 +72,7 @@ class _Producer:
     def __init__(
         self, brokers: Brokers, limit: int, client_id: str | None, config: Mapping[str, Any]
     ) -> None:
-        self.limit, self.client_id = limit, client_id
+        self.limit, self.client_id, self.config = limit, client_id, config
         self.stopped = False
         self.refusal = ""
         """Why no other producer would succeed either."""
@@ -287,17 +287,21 @@ class Appender:
     def _step(self) -> bool:
         """Collect acknowledgements and produce; return whether more can be produced at once."""
         before, more = self.buffer.samples, False
+        self._poll()
+        for stream in list(self.buffer.active):
+            if stream.sizes and stream.producer is not None:
+                more |= self._advance(stream)
+        if self.buffer.samples < before:
+            self._brokers.recovered()
+        return more
+
+    def _poll(self) -> None:
         for producer in list(self._producers):
             producer.poll()
             if producer.stopped and not len(producer.client):
                 self._producers.remove(producer)
         for stream in list(self.buffer.active):
             stream.release()
-            if stream.sizes and stream.producer is not None:
-                more |= self._advance(stream)
-        if self.buffer.samples < before:
-            self._brokers.recovered()
-        return more
 
     def _advance(self, stream: Stream) -> bool:
         """Produce a stream's records, move it to a new producer, or fail it."""
@@ -315,7 +319,7 @@ class Appender:
             if refusal := _refusal(errors) or producer.refusal:
                 self.fail(stream, refusal)
                 return False
-            stream.attach(self._producer(producer.limit, producer.client_id))
+            stream.attach(self._producer(producer.limit, producer.client_id, producer.config))
         if stream.producer.disconnected.is_set():
             # Records wait here, because their times cannot be corrected in the producer's queue.
             self._reconnecting = self._reconnecting or self._loop.create_task(
@@ -324,8 +328,9 @@ class Appender:
             return False
         more = False
         try:
-            more = stream.produce()
+            more = self._produce(stream)
         except kafka().KafkaException as failure:
+            producer = stream.producer
             if _is_new_partition(stream, failure.args[0]):
                 producer.stopped = True  # its successor requests the topic's metadata again
             elif _is_deleted(stream, failure.args[0]):
@@ -337,6 +342,9 @@ class Appender:
         if stream.ending is not None and stream.acknowledged >= stream.ending[0]:
             self.fail(stream, stream.ending[1])
         return more
+
+    def _produce(self, stream: Stream) -> bool:
+        return stream.produce(STEP_RECORDS_MAX)
 
     def _recreate_topic(self, stream: Stream) -> None:
         _LOG.warning("Kafka topic %r was deleted; creating it again", stream.kafka_topic)
@@ -359,11 +367,14 @@ class Appender:
         self._reconnecting = None
         self._step()
 
-    def _producer(self, limit: int, client_id: str | None = None) -> _Producer:
-        for producer in self._producers:
-            if (producer.limit, producer.client_id) == (limit, client_id) and not producer.stopped:
-                return producer
-        self._producers.append(_Producer(self._brokers, limit, client_id, self._producer_config))
+    def _producer(
+        self, limit: int, client_id: str | None = None, config: Mapping[str, Any] | None = None
+    ) -> _Producer:
+        wanted = limit, client_id, config or self._producer_config
+        for each in self._producers:
+            if (each.limit, each.client_id, each.config) == wanted and not each.stopped:
+                return each
+        self._producers.append(_Producer(self._brokers, *wanted))
         return self._producers[-1]
 
     async def _prepare(self, stream: Stream, previous: Stream | None) -> None:

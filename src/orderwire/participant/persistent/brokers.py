@@ -1,7 +1,6 @@
 """Settings shared by a participant's Kafka clients."""
 
 import logging
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -66,7 +65,6 @@ class Brokers:
         for name in sorted(_IGNORED & self._config.keys()):
             _LOG.warning("ignoring %s in broker_config: appends are retried indefinitely", name)
             del self._config[name]
-        self.created_ns = time.time_ns()
         self.rejection: Any = None
         """The last error, if it was a failed login."""
         self._problem = ""
@@ -79,6 +77,17 @@ class Brokers:
     def failing(self) -> bool:
         """Whether a client has reported an error since the last success."""
         return bool(self._problem)
+
+    @property
+    def socket_timeout_s(self) -> float:
+        """How long a client waits for a response."""
+        value = self._config.get("socket.timeout.ms", 60_000)
+        try:
+            return float(value) / 1_000
+        except (TypeError, ValueError):
+            raise LocalProtocolError(
+                f"invalid broker_config: socket.timeout.ms={value!r} must be a number"
+            ) from None
 
     @property
     def quiet(self) -> dict[str, Any]:

@@ -4,14 +4,13 @@ import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from orderwire.kernel import NS_PER_MS, NS_PER_US, LocalProtocolError, ProcessId
 from orderwire.kernel.names import overlap
-from orderwire.participant.durability import Durability, Persistent, Position, Start
+from orderwire.participant.durability import Durability, Persistent, Position, SpoolSettings, Start
 from orderwire.participant.persistent.appender import Appender
 from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.by_name import ByName
@@ -108,16 +107,12 @@ class PersistentEndpoints:
             )
         self.brokers.require_encryption(self.brokers.servers, subject)
 
-    async def open_spool(
-        self, directory: Path, bytes_max: int, live_count: Callable[[], int]
-    ) -> None:
+    async def open_spool(self, settings: SpoolSettings, live_count: Callable[[], int]) -> None:
         """Take over a spool, before any writer is created. Raises OSError."""
         from orderwire.participant.persistent.spool.appender import SpoolAppender  # loads SQLite
 
-        self._require_brokers(f"the spool {directory}")
-        self._appender = self.spool = SpoolAppender(
-            self.brokers, self._wall, directory, bytes_max, live_count
-        )
+        self._require_brokers(f"the spool {settings.directory}")
+        self._appender = self.spool = SpoolAppender(self.brokers, self._wall, settings, live_count)
         await self.spool.start()
 
     def problems(self) -> list[str]:

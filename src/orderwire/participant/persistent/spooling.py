@@ -42,6 +42,11 @@ class Spooling(Finding):
         """The state of the spool, or `None` without one. It remains available after `close`."""
         return None if self._persistent.spool is None else self._persistent.spool.status()
 
+    def spooled_patterns(self) -> set[str]:
+        """Internal: the patterns whose writers have samples in the spool."""
+        spool = self._persistent.spool
+        return set() if spool is None else spool.waiting_patterns()
+
     def unready(self) -> list[str]:
         """Internal: why samples do not reach the log, the spool or the discovery domain."""
         alone = self._members.problem if isinstance(self._members, LateJoin) else ""

@@ -56,4 +56,4 @@ cdef class Stream:
                    correction_ns=int64_t, corrected_through=int64_t, timestamp=int64_t,
                    offset_ms=int64_t, earliest_ms=int64_t, latest_ms=int64_t,
                    record=Record, is_traced=bint, start=str, names=str, trace=str, causes_json=str)
-    cpdef bint produce(self) except -1
+    cpdef bint produce(self, int64_t count_max) except -1

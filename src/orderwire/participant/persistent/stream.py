@@ -270,11 +270,13 @@ class Stream:
         self.errors.clear()
         self._partitions_idle_at.clear()
 
-    def produce(self) -> bool:
+    def produce(self, count_max: int) -> bool:
         """Pass records to the producer; return whether more can be passed at once."""
         now, before = time.monotonic(), self.produced
         is_known = now < self._idle_at or self.router is not None
-        last = min(before + (STEP_RECORDS_MAX if is_known else 1 - self.in_flight), self.ordered)
+        if not is_known:
+            count_max = min(count_max, 1 - self.in_flight)
+        last = min(before + count_max, self.ordered)
         if self.ending is not None:
             last = min(last, self.ending[0])
         if last <= before:

@@ -8,12 +8,11 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Any
 
-from orderwire.kernel import ClosedError, PersistenceError, SpoolFullError
+from orderwire.kernel import NS_PER_MS, ClosedError, PersistenceError, SpoolFullError
 from orderwire.kernel.backoff import Backoff
-from orderwire.participant.durability import SpoolStatus
+from orderwire.participant.durability import SpoolSettings, SpoolStatus
 from orderwire.participant.persistent.appender import (
     BUFFER_BYTES_MAX,
     BUFFER_SAMPLES_MAX,
@@ -24,13 +23,16 @@ from orderwire.participant.persistent.appender import (
 )
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.earlier_boots import end_ns, move_out_of_future
+from orderwire.participant.persistent.kafka_topics import RETENTION_FROM
 from orderwire.participant.persistent.spool.backlog import Backlog, Losses
 from orderwire.participant.persistent.spool.disk import Disk
-from orderwire.participant.persistent.spool.scan import last_logged
-from orderwire.participant.persistent.spool.sockets import PRODUCER_CONFIG, reset_on_close
+from orderwire.participant.persistent.spool.searches import Searches
+from orderwire.participant.persistent.spool.uplink import WATCH_S, SizeClass, Uplink
 from orderwire.participant.persistent.spool.watch import PROBE_S, LogWatch
 from orderwire.participant.persistent.stream import Buffer, Stream
+from orderwire.participant.topics import Pattern
 from orderwire.participant.wall_time import WallTime
+from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import Cause
 
 _LOG = logging.getLogger(__name__)
@@ -42,15 +44,18 @@ DRAIN_BYTES = 8 << 20
 """`drain` waits above this, so that a log that keeps up acknowledges before the disk is needed."""
 STALLED_S = 30.0
 """A log that responds, but acknowledges nothing for this long, is reported."""
-IN_FLIGHT_S = 1.0
-"""Time for an earlier upload's last requests to arrive, before the log is searched for them."""
-SCANS_MAX = 8
+ARRIVAL_MS = 5_000
+"""Records are assumed to reach the log within once or twice this time of its last response."""
 REFUSED_MIN_S, REFUSED_MAX_S = 1.0, 30.0
 """Pause before a refused stream is tried again."""
 PAUSE_FACTOR, PAUSE_MAX_S = 19, 1.0
 """While there is live traffic, a large backlog pauses after each window for this multiple of the
 window's time."""
 _DELETED = "it was deleted; creating it again"
+_CLOCK_SET = "the clock was set during an outage; sending its records again with the new time"
+_TIMED_OUT = "a request was still being transmitted at its time limit; retrying"
+_RESTARTS = {_DELETED, _CLOCK_SET, _TIMED_OUT}
+"""Reasons for a new upload that are no refusal by the log."""
 
 
 class SpoolAppender(Appender):
@@ -60,16 +65,17 @@ class SpoolAppender(Appender):
         self,
         brokers: Brokers,
         wall: WallTime,
-        directory: Path,
-        bytes_max: int,
+        settings: SpoolSettings,
         live_count: Callable[[], int],
     ) -> None:
         """`live_count` returns a number that changes while samples are sent or delivered live."""
-        super().__init__(brokers, wall, PRODUCER_CONFIG)
+        self._uplink = Uplink(brokers.socket_timeout_s)
+        super().__init__(brokers, wall, self._uplink.classes[0].config)
+        self._settings = settings
         self.incoming = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
-        self._disk = Disk(directory, bytes_max, self.incoming, self._window_bytes)
+        self._disk = Disk(settings, self.incoming, self._window_bytes)
         self._log = LogWatch(
-            brokers, self._disk, holds_samples=self._holds_samples, replaced=self._abandon_uploads
+            brokers, self._disk, holds_samples=self._holds_samples, replaced=self._leave_cluster
         )
         self._is_verified = self._log.is_verified
         self._live_count = live_count
@@ -79,22 +85,31 @@ class SpoolAppender(Appender):
         self._number = 0
         self._refusals: dict[str, str] = {}
         """Kafka topic → why its upload has failed."""
-        self._scan_slots = asyncio.Semaphore(SCANS_MAX)
+        self._too_slow: dict[int, str] = {}
+        """Stream id → why its next sample cannot arrive."""
+        self._searches = Searches(brokers, self._end_offsets)
+        self._has_claims: bool | None = None
         self._progress_at = self._age_at = 0.0
         self._is_behind = self._is_paced = self._is_closing = False
         self._refused = self._lost = self._reported_lost = 0
-        self._loss = ""
+        self._loss = self._unreadable = ""
         self._warned: set[str] = set()
 
     async def start(self) -> None:
         """Take over the spool, and begin to upload what it has. Raises OSError."""
         for found in await self._disk.open():
-            key = found.state.topic, found.state.durability.kafka_topic or ""
-            backlog = Backlog.inherited(found, self.incoming, self._wall, self._newest.get(key))
+            backlog = Backlog.inherited(found, self.incoming, self._wall)
             self._number = found.number
             self._disk.account(backlog)
             self._pending[backlog] = None
-            self._add(backlog, key)
+            self._searches.add(backlog)
+            self._add(backlog)
+        if files := self._disk.store.unreadable:
+            self._unreadable = (
+                f"the spool {self._settings.directory} may have lost an unknown number of samples: "
+                f"cannot read all of {', '.join(files)}, which is kept with the suffix .corrupt"
+            )
+            _LOG.error("%s", self._unreadable)
         self._spawn(self._watch())
         self._spawn(self._watch_sockets())
         self._spawn(self._watch_clock())
@@ -105,8 +120,7 @@ class SpoolAppender(Appender):
     def open(self, stream: Stream) -> None:
         """Upload a stream of `incoming`, after the earlier ones of its topic."""
         self._number += 1
-        key = stream.topic, stream.durability.kafka_topic or ""
-        self._add(Backlog(self._number, stream, self._newest.get(key)), key)
+        self._add(Backlog(self._number, stream))
 
     def backlog_of(self, stream: Stream) -> Backlog:
         """Return the backlog of a stream that has been opened."""
@@ -120,8 +134,19 @@ class SpoolAppender(Appender):
             if each.is_inherited and (source := each.source).durability.record_causes
         ]
 
-    def _add(self, backlog: Backlog, key: tuple[str, str]) -> None:
-        self._backlogs[backlog.source] = self._newest[key] = backlog
+    def waiting_patterns(self) -> set[str]:
+        """Return the patterns whose writers have samples to upload."""
+        shared = (parse_shared(each.source.topic) for each in self._pending)
+        return {pattern for pattern, _ in filter(None, shared)}
+
+    def _add(self, backlog: Backlog) -> None:
+        source = backlog.source
+        key = source.topic, source.durability.kafka_topic or ""
+        earlier = [self._newest[key]] if key in self._newest else []
+        if parse_shared(source.topic):
+            earlier += [each for each in self._newest.values() if _covers(each.source, source)]
+        backlog.previous = {each: each.source.ordered for each in earlier}
+        self._backlogs[source] = self._newest[key] = backlog
         self._spawn(self._upload(backlog))
 
     # Writing.
@@ -249,7 +274,8 @@ class SpoolAppender(Appender):
     async def finish(self) -> None:
         """Upload while the log is available. Raises `PersistenceError` if it refuses."""
         await self.settle(None)
-        if refusals := [*filter(None, [self._log.rejection]), *self._refusals.values()]:
+        problems = self._log.rejection, *self._refusals.values(), *self._too_slow.values()
+        if refusals := [*filter(None, problems)]:
             raise PersistenceError(f"{'. Also, '.join(refusals)}. Keeping {self._describe()}")
 
     async def close(self, timeout_s: float) -> None:
@@ -265,7 +291,7 @@ class SpoolAppender(Appender):
                 if backlog.is_on_disk:
                     self._disk.to_update[backlog] = None
             tasks = list(self._preparing)
-            reset_on_close()
+            self._uplink.watch(self._loop.time())
             self._release_clients()
             try:
                 await self._disk.close()
@@ -289,6 +315,9 @@ class SpoolAppender(Appender):
     def _raise_losses(self, streams: Iterable[Stream]) -> None:
         count, self._reported_lost = self._lost - self._reported_lost, self._lost
         problems = [f"{count} spooled samples were dropped: {self._loss}"] if count else []
+        if self._unreadable:
+            problems.append(self._unreadable)
+            self._unreadable = ""
         try:
             raise_failures(streams)
         except PersistenceError as error:
@@ -304,7 +333,8 @@ class SpoolAppender(Appender):
     def status(self) -> SpoolStatus:
         """Return the current state."""
         store = self._disk.store
-        problems = self._log_problem(), *self._refusals.values(), self._disk.shortage
+        problems = [self._log_problem(), *self._refusals.values(), *self._too_slow.values()]
+        problems += [self._disk.deletion, self._disk.shortage]
         failed = sum(each.written - each.acknowledged for each in self._backlogs if each.failure)
         return SpoolStatus(
             directory=store.directory,
@@ -314,6 +344,7 @@ class SpoolAppender(Appender):
             refused=self._refused,
             lost=self._lost + failed,
             problems=tuple(filter(None, problems)),
+            sync_ms=self._settings.sync_ms,
         )
 
     @property
@@ -335,12 +366,14 @@ class SpoolAppender(Appender):
         if problem := self._log.rejection or self._log.outage:
             return problem
         waits = self._pending and self._is_verified.is_set()
-        if waits and self._loop.time() > max(self._progress_at, self._log.verified_at) + STALLED_S:
+        progress_at = max(self._progress_at, self._log.verified_at, self._uplink.progress_at)
+        if waits and self._loop.time() > progress_at + STALLED_S:
             return f"{self._brokers} have acknowledged nothing for over {STALLED_S:g} s"
         return ""
 
     def _is_blocked(self, stream: Stream) -> bool:
-        return bool(self._log_problem()) or stream.kafka_topic in self._refusals
+        is_refused = stream.kafka_topic in self._refusals or stream.id in self._too_slow
+        return is_refused or bool(self._log_problem())
 
     # Moving samples.
 
@@ -359,8 +392,8 @@ class SpoolAppender(Appender):
         if self._is_closing:
             return False
         self._collect()
-        more, now = super()._step(), self._loop.time()
         self._is_behind = False
+        more, now = super()._step(), self._loop.time()
         # Acknowledgements count only once they are known to be from the right cluster.
         for backlog in list(self._pending) if self._is_verified.is_set() else ():
             self._accept(backlog)
@@ -368,6 +401,20 @@ class SpoolAppender(Appender):
             self._is_behind |= backlog.can_send
         if now >= self._age_at:
             self._age(now)
+        return more
+
+    def _poll(self) -> None:
+        super()._poll()
+        self._uplink.collect(self._loop.time())
+
+    def _produce(self, stream: Stream) -> bool:
+        if stream.produced == stream.ordered or not self._is_verified.is_set():
+            return False
+        size_class, producer = self._uplink.class_for(stream), stream.producer
+        if producer.config != size_class.config:
+            stream.attach(self._producer(producer.limit, producer.client_id, size_class.config))
+        more = self._uplink.produce(stream, size_class, self._loop.time())
+        self._is_behind |= stream.produced < stream.ordered
         return more
 
     def _collect(self) -> None:
@@ -394,6 +441,7 @@ class SpoolAppender(Appender):
         if complete := backlog.advance():
             self._progress_at = self._loop.time()
             self._refusals.pop(backlog.source.kafka_topic, None)
+            self._too_slow.pop(backlog.source.id, None)
             if backlog.is_on_disk:
                 self._disk.to_update[backlog] = None
             for losses in filter(any, complete):
@@ -467,13 +515,13 @@ class SpoolAppender(Appender):
             finally:
                 self.streams.remove(upload)
             if upload.failure:
-                if self._is_verified.is_set() and upload.failure != _DELETED:
+                if self._is_verified.is_set() and upload.failure not in _RESTARTS:
                     self._refusals[source.kafka_topic] = (
                         f"cannot append {source.topic!r} to Kafka topic {source.kafka_topic!r}: "
                         f"{upload.failure}"
                     )
                 await asyncio.sleep(backoff.next())
-        backlog.previous = None
+        backlog.previous.clear()
         if backlog.is_inherited:
             del self._backlogs[source]
 
@@ -485,14 +533,16 @@ class SpoolAppender(Appender):
         while not backlog.is_next():
             await asyncio.sleep(RETRY_S)
             await self._is_verified.wait()
-        name, logged, ends = upload.kafka_topic, {}, None
-        topic_id = str((await self._describe_topic(name)).topic_id)
-        if backlog.offsets is not None and topic_id == backlog.topic_id:
-            await asyncio.sleep(IN_FLIGHT_S)
-            async with self._scan_slots:
-                logged = await last_logged(self._brokers, name, upload.id, backlog.offsets)
-        else:
-            ends = await self._end_offsets(name, upload.router.partitions if upload.router else 1)
+        name, ends = upload.kafka_topic, None
+        description = await self._describe_topic(name)
+        topic_id = str(description.topic_id)
+        if not backlog.may_be_in(topic_id):
+            partitions = upload.router.partitions if upload.router else 1
+            ends = await self._end_offsets(name, range(partitions))
+        has_claims = backlog.is_inherited and await self._supports_claims(name)
+        logged = await self._searches.logged(
+            backlog, topic_id, len(description.partitions), has_claims=has_claims
+        )
         await self._is_verified.wait()
         if upload.failure:
             return
@@ -504,9 +554,10 @@ class SpoolAppender(Appender):
                     *(name, self._disk.store.directory),
                 )
             backlog.begin_at(upload, topic_id, ends)
-            if backlog.is_on_disk:  # a successor must know where to search
-                self._disk.to_update[backlog] = None
-                await self._disk.sync()
+        backlog.arrival_limit_ms = self._arrival_limit_ms()
+        if backlog.is_on_disk:  # a successor must know where to search
+            self._disk.to_update[backlog] = None
+            await self._disk.sync()
         if backlog.acknowledged >= backlog.end:
             self._refusals.pop(name, None)
         backlog.start(upload, logged)
@@ -514,14 +565,27 @@ class SpoolAppender(Appender):
         self._start_timer()
         await backlog.stopped.wait()
 
-    async def _end_offsets(self, name: str, partitions: int) -> dict[int, int]:
+    async def _supports_claims(self, name: str) -> bool:
+        """Return whether the brokers are Orderwire's, of a release that searches for streams."""
+        if self._has_claims is None:
+            resource = kafka().admin.ConfigResource("topic", name)
+            try:
+                config = await self._request(self._admin.describe_configs, resource)
+            except kafka().KafkaException as failure:
+                if is_denied(failure.args[0]):
+                    return False
+                raise
+            self._has_claims = RETENTION_FROM in config
+        return self._has_claims
+
+    async def _end_offsets(self, name: str, partitions: Iterable[int]) -> dict[int, int]:
         def latest(wanted: list[Any], **options: Any) -> Any:
             specs = dict.fromkeys(wanted, kafka().admin.OffsetSpec.latest())
             return self._admin.list_offsets(specs, **options)
 
         return {
             number: (await self._request(latest, kafka().TopicPartition(name, number))).offset
-            for number in range(partitions)
+            for number in partitions
         }
 
     # Watching the log.
@@ -530,6 +594,7 @@ class SpoolAppender(Appender):
         live_count, fewest = self._live_count(), 0
         while True:
             await self._log.probe(self._admin)
+            self._narrow_searches()
             # Pacing must not keep a backlog from shrinking.
             samples = sum(each.end - each.acknowledged for each in self._pending)
             was_live, live_count = live_count, self._live_count()
@@ -540,16 +605,57 @@ class SpoolAppender(Appender):
                 self._warned.clear()
             await asyncio.sleep(PROBE_S)
 
+    def _narrow_searches(self) -> None:
+        """Keep the range of offsets and time current in which a successor has to search."""
+        running = [each for each in self._backlogs.values() if each.upload is not None]
+        reached: dict[tuple[str, str], dict[int, int]] = {}
+        for backlog in running:
+            offsets = reached.setdefault((backlog.source.kafka_topic, backlog.topic_id), {})
+            for partition, offset in (backlog.offsets or {}).items():
+                offsets[partition] = max(offset, offsets.get(partition, 0))
+        limit_ms = self._arrival_limit_ms()
+        for backlog in running:
+            backlog.skip_to(reached[backlog.source.kafka_topic, backlog.topic_id])
+            if backlog.is_on_disk and backlog.arrival_limit_ms != limit_ms:
+                self._disk.to_update[backlog] = None
+            backlog.arrival_limit_ms = limit_ms
+
+    def _arrival_limit_ms(self) -> int:
+        origin_ns = self._log_clock.origin_ns or self._wall.origin_ns()
+        now_ms = (origin_ns + self._wall.clock.monotonic_ns()) // NS_PER_MS
+        return (now_ms // ARRIVAL_MS + 2) * ARRIVAL_MS
+
     async def _watch_sockets(self) -> None:
         while True:
-            reset_on_close()
-            await asyncio.sleep(PROBE_S / 4)
+            self._uplink.watch(now := self._loop.time())
+            for size_class in self._uplink.large:
+                for stream, problem in size_class.too_slow(now):
+                    if stream.id not in self._too_slow:
+                        _LOG.error("%s", problem)
+                    self._too_slow[stream.id] = problem
+                if size_class.is_overdue(now):  # librdkafka would retry it ahead of all others
+                    self._restart_uploads(_TIMED_OUT, [size_class])
+            await asyncio.sleep(WATCH_S)
+
+    def _restart_uploads(self, reason: str, size_classes: Iterable[SizeClass]) -> None:
+        """Discard some producers with their records in flight, which a search then looks for."""
+        for size_class in size_classes:
+            for upload in size_class.flights:
+                self.fail(upload, reason)
+            for producer in self._producers:
+                if producer.config == size_class.config:
+                    producer.stopped = True
+                    producer.client.purge(blocking=False)
+            size_class.disconnect()
+        self._poll()
 
     async def _watch_clock(self) -> None:
         """Store a correction of the wall clock, which cannot be reconstructed after a reboot."""
         stored_ns = None
         while True:
             if (origin_ns := self._wall.origin_ns()) != stored_ns:
+                if stored_ns is not None and self._log.outage:
+                    self._restart_uploads(_CLOCK_SET, self._uplink.classes)
                 stored_ns = origin_ns
                 self._store_timelines()
             await asyncio.sleep(PROBE_S / 4)
@@ -563,7 +669,7 @@ class SpoolAppender(Appender):
     def _holds_samples(self, only_inherited: bool) -> bool:
         return any(each.is_inherited or not only_inherited for each in self._pending)
 
-    def _abandon_uploads(self) -> None:
+    def _leave_cluster(self) -> None:
         for upload in self.streams:
             self.fail(upload, f"brokers {self._brokers.servers} now belong to another cluster")
         for backlog in self._backlogs.values():
@@ -572,3 +678,15 @@ class SpoolAppender(Appender):
             producer.stopped = True
             producer.poll()
         self._stored_schemas.clear()
+        self._has_claims = None
+
+
+def _covers(wide: Stream, narrow: Stream) -> bool:
+    """Return whether a writer of a pattern may have written the topic of a writer of `topic/**`."""
+    if wide.kafka_topic != narrow.kafka_topic or wide.schema != narrow.schema:
+        return False
+    outer, inner = parse_shared(wide.topic), parse_shared(narrow.topic)
+    if outer is None or inner is None:
+        return False
+    topic = inner[0].removesuffix("/**")
+    return "*" not in topic and Pattern(outer[0]).matches(topic)

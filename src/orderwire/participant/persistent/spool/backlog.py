@@ -3,12 +3,14 @@
 import asyncio
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Mapping
 from itertools import accumulate, compress
 from typing import NamedTuple, Self
 
 from msgspec.structs import replace
 
 from orderwire.kernel import Instant
+from orderwire.participant.persistent.spool.samples import CHUNK_BYTES_MAX, CHUNK_SAMPLES_MAX
 from orderwire.participant.persistent.spool.state import Chunk, Found, StreamState
 from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.participant.persistent.timeline import Timeline
@@ -16,9 +18,6 @@ from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.routing import Route, RouterState
 from orderwire.trace.log_progress import LogProgress
-
-CHUNK_SAMPLES_MAX = 1_024
-CHUNK_BYTES_MAX = 1 << 20
 
 
 class Losses(NamedTuple):
@@ -44,10 +43,10 @@ class Backlog:
     `upload` is an ordinary stream with the same id, which is replaced after a failure.
     """
 
-    def __init__(self, number: int, source: Stream, previous: "Backlog | None") -> None:
-        """`previous` is the last stream of the same topic, whose samples so far go first."""
-        self.number, self.source, self.previous = number, source, previous
-        self._previous_end = 0 if previous is None else previous.source.ordered
+    def __init__(self, number: int, source: Stream) -> None:
+        self.number, self.source = number, source
+        self.previous: dict[Backlog, int] = {}
+        """Earlier streams of the same topics, and their last samples that must go first."""
         self.is_inherited = False
         """Whether an earlier process wrote it."""
         self.is_on_disk = False
@@ -63,29 +62,31 @@ class Backlog:
         self.stopped = asyncio.Event()
         self.offsets: dict[int, int] | None = None
         self.topic_id = ""
+        self.arrival_limit_ms = 0
         self._routing: RouterState | None = None
         self._window: deque[_Sent] = deque()
         self._logged: dict[int, int] = {}
         """Partition → the last sample that an earlier upload has left there."""
+        self._unkeyed_logged: int | None = None
+        """After a gap, a sample without a key may get another partition than in that upload."""
         self._is_whole = True
         """Whether one upload has been given every sample, so that its checksum is the stream's."""
         self._produced = self._checksum = 0
         self._traced = (0, 0, 0)
 
     @classmethod
-    def inherited(
-        cls, found: Found, buffer: Buffer, wall: WallTime, previous: "Backlog | None"
-    ) -> Self:
+    def inherited(cls, found: Found, buffer: Buffer, wall: WallTime) -> Self:
         """Continue a stream of an earlier process."""
         state = found.state
         source = _stream_of(state, buffer)
         source.written = source.ordered = source.acknowledged = found.last
         source.stamp = Instant(found.stamp)
         source.timeline = Timeline.resume(state.timeline, wall)
-        self = cls(found.number, source, previous)
+        self = cls(found.number, source)
         self.is_inherited = self.is_on_disk = True
         self.acknowledged = self.sent = state.acknowledged
         self.offsets, self.topic_id, self._routing = state.offsets, state.topic_id, state.routing
+        self.arrival_limit_ms = state.arrival_limit_ms
         return self
 
     def state(self) -> StreamState:
@@ -106,6 +107,7 @@ class Backlog:
             topic_id=self.topic_id,
             routing=self._routing,
             timeline=source.timeline.state(),
+            arrival_limit_ms=self.arrival_limit_ms,
         )
 
     @property
@@ -120,10 +122,10 @@ class Backlog:
 
     def is_next(self) -> bool:
         """Return whether the log has what earlier streams wrote to the topic before this one."""
-        previous = self.previous
-        if previous and not previous.previous and previous.acknowledged >= self._previous_end:
-            self.previous = None
-        return self.previous is None
+        for previous, last in list(self.previous.items()):
+            if not previous.previous and previous.acknowledged >= last:
+                del self.previous[previous]
+        return not self.previous
 
     def cut(self, after: int, size: int, chunk_bytes: int) -> list[Chunk]:
         """Return about `size` bytes of the samples in memory that follow a sequence number."""
@@ -149,6 +151,19 @@ class Backlog:
         upload.header, upload.timeline = self.source.header, self.source.timeline
         return upload
 
+    def may_be_in(self, topic_id: str) -> bool:
+        """Return whether unacknowledged samples may have been sent to this Kafka topic."""
+        return self.offsets is not None and topic_id == self.topic_id
+
+    def skip_to(self, offsets: Mapping[int, int]) -> None:
+        """With nothing in flight, let a later search start at offsets that the log has reached."""
+        if self.upload is not None and self.offsets and not (self._window or self._logged):
+            self.offsets = {
+                partition: max(offset, offsets.get(partition, 0))
+                for partition, offset in self.offsets.items()
+            }
+            self.upload.offsets = dict(self.offsets)
+
     def begin_at(self, upload: Stream, topic_id: str, ends: dict[int, int]) -> None:
         """Record the end of a Kafka topic that has none of the unacknowledged samples."""
         self.offsets, self.topic_id = ends, topic_id
@@ -160,6 +175,7 @@ class Backlog:
         """Send from the first unacknowledged sample, except what `logged` shows in the log."""
         assert self.offsets is not None
         self.upload, self._logged, upload.offsets = upload, logged, dict(self.offsets)
+        self._unkeyed_logged = None
         self.stopped.clear()
 
     def stop(self) -> None:
@@ -197,6 +213,8 @@ class Backlog:
         first = max(0, len(chunk.samples) - (chunk.last - self.sent))
         samples, causes, sizes = chunk.samples[first:], chunk.causes[first:], chunk.sizes[first:]
         corrupt, too_large = chunk.last - self.sent - len(samples), 0
+        if corrupt and self._logged:
+            corrupt = self._skip_gap(corrupt)
         routes: list[Route] = []
         if (routing := self._latest_routing) is not None and (router := upload.router) is not None:
             available = router.partitions
@@ -210,7 +228,10 @@ class Backlog:
             wanted = []
             for at, (kept, size) in enumerate(zip(samples, sizes, strict=True)):
                 partition = routes[at].partition if routes else PARTITION
-                is_new = kept.sequence > self._logged.get(partition, 0)
+                logged = self._logged.get(partition, 0)
+                if kept.envelope.key is None and self._unkeyed_logged is not None:
+                    logged = min(logged, self._unkeyed_logged)
+                is_new = kept.sequence > logged
                 too_large += is_new and size > upload.record_bytes_max
                 wanted.append(is_new and size <= upload.record_bytes_max)
             samples, causes = list(compress(samples, wanted)), list(compress(causes, wanted))
@@ -222,6 +243,13 @@ class Backlog:
         self._window.append(
             _Sent(chunk.last, upload.written, size, routing, Losses(too_large, corrupt))
         )
+
+    def _skip_gap(self, corrupt: int) -> int:
+        """Return how many of the next samples, which are corrupt, the log may not have."""
+        partitions = self.offsets or [PARTITION]
+        complete = min(self._logged.get(partition, 0) for partition in partitions)
+        self._unkeyed_logged = complete
+        return min(corrupt, max(0, self.sent + corrupt - complete))
 
     def advance(self) -> list[Losses]:
         """Accept the upload's acknowledgements; return one entry per chunk that is complete."""

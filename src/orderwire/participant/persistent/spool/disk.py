@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
+import math
+import time
 from collections import Counter
 from collections.abc import Callable
-from pathlib import Path
 
+from orderwire.participant.durability import SpoolSettings
 from orderwire.participant.persistent.spool.backlog import Backlog
 from orderwire.participant.persistent.spool.state import Chunk, Found, Update
 from orderwire.participant.persistent.spool.store import Store
@@ -19,16 +21,23 @@ SHARE = 8
 CHECK_S = 1.0
 """Interval between measurements of the file system, and between attempts after an error."""
 DELETE_S = 0.2
+"""The shortest interval between commits that only record acknowledgements."""
+DELETED_S = 60.0
+"""How long a spool that was deleted while in use counts as a problem."""
+UNSTORED_SAMPLES_MAX = 8_192
+UNSTORED_BYTES_MAX = 4 << 20
+"""With more in memory, samples do not wait for the sync interval."""
 
 
 class Disk:
-    """Works in rounds: one transaction for all backlogs, and then their reads."""
+    """Works in rounds: one commit for all backlogs, and then their reads."""
 
     def __init__(
-        self, directory: Path, bytes_max: int, memory: Buffer, window_bytes: Callable[[], int]
+        self, settings: SpoolSettings, memory: Buffer, window_bytes: Callable[[], int]
     ) -> None:
         """`memory` counts the samples that may yet have to be stored."""
-        self.store = Store(directory, bytes_max)
+        self.store = Store(settings.directory, settings.bytes_max)
+        self.sync_s = settings.sync_ms / 1_000
         self.failure = ""
         self.to_store: dict[Backlog, None] = {}
         """Backlogs whose samples in memory are to be written."""
@@ -43,7 +52,7 @@ class Disk:
         self._loop = asyncio.get_running_loop()
         self._wanted, self._next_round = asyncio.Event(), asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._retry_at = self._saved_at = 0.0
+        self._retry_at = self._store_at = self._load_at = self._saved_at = 0.0
         self._closing = self._is_awaited = False
 
     async def open(self) -> list[Found]:
@@ -78,7 +87,7 @@ class Disk:
 
     def account(self, backlog: Backlog) -> None:
         """Update the sizes after the store has changed."""
-        size = self.store.sizes.get(backlog.number, 0)
+        size = self.store.sizes.get(backlog.source.id, 0)
         change = size - backlog.stored_bytes
         backlog.stored_bytes, backlog.is_on_disk = size, size > 0
         self.topic_bytes[backlog.source.topic] += change
@@ -100,6 +109,13 @@ class Disk:
             return self.failure
         return self.failure or self.describe_full()
 
+    @property
+    def deletion(self) -> str:
+        """Says that the spool was deleted, if that has happened recently."""
+        if time.monotonic() > self.store.deleted_at + DELETED_S:
+            return ""
+        return f"the spool {self.store.directory} was deleted while in use, with any samples in it"
+
     def describe_full(self) -> str:
         """Name the limit that applies."""
         store = self.store
@@ -112,24 +128,39 @@ class Disk:
         is_last = False
         while not is_last or (self.to_store and not self.failure):
             if not is_last:
-                timer = self._loop.call_later(CHECK_S, self.wake)
+                timer = self._loop.call_later(self._pause_s(), self.wake)
                 await self._wanted.wait()
                 timer.cancel()
             self._wanted.clear()
             is_last = self._closing
             finished, self._next_round = self._next_round, asyncio.Event()
-            if is_last or (self._is_save_due() and self._loop.time() >= self._retry_at):
+            if is_last or self._loop.time() >= self._save_at():
                 await self._save()
             finished.set()
-            if self.to_load and not is_last:
+            if self.to_load and not is_last and self._loop.time() >= self._load_at:
                 await self._load()
 
-    def _is_save_due(self) -> bool:
-        """While a backlog is being read, delete in large steps, because each waits for the disk."""
-        is_recent = self._loop.time() < self._saved_at + DELETE_S
-        return bool(self.to_store or self._is_awaited or not (self.to_load and is_recent))
+    def _save_at(self) -> float:
+        """Return when the next commit is due. Each writes at least a block, which wears flash."""
+        memory = self._memory
+        is_crowded = memory.size >= UNSTORED_BYTES_MAX or memory.samples >= UNSTORED_SAMPLES_MAX
+        if self._is_awaited or (self.to_store and is_crowded):
+            due = -math.inf
+        elif self.to_store:
+            due = self._store_at
+        elif self.to_update:
+            due = self._saved_at + max(DELETE_S, self.sync_s)
+        else:
+            due = self._saved_at + CHECK_S
+        return max(due, self._retry_at)
+
+    def _pause_s(self) -> float:
+        """An overdue commit has found no space, so it waits too."""
+        pause_s = self._save_at() - self._loop.time()
+        return min(pause_s, CHECK_S) if pause_s > 0 else DELETE_S
 
     async def _save(self) -> None:
+        began, was_awaited = self._loop.time(), self._is_awaited
         self._is_awaited = False
         size = self.store.batch_bytes
         if not self._closing:
@@ -146,9 +177,12 @@ class Disk:
                 if chunks[-1].last < backlog.source.ordered:
                     self.to_store[backlog] = None  # after the others
         updates = [Update(each.number, each.state(), chunks) for each, chunks in batch.items()]
+        if any(batch.values()) and not self.to_store:
+            # A caller that syncs once per interval itself should not cause two commits.
+            self._store_at = began + self.sync_s * (1.5 if was_awaited else 1)
         try:
             await self.call(self.store.save, updates)
-        except OSError as error:
+        except Exception as error:  # also a bug must not end the task unnoticed
             self._fail(error)
             self.to_store |= {backlog: None for backlog, chunks in batch.items() if chunks}
             self.to_update |= dict.fromkeys(batch)
@@ -171,19 +205,22 @@ class Disk:
             if each.can_send and each.sent < each.source.acknowledged and each.sent_bytes < window
         ]
         self.to_load.clear()
-        requests = [(each.number, each.sent, window - each.sent_bytes) for each, _, _ in wanted]
+        requests = [(each.source.id, each.sent, window - each.sent_bytes) for each, _, _ in wanted]
         try:
             loaded = await self.call(self.store.load, requests)
-        except OSError as error:
+        except Exception as error:
             self._fail(error)
+            self._load_at = self._retry_at
             return
         for (backlog, upload, stored), chunks in zip(wanted, loaded, strict=True):
             if backlog.upload is upload and backlog.can_send:
                 for chunk in chunks or [Chunk(stored)]:
                     backlog.send(chunk)
 
-    def _fail(self, error: OSError) -> None:
-        if str(error) != self.failure:
-            _LOG.error("%s; retrying", error)
-        self.failure, self._free_bytes = str(error), 0
+    def _fail(self, error: Exception) -> None:
+        is_bug = not isinstance(error, OSError)
+        text = f"cannot use the spool {self.store.directory}: {error!r}" if is_bug else str(error)
+        if text != self.failure:
+            _LOG.error("%s; retrying", text, exc_info=is_bug)
+        self.failure, self._free_bytes = text, 0
         self._retry_at = self._loop.time() + CHECK_S

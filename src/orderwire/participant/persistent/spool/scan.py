@@ -2,34 +2,63 @@
 
 A new producer cannot continue an old one's sequence numbers, so the broker would append them again.
 Readers skip such duplicates, but tables and plain Kafka consumers would not.
+
+Orderwire's broker does the search itself, and sends only the result. Other brokers send every
+record, so the search ends where the log has clearly passed the time of the last upload.
 """
 
 import asyncio
 import logging
+import time
+from collections import Counter
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
-from orderwire.participant.persistent.brokers import Brokers, kafka
+from orderwire.participant.persistent.brokers import REQUEST_S, Brokers, kafka
 from orderwire.participant.persistent.worker import Worker
 from orderwire.persistence.records import HEADER, decode_header
 
 _LOG = logging.getLogger(__name__)
 
+STREAMS_MAX = 1_000
+"""Streams per search, whose ids must fit into a rack id."""
+LATER_BYTES = 256 << 10
+"""This much of consecutive records from after the last upload ends the search in a partition."""
+_FETCH_BYTES = 128 << 10
+_RECORD_BYTES = 100
 _RECORDS = 256
 _POLL_S = 0.005
 
 
-async def last_logged(
-    brokers: Brokers, kafka_topic: str, stream: int, offsets: Mapping[int, int]
-) -> dict[int, int]:
-    """Return a stream's last sequence number in each partition that has one from these offsets.
+class Search(NamedTuple):
+    """Where a Kafka topic may have unacknowledged records of some streams."""
 
-    Raises `KafkaException`.
-    """
+    kafka_topic: str
+    streams: frozenset[int]
+    offsets: Mapping[int, int]
+    ends: Mapping[int, int]
+    """By partition, where to start and where to stop."""
+    until_ms: int | None
+    """The time by which those records had arrived, if it is known."""
+    quiet_s: float
+    """After finding a record, wait this long for more: another process may be uploading them."""
+    claimant: str
+    """If set, Orderwire's broker delays other claimants' searches for the same streams."""
+
+
+async def last_logged(brokers: Brokers, search: Search) -> dict[int, dict[int, int]]:
+    """Return each stream's last sequence number by partition. Raises `KafkaException`."""
+    query = f"orderwire-streams:{search.claimant}:{','.join(map(str, search.streams))}"
     consumer = brokers.client(
         kafka().Consumer,
-        {"fetch.wait.max.ms": 10, "fetch.queue.backoff.ms": 5, "queued.max.messages.kbytes": 4_096},
         {
+            "fetch.wait.max.ms": 50,
+            "fetch.queue.backoff.ms": 20,
+            "max.partition.fetch.bytes": _FETCH_BYTES,
+            "queued.min.messages": 1,
+        },
+        {
+            "client.rack": query,
             "group.id": "orderwire",
             "enable.auto.commit": False,
             "enable.partition.eof": True,
@@ -37,41 +66,83 @@ async def last_logged(
             "isolation.level": "read_uncommitted",  # another client's transaction would hide some
         },
     )
-    found: dict[int, int] = {}
-    unfinished = set(offsets)
+    worker = Worker()
     try:
-        consumer.assign([kafka().TopicPartition(kafka_topic, *each) for each in offsets.items()])
-        while unfinished:
-            messages = consumer.consume(_RECORDS, 0)
-            for message in messages:
-                if (error := message.error()) is None:
-                    if sequence := _sequence_of(message, stream):
-                        partition = message.partition()
-                        found[partition] = max(sequence, found.get(partition, 0))
-                elif error.name() == "_PARTITION_EOF":
-                    unfinished.discard(message.partition())
-                elif error.name() == "TOPIC_AUTHORIZATION_FAILED":
-                    _LOG.warning(
-                        "cannot check which spooled samples Kafka topic %r already has, so some "
-                        "may be appended twice; allow Read on it",
-                        kafka_topic,
-                    )
-                    return found
-                elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
-                    raise kafka().KafkaException(error)
-            await asyncio.sleep(0 if messages else _POLL_S)
-        return found
+        return await _Scan(consumer, worker, search).run()
     finally:
-        worker = Worker()
         closing = worker.call(consumer.close)
         worker.close()
         await asyncio.shield(closing)
 
 
-def _sequence_of(message: Any, stream: int) -> int:
+class _Scan:
+    def __init__(self, consumer: Any, worker: Worker, search: Search) -> None:
+        self._consumer, self._worker, self._search = consumer, worker, search
+        self._found: dict[int, dict[int, int]] = {stream: {} for stream in search.streams}
+        self._unfinished = set(search.offsets)
+        self._until_ms = search.until_ms
+        self._later_bytes: Counter[int] = Counter()
+        self._quiet_at = 0.0
+
+    async def run(self) -> dict[int, dict[int, int]]:
+        self._consumer.assign([self._position(*each) for each in self._search.offsets.items()])
+        while self._unfinished or time.monotonic() < self._quiet_at:
+            messages = self._consumer.consume(_RECORDS, 0)
+            for message in messages:
+                if (error := message.error()) is None:
+                    self._include(message)
+                elif error.name() == "_PARTITION_EOF":
+                    self._unfinished.discard(message.partition())
+                elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
+                    raise kafka().KafkaException(error)
+            for partition, size in list(self._later_bytes.items()):
+                if size >= LATER_BYTES:
+                    await self._end_by_time(partition)
+            await asyncio.sleep(0 if messages else _POLL_S)
+        return self._found
+
+    def _position(self, partition: int, offset: int) -> Any:
+        return kafka().TopicPartition(self._search.kafka_topic, partition, offset)
+
+    def _include(self, message: Any) -> None:
+        partition = message.partition()
+        if message.offset() + 1 >= self._search.ends[partition]:
+            self._unfinished.discard(partition)
+        stream, sequence = _identity_of(message)
+        if (last := self._found.get(stream)) is not None:
+            last[partition] = max(sequence, last.get(partition, 0))
+            if message.offset() > self._search.offsets[partition]:
+                self._quiet_at = time.monotonic() + self._search.quiet_s
+        elif self._until_ms is not None and message.timestamp()[1] > self._until_ms:
+            self._later_bytes[partition] += len(message) + _RECORD_BYTES
+            return
+        del self._later_bytes[partition]
+
+    async def _end_by_time(self, partition: int) -> None:
+        """Leave a partition, unless such late times also occur before the search's start."""
+        del self._later_bytes[partition]
+        if self._until_ms is None:
+            return
+        wanted = [self._position(partition, self._until_ms + 1)]
+        self._consumer.pause(wanted)
+        (first,) = await self._worker.call(self._consumer.offsets_for_times, wanted, 15 * REQUEST_S)
+        if first.offset >= self._search.offsets[partition]:
+            self._unfinished.discard(partition)
+            return
+        _LOG.warning(
+            "the clocks of the writers of Kafka topic %r disagree, so all its new records are read "
+            "to find which spooled samples it already has",
+            self._search.kafka_topic,
+        )
+        self._until_ms = None
+        self._consumer.resume(wanted)
+
+
+def _identity_of(message: Any) -> tuple[int, int]:
+    """Return a record's stream and sequence number, or zeros for a plain record."""
     try:
         pairs = message.headers()
     except (UnicodeDecodeError, SystemError):  # another client's header name is not UTF-8
-        return 0
+        return 0, 0
     header = decode_header(pairs[0][1]) if pairs and pairs[0][0] == HEADER else None
-    return header.sequence if header is not None and header.stream == stream else 0
+    return (0, 0) if header is None else (header.stream, header.sequence)

@@ -33,10 +33,12 @@ class StreamState(msgspec.Struct, frozen=True, kw_only=True):
     routing: RouterState | None
     """The partitioner after sample `acknowledged`."""
     timeline: TimelineState = TimelineState()
+    arrival_limit_ms: int = 0
+    """The time after which none of the samples sent so far reaches the log; 0 if it is unknown."""
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """Consecutive samples of a stream. One that was corrupt on disk is loaded without samples."""
+    """Consecutive samples of a stream. Those between two loaded chunks were corrupt."""
 
     last: int
     samples: list[Kept] = []

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from orderwire.participant.persistent.brokers import REQUEST_S, Brokers
+from orderwire.participant.persistent.spool.directory import CLUSTER
 from orderwire.participant.persistent.spool.disk import Disk
-from orderwire.participant.persistent.spool.store import CLUSTER
 
 _LOG = logging.getLogger(__name__)
 
