@@ -15,6 +15,8 @@ _LOG = logging.getLogger(__name__)
 IN_FLIGHT_S = 1.0
 """Time for an earlier upload's last requests to arrive, before the log is searched for them."""
 SEARCHES_MAX = 8
+RECENT_RECORDS = 256
+"""A copy of the spool may have finished its upload a moment ago, so these are searched too."""
 
 
 class Searches:
@@ -68,7 +70,8 @@ class Searches:
         doubtful = [each for each in backlogs if each.may_be_in(topic_id)]
         if not (doubtful or claimed):
             return {}
-        starts = await self._end_offsets(name, claimed)
+        ends = await self._end_offsets(name, claimed)
+        starts = {partition: max(0, end - RECENT_RECORDS) for partition, end in ends.items()}
         for backlog in doubtful:
             for partition, offset in (backlog.offsets or {}).items():
                 starts[partition] = min(offset, starts.get(partition, offset))
