@@ -223,7 +223,7 @@ class Broker(BrokerState):
                 self.opening.start(now)
 
     def follow_wall_clock(self, wall_ns: int, now: Instant) -> None:
-        """Keep the timestamp limits relative to the system clock.
+        """Keep the timestamp limits and retention relative to the system clock.
 
         `now` is monotonic, so it misses a suspend or a clock step that producers' clocks include.
         """
@@ -232,6 +232,8 @@ class Broker(BrokerState):
             self._clock_offset_ms = offset_ms
             for partition in self.all_partitions():
                 partition.log.config = self.log_config(partition.of)
+                if not partition.of.is_internal:
+                    partition.log.clock_stepped()
 
     # -- group commit -----------------------------------------------------------------------
 

@@ -8,6 +8,8 @@ Instant = NewType("Instant", int)
 NS_PER_US = 1_000
 NS_PER_MS = 1_000_000
 NS_PER_S = 1_000_000_000
+UNSET_BEFORE_NS = 1_577_836_800 * NS_PER_S
+"""The start of 2020. A wall clock that shows an earlier time has not been set."""
 
 
 def us(value: int) -> int:

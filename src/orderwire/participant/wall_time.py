@@ -8,8 +8,9 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from orderwire.aio.net.clock import STEP_MIN_NS, UNSET_BEFORE_NS, GroupClock
+from orderwire.aio.net.clock import STEP_MIN_NS, GroupClock
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.time import UNSET_BEFORE_NS
 
 _LOG = logging.getLogger(__name__)
 

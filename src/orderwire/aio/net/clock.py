@@ -24,8 +24,6 @@ _LOG = logging.getLogger(__name__)
 
 STEP_MIN_NS = NS_PER_S
 """A smaller change of a clock's origin is not treated as a step."""
-UNSET_BEFORE_NS = 1_577_836_800 * NS_PER_S
-"""The start of 2020. A wall clock that shows an earlier time has not been set."""
 
 _ORIGIN_READINGS = 16
 """Tries to read both clocks without being interrupted between the two."""

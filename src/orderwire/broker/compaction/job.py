@@ -6,6 +6,7 @@ from typing import TypeAlias
 
 from orderwire.broker.compaction.rewriting import Pass, SegmentWriter, read_chunks
 from orderwire.broker.log import PartitionLog
+from orderwire.broker.log.arrival import store_arrival
 from orderwire.broker.log.compaction_state import COMPACTING
 from orderwire.broker.log.cutting import keep_producers
 from orderwire.broker.log.epochs import EpochHistory
@@ -198,13 +199,14 @@ class Compaction:
             index=SparseIndex(),
             began_ms=group[0].began_ms,
         )
-        new.written_ms = group[-1].written_ms
+        new.written_ms, new.modified_ms = group[-1].written_ms, group[-1].modified_ms
         writer = SegmentWriter(new, log.config.index_interval_bytes, self._spare_bytes())
 
         def finish() -> None:
             writer.close_gap()
             writer.flush()
             assert new.next_offset == end
+            store_arrival(new, log.config)
             new.file.sync()
             storage.sync_directory()
 

@@ -94,6 +94,12 @@ class DiskFile:
             descriptors.remember(self._key, descriptor)
         return descriptor
 
+    def set_modified(self, time_ms: int) -> None:
+        """Set the modification time, from which retention counts after a restart."""
+        with _mapped("set the time of", self._path, self._space):
+            descriptor = self._descriptor()
+            os.utime(descriptor.number, ns=(time_ms * 1_000_000,) * 2)
+
     def append(self, data: Buffer) -> None:
         """Write all of it at the end."""
         while True:

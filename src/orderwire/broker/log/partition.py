@@ -13,6 +13,7 @@ from itertools import islice
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.admission import Admitted, admit
+from orderwire.broker.log.arrival import store_arrival
 from orderwire.broker.log.checking import IN_MEMORY_BYTES, PIECE_BYTES, check_newest, checked
 from orderwire.broker.log.compaction_state import CompactionFile
 from orderwire.broker.log.cutting import (
@@ -302,7 +303,7 @@ class PartitionLog:
             self.producers.note(producer_id, producer_epoch, noted, now_ms)
         if admitted.transactional:
             self.producers.transactions.note_all(records, now_ms)
-        active.written_ms = now_ms
+        active.written_ms, active.modified_ms = now_ms, None
         history, count = self._history, len(admitted.batches)
         self._batches_since_checkpoint += count
         history.batches_left -= count
@@ -726,6 +727,12 @@ class PartitionLog:
         """Return work for any thread, after which `delete_records(offset)` needs no sync."""
         base = self._segment_of(offset).base_offset
         return self._stored_start.job(offset, base if base > self._bases[0] else None)
+
+    def clock_stepped(self) -> None:
+        """Redate the files written since the log was opened, by `config.clock_offset_ms`."""
+        for segment in self._segments:
+            if segment.modified_ms is None:
+                store_arrival(segment, self.config)
 
     def maintain(self, now_ms: int, upper: int | None = None) -> int:
         """Apply retention to closed segments below `upper`; returns how many went."""

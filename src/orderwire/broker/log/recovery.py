@@ -4,11 +4,11 @@ from contextlib import suppress
 
 import msgspec
 
+from orderwire.broker.log.arrival import load_arrival
 from orderwire.broker.log.checking import good_behind
 from orderwire.broker.log.compaction_state import COMPACTING, CompactionFile, CompactionState
 from orderwire.broker.log.cutting import EPOCHS, START, StartFile, finish_cut
 from orderwire.broker.log.epochs import EpochHistory
-from orderwire.broker.log.file import DiskFile
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import LogConfig, Recovery
 from orderwire.broker.log.producer_history import ProducerHistory, Snapshots
@@ -161,8 +161,7 @@ def open_segments(
     _remove_strays(storage, opened)
     _restore_indexes(storage, opened, config)
     for segment in opened.segments:
-        file = segment.file
-        segment.written_ms = min(file.modified_ms, now_ms) if isinstance(file, DiskFile) else now_ms
+        load_arrival(segment, now_ms, config)
     return opened
 
 

@@ -59,6 +59,8 @@ class Segment:
         """When its first batch was appended, as far as we know."""
         self.written_ms = began_ms
         """The time of the last append, by the broker's clock."""
+        self.modified_ms: int | None = None
+        """The same by the system clock, if that append was before the log was opened."""
         self.has_empty = False
         """Whether a consumer's read has left out an empty batch."""
         self._index = index
@@ -172,9 +174,15 @@ class Segment:
         It counts from the last append if the largest timestamp is missing or too far ahead.
         """
         is_valid = 0 <= self.newest_ms <= now_ms + config.timestamp_after_max_ms
+        system_ms = now_ms + config.clock_offset_ms
         if config.retains_from_arrival or not is_valid:
-            return now_ms - self.written_ms
-        return now_ms + config.clock_offset_ms - self.newest_ms
+            return system_ms - self._arrival_ms(now_ms, config)
+        return system_ms - self.newest_ms
+
+    def _arrival_ms(self, now_ms: int, config: LogConfig) -> int:
+        if self.modified_ms is not None and self.modified_ms <= now_ms + config.clock_offset_ms:
+            return self.modified_ms
+        return self.written_ms + config.clock_offset_ms
 
     def header_at(self, position: int, offset: int, epochs: EpochHistory) -> BatchHeader:
         """Read and check the header of the batch that must stand here.  Raises LogDamaged."""
@@ -237,7 +245,7 @@ class Segment:
         if index.offsets:
             for position, header in cut.headers(index.offsets[-1], epochs, interval_bytes):
                 cut.newest_ms = max(cut.newest_ms, cut.max_timestamp(position, header))
-        cut.written_ms = self.written_ms
+        cut.written_ms, cut.modified_ms = self.written_ms, self.modified_ms
         return cut
 
     def _checked(

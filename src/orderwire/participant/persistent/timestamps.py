@@ -3,8 +3,8 @@
 import logging
 from typing import NamedTuple
 
-from orderwire.aio.net.clock import UNSET_BEFORE_NS
 from orderwire.kernel import NS_PER_MS
+from orderwire.kernel.time import UNSET_BEFORE_NS
 from orderwire.participant.persistent.kafka_topics import TopicSettings
 from orderwire.participant.persistent.log_clock import LogClock
 
