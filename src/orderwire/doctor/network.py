@@ -19,6 +19,7 @@ from orderwire.aio.net.deployment import (
     resolve,
 )
 from orderwire.aio.net.tls import Credentials
+from orderwire.doctor.clocks import check_group_time
 from orderwire.doctor.findings import Finding
 from orderwire.doctor.target import Target
 from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId
@@ -185,13 +186,14 @@ async def _domain(joining: Target, add: Add, timeout_s: float) -> None:
         peers = _peers(participant)
         paths = await asyncio.gather(*(_path(participant, *p, timeout_s) for p in peers.items()))
         failures = participant.matching.connection_failures()
+        clocks = list(check_group_time(participant.now_ns(), participant.clocks))
     for failure in failures:
         remedy = "Give all members the same release, CA and discovery options, and open their ports"
         add(Finding("discovery", "problem", failure, remedy))
     if not peers and not failures:
         remedy = "If some are running, give them the same address and --discovery-domain"
         add(Finding("discovery", "warning", "joined, but found no other participant", remedy))
-    for finding in paths:
+    for finding in (*paths, *clocks):
         add(finding)
     reached = [
         each for each, path in zip(peers.values(), paths, strict=True) if path.check != "tcp"

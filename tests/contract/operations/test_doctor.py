@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from web_harness.console import serving
 
 import orderwire
 from orderwire import Fifo, Topic, TransientLocal, Unordered
+from orderwire.aio.net.clock import GroupClock
 from orderwire.cli.main import main
 from orderwire.participant import reporting
 from orderwire.sync import Participant
@@ -116,6 +118,18 @@ def test_each_fault_of_a_certificate(tmp_path, monkeypatch):
     assert "expired on" in doctor(*tls(*ours.issue("old", days=1e-9), ours.ca))[0][0]
     ours._authority.revoke("ana")
     assert "is revoked" in doctor(*tls(cert, key, ours.ca))[0][0]
+
+
+def test_an_unset_clock_and_a_peer_that_is_ahead(monkeypatch):
+    ahead = GroupClock(wall_ns=lambda: time.time_ns() + 7_250 * 10**9)
+    with Participant("ana", clock=ahead) as ana:
+        ana.reader(Topic("a", Fifo()))
+        ana.writer(Topic("a", Fifo())).write(b"establishes its time")
+        output = doctor("--join")[1]
+    assert "the wall clock of ana is 72" in output
+    assert "the group time, which live samples carry, is 72" in output
+    monkeypatch.setattr(time, "time_ns", lambda: 40 * 10**9)
+    assert doctor()[0] == ["clock: the wall clock is not set: it shows 1970-01-01 00:00:40 UTC"]
 
 
 def test_qos_mismatches_and_versions_in_a_running_domain(monkeypatch):

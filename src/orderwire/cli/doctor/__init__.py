@@ -12,6 +12,7 @@ from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, escape
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.doctor.certificates import check_certificates
+from orderwire.doctor.clocks import check_clock
 from orderwire.doctor.findings import Finding
 from orderwire.doctor.installation import check_installation
 from orderwire.doctor.network import check_network, check_ports
@@ -89,7 +90,7 @@ def command(
         async def check() -> None:
             at_ports = await check_ports(ports)
             certificates = list(check_certificates(joining, hosts))
-            for finding in (*check_installation(), *at_ports, *certificates):
+            for finding in (*check_installation(), check_clock(), *at_ports, *certificates):
                 add(finding)
             usable = all(each.status != "problem" for each in certificates)
             await check_network(joining, add, join=join, usable=usable, timeout_s=timeout_s)
