@@ -112,7 +112,10 @@ async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, 
         assert await data(ana.reader(topic, start="earliest"), 6) == numbers(6)
 
 
-@pytest.mark.parametrize(("spools", "partitions"), [(False, None), (True, None), (False, 3)])
+@pytest.mark.parametrize(
+    ("spools", "partitions"),
+    [pytest.param(False, None, marks=pytest.mark.release), (True, None), (False, 3)],
+)
 @asynchronous
 async def test_a_clock_that_stays_ahead_blocks_nothing(
     brokers, name, host, tmp_path, spools, partitions, caplog
@@ -244,3 +247,32 @@ async def test_a_backlog_that_will_expire_is_reported(
     async with host.participant(**offline | {"brokers": brokers}) as ana:
         await ana.flush(WAIT_S)
     assert caplog.text.count("will expire on arrival") == 1
+
+
+@pytest.mark.release
+@asynchronous
+async def test_narrow_timestamp_limits_block_nothing(brokers, name, host):
+    config = {f"message.timestamp.{side}.max.ms": "20000" for side in ("before", "after")}
+    administer(brokers, "create_topics", NewTopic(name, 1, 1, config=config))
+    async with host.participant(brokers=brokers) as ana:
+        writer = ana.writer(persistent(name))
+        for number, error_ns in enumerate([-50_000 * MS, 50_000 * MS, -DAY, 0]):
+            host.error_ns = error_ns
+            span = write(writer, [b"%d" % number])
+            await writer.flush(WAIT_S)
+    records = consume(brokers, name)
+    assert [each.value() for each in records] == numbers(4)
+    assert_times(records[-1:], 1, span)
+
+
+@asynchronous
+async def test_without_the_brokers_clock_refused_records_get_no_timestamp(
+    brokers, name, host, monkeypatch
+):
+    monkeypatch.setattr("orderwire.participant.persistent.log_clock.CLOCK_TOPIC", "not allowed")
+    host.error_ns, topic = ERRORS["hours"], persistent(name)
+    async with host.participant(brokers=brokers) as ana:
+        write(ana.writer(topic), numbers(3))
+        await ana.flush(WAIT_S)
+        assert await data(ana.reader(topic, start="earliest"), 3) == numbers(3)
+    assert [each.timestamp()[1] for each in consume(brokers, name)] == [-1] * 3

@@ -5,6 +5,7 @@ import copy
 import json
 import subprocess
 import sys
+import time
 from contextlib import closing
 from dataclasses import dataclass
 from random import Random
@@ -26,6 +27,7 @@ from orderwire import (
     Unordered,
 )
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.impairment import Impairment
 from orderwire.cli.audit import command
 from orderwire.demo.chat_log import read_chat
@@ -52,10 +54,11 @@ class Record:
     value: bytes
 
 
-async def converse(brokers, folder, name, order, partitions=None):
+async def converse(brokers, folder, name, order, partitions=None, clock=None):
     """Ana and Ben take four turns each. The log has their samples in that order."""
     topic = Topic(name, order, durability=Persistent(partitions=partitions))
     options = {"brokers": brokers, "trace": Trace(run="test", path=folder), "domain": name}
+    options["clock"] = clock
     async with Participant("ana", **options) as ana, Participant("ben", **options) as ben:
         readers = [each.reader(name, order=order) for each in (ana, ben)]
         writers = [each.writer(topic) for each in (ana, ben)]
@@ -179,6 +182,13 @@ def test_a_topic_with_partitions_is_valid_also_after_retention(broker, tmp_path)
     deleted.result(WAIT_S)
     report = audit_log(str(tmp_path), broker, client_config=FAST)
     assert (report.verdict, report.removed) == (Verdict.VALID, 2)
+
+
+def test_records_with_corrected_times_are_valid(broker, tmp_path):
+    began_ns, booted_in_1970 = time.time_ns(), GroupClock(origin_ns=0)
+    asyncio.run(converse(broker, tmp_path, "corrected", CAUSAL, clock=booted_in_1970))
+    assert all(each.header.stamp > began_ns for each in records_of(broker, "corrected"))
+    assert audit_log(str(tmp_path), broker, client_config=FAST).verdict is Verdict.VALID
 
 
 def test_retention_is_reported_and_hides_no_later_loss(broker, conversation):

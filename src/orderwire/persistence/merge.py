@@ -21,7 +21,7 @@ from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
 from orderwire.persistence.entries import Held
 from orderwire.persistence.entries import Partition as Partition
-from orderwire.persistence.records import Cause, cause_time
+from orderwire.persistence.records import Cause, in_record_time
 from orderwire.persistence.spread import SpreadStream
 
 ENTRY_BYTES = 512
@@ -101,6 +101,8 @@ class Merge:
         """Stream → its last new record while others waited; the same by topic for a backlog."""
         self._waived: dict[int, int] = {}
         """Stream → highest sequence number that effects no longer wait for."""
+        self._presumed: dict[int, int] = {}
+        """Stream → the last sample that is skipped only because of the timestamp of a cause."""
         self._incarnations: dict[tuple[str, str], int] = {}
         """Source and topic → newest stream."""
         self._predecessors: dict[int, Cause] = {}
@@ -255,6 +257,8 @@ class Merge:
         One entry with the last sequence number can represent consecutive records of that range.
         """
         if (state := self._spread.get(stream)) is not None and state.has_holes():
+            return 0
+        if stream in self._presumed:
             return 0
         held = None if spread else self._held.get(stream)
         return self.delivered.get(stream, 0) if held is None or held.skipped is None else inf
@@ -435,6 +439,8 @@ class Merge:
     def _examine(self, partition: Partition, entry: Entry) -> bool:
         """Release, hold or skip a record; return whether other records may have become ready."""
         stream, sequence = entry.stream, entry.sequence
+        if stream in self._presumed and entry.stamp >= self._since:
+            self._revise_start(entry)
         last = self.delivered.get(stream)
         if last is None:
             if entry.stamp < self._since and (
@@ -472,6 +478,16 @@ class Merge:
             self._held[stream] = Held(partition, deque())
             self._hold(self._held[stream], entry)
         return True
+
+    def _revise_start(self, first: Entry) -> None:
+        """Deliver skipped records that prove recent, because the group time had jumped since."""
+        stream = first.stream
+        skipped = self._presumed.pop(stream)
+        if first.correction_ns and first.sequence <= skipped:
+            if stream in self._offsets:  # later samples were delivered live
+                self.lost += skipped - first.sequence + 1
+            else:
+                self.delivered[stream], self._waived[stream] = first.sequence - 1, skipped
 
     def _add_spread(self, partition: Partition, entry: Entry) -> SpreadStream:
         """Begin to merge a stream, whose records so far were all in one partition."""
@@ -564,7 +580,7 @@ class Merge:
         self.delivered[entry.stream] = entry.sequence - 1
         causes = entry.causes
         if causes and entry.correction_ns:
-            causes = _in_record_time(causes, entry.stamp, entry.correction_ns)
+            causes = in_record_time(causes, entry.stamp, entry.correction_ns)
         if entry.stream in self._predecessors:
             causes += (self._predecessors[entry.stream],)
         if causes and not self._ready(causes, entry.offset < partition.overdue):
@@ -603,7 +619,7 @@ class Merge:
 
     def _live_causes(self, causes: tuple[Cause, ...], stamp: int) -> tuple[Cause, ...]:
         by_ns = self._correction_ns
-        return _in_record_time(causes, stamp + by_ns, by_ns) if by_ns else causes
+        return in_record_time(causes, stamp + by_ns, by_ns) if by_ns else causes
 
     def _ready(self, causes: Iterable[Cause], overdue: bool) -> bool:
         for cause in causes:
@@ -617,6 +633,7 @@ class Merge:
             waived = self._waived.get(stream, 0)
             if stamp < self._since and not logged:
                 self.resume(stream, sequence, topic)
+                self._presumed[stream] = sequence
             elif sequence > waived:
                 if not overdue and not self._is_gone(cause):
                     return False
@@ -845,10 +862,6 @@ class Merge:
             return False
         causes = self._live_causes(entry.causes, entry.stamp)
         return self._ready(causes, False) and (last > 0 or not self._overtakes(entry))
-
-
-def _in_record_time(causes: tuple[Cause, ...], stamp: int, correction_ns: int) -> tuple[Cause, ...]:
-    return tuple(each._replace(stamp=cause_time(each, stamp, correction_ns)) for each in causes)
 
 
 def _head(entry: Entry, partition: int) -> tuple[int, int, int]:

@@ -139,14 +139,18 @@ def correction_of(header: bytes | None) -> int:
         return 0
 
 
-def cause_time(cause: Cause, stamp: int, correction_ns: int) -> int:
-    """Estimate a cause's record time from the record time and the correction of its effect.
+def in_record_time(causes: tuple[Cause, ...], stamp: int, correction_ns: int) -> tuple[Cause, ...]:
+    """Estimate the record times of causes from the record time and correction of their effect.
 
     A cause has the group time if it was received live, and the record time if it was replayed.
     The later of the possible values is safe: a reader then waits for the cause.
     """
-    earlier, later = sorted((cause.stamp, cause.stamp + correction_ns))
-    return later if later <= stamp + _SKEW_NS else earlier
+    converted = []
+    for cause in causes:
+        earlier, later = sorted((cause.stamp, cause.stamp + correction_ns))
+        time_ns = later if later <= stamp + _SKEW_NS else earlier
+        converted.append(Cause(cause.stream, cause.sequence, cause.topic, time_ns))
+    return tuple(converted)
 
 
 def decode_header(value: bytes | None) -> RecordHeader | None:

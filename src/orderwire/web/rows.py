@@ -10,7 +10,13 @@ import msgspec
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.persistence.records import HEADER, RecordHeader, decode_header
+from orderwire.persistence.records import (
+    HEADER,
+    RecordHeader,
+    correction_of,
+    decode_header,
+    in_record_time,
+)
 from orderwire.schemas import Schema, SchemaError, jsonable
 from orderwire.web.polling import Row
 
@@ -105,6 +111,8 @@ def sample_header(record: Any, containing: bytes = b"") -> RecordHeader | None:
     if not headers or headers[0][0] != HEADER or containing not in (headers[0][1] or b""):
         return None
     header = decode_header(headers[0][1])
+    if header and (correction_ns := correction_of(headers[0][1])):
+        header.causes = in_record_time(header.causes, header.stamp, correction_ns)
     return header if header and header.belongs(record.topic(), record.partition()) else None
 
 
