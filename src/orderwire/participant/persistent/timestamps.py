@@ -1,7 +1,8 @@
 """Chooses Kafka timestamps: a record's own time, unless the brokers would refuse or delete it."""
 
 import logging
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.time import UNSET_BEFORE_NS
@@ -24,6 +25,16 @@ class Adjustment(NamedTuple):
 
 
 UNADJUSTED = Adjustment()
+
+
+def may_concern_timestamps(errors: Sequence[Any]) -> bool:
+    """Return whether a refused timestamp can explain a stream's delivery errors.
+
+    If Apache Kafka refuses a batch of several records, librdkafka reports INVALID_RECORD whatever
+    the reason. A retry begins with one record, which gets the true error.
+    """
+    names = [error.name() for error in errors]
+    return "INVALID_TIMESTAMP" in names or (len(names) > 1 and "INVALID_RECORD" in names)
 
 
 class Timestamps:
@@ -68,9 +79,10 @@ class Timestamps:
         if self._log_clock.origin_ns is None or self._refusals >= REFUSALS_MAX - 1:
             self._warn("refuses the records' times, so they get no Kafka timestamp")
             return Adjustment(0, NO_TIMESTAMP, NO_TIMESTAMP)
-        self._warn("refuses the records' times, so Kafka timestamps follow the brokers' clock")
         now_ms = self._now_ms()
         earliest_ms = max(1, now_ms - self._settings.age_max_ms // 2)
+        if not earliest_ms <= first_ns // NS_PER_MS <= now_ms:
+            self._warn("refuses the records' times, so Kafka timestamps follow the brokers' clock")
         return self._against_expiry(first_ns, Adjustment(self._lead_ms(), earliest_ms, now_ms))
 
     def _against_expiry(self, first_ns: int, adjustment: Adjustment) -> Adjustment:
