@@ -32,7 +32,7 @@ from orderwire.pipeline.ingest import (
     land_trace,
     start_ingest,
 )
-from orderwire.pipeline.ingestion.log import IngestLog
+from orderwire.pipeline.ingestion.records import APPLICATION
 from orderwire.pipeline.lake import Lake
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.reader import record_bytes
@@ -207,7 +207,9 @@ def test_a_restored_checkpoint_and_a_slow_worker_lose_nothing(
         monkeypatch.undo()
         raise RuntimeError("Python worker failed to connect back.")
 
-    add(b"a")
+    traces.junk(b"a")
+    (query,) = start_ingest(spark, traces.source, lake, topics=[traces.name])
+    query.awaitTermination()
     backup = shutil.copytree(lake.root / CHECKPOINTS, tmp_path / "backup")
     add(b"b")
     shutil.rmtree(lake.root / CHECKPOINTS)
@@ -313,9 +315,8 @@ def kill_and_restart(
             (checkpoint / "commits" / f".{commits[-1]}.crc").unlink(missing_ok=True)
     ingest(spark, traces.source, lake, trace_topics=[traces.name])
     check(lake, traces)
-    application = IngestLog(lake, traces.name, trace=True).application
     for table in ("events", "dests"):
-        assert lake.clean(table, application) == []
+        assert lake.clean(table, APPLICATION) == []
 
 
 def test_killed_between_write_and_commit(

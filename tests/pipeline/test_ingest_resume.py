@@ -174,9 +174,10 @@ def test_a_commit_names_its_source_and_offsets(topic: Topic) -> None:
         topic.land(writer)
     topic.ingest()  # commits nothing
     recorded = next(topic.lake.history(RAW))["orderwire"]["ingest"]
-    ranges = {n: (at["start"], at["end"]) for n, at in recorded["partitions"].items()}
+    state = recorded["topics"][topic.name]
+    ranges = {n: (at["start"], at["end"]) for n, at in state["partitions"].items()}
     assert ranges == {"0": (10, 15), "1": (0, 0), "2": (0, 1)}
-    assert (recorded["version"], len(recorded["topic_id"])) == (1, 22)
+    assert (recorded["version"], len(state["topic_id"])) == (2, 22)
     assert list(recorded["files"].values()) == [6]
 
 

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
+from threading import Event
 from typing import Any, Literal
 
 import click
@@ -395,7 +396,7 @@ def command(
         raise click.UsageError("--trigger needs --follow")
     trigger_ms = trigger_ms or FOLLOW_SECONDS * 1_000
     with session("ingest", master, _ADVICE) as spark:
-        from orderwire.pipeline.ingest import NO_MATCH, Recovery, TopicSource, follow_ingest, ingest
+        from orderwire.pipeline.ingest import Recovery, TopicSource, follow_ingest, ingest
         from orderwire.pipeline.lake import Lake
         from orderwire.pipeline.typed.dead_letters import SUFFIX
         from orderwire.pipeline.typed.ingest import ingest_table
@@ -425,17 +426,14 @@ def command(
             )
             added, skipped = fleet.rows, fleet.skipped
         elif table is None:
-            chosen, patterns = (
-                ([*topics], []) if source_format == "kafka" else source.select(topics)
-            )
-            for pattern in patterns if topic_pattern is None else [*patterns, topic_pattern]:
-                if not (matched := source.matching(pattern)):
-                    raise click.UsageError(NO_MATCH.format(pattern))
-                chosen += matched
             source = msgspec.structs.replace(source, format=source_format)
-            run = partial(follow_ingest, every=f"{trigger_ms} milliseconds") if follow else ingest
-            raw = run(
-                spark, source, lake, topics=chosen, trace_topics=trace_topics, recovery=recovery
+            following = partial(follow_ingest, every=f"{trigger_ms} milliseconds", stop=Event())
+            raw = (following if follow else ingest)(
+                *(spark, source, lake),
+                topics=topics,
+                trace_topics=trace_topics,
+                topic_pattern=topic_pattern,
+                recovery=recovery,
             )
             added, skipped = msgspec.structs.asdict(raw), raw.skipped
             del added["skipped"]

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         follow_ingest,
         start_ingest,
     )
+    from orderwire.pipeline.ingestion.progress import Progress
     from orderwire.pipeline.lake import Lake
     from orderwire.pipeline.order.queries import causal_future, causal_past, replay_order
     from orderwire.pipeline.session import SessionSettings, spark_session
@@ -47,6 +48,7 @@ __all__ = [
     "Maintenance",
     "OptionError",
     "PipelineError",
+    "Progress",
     "Recovery",
     "RunUpdate",
     "SessionSettings",
@@ -73,6 +75,7 @@ _MODULES = (
     "lake",
     "storage.maintenance",
     "storage.upkeep",
+    "ingestion.progress",
     "session",
     "ingest",
     "typed.ingest",

@@ -49,6 +49,10 @@ class InterferenceError(PipelineError):
     """The topic or the table changed under a running ingest. A restart examines both again."""
 
 
+class BrokerUnavailableError(PipelineError):
+    """The brokers, or the leader of a partition, did not respond."""
+
+
 class ReadStuckError(PipelineError):
     """No progress within the time limit.  Not a loss: the records may still be there."""
 
@@ -67,3 +71,7 @@ class LakeLocationError(LakeError, LocalProtocolError):
 
 class WriterConflictError(LakeError):
     """Another writer is ingesting the same topic or using the same checkpoint."""
+
+
+class FencedError(WriterConflictError):
+    """Another ingest has committed first. A restart continues after its commit."""

@@ -23,7 +23,8 @@ from orderwire.pipeline import (
     ingest_fleet,
     ingest_table,
 )
-from orderwire.pipeline.fleet import ingest as fleet_ingest
+from orderwire.pipeline.fleet import destination
+from orderwire.pipeline.fleet.table import FleetTable
 from orderwire.sync import Participant
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
@@ -72,23 +73,24 @@ def rows(lake, table, *columns):
 def test_a_crash_between_two_tables_neither_loses_nor_repeats(
     ingest, publish, lake, site, monkeypatch
 ):
+    monkeypatch.setattr("orderwire.pipeline.ingestion.planner.DRIVER_ROWS_MAX", 0)
     publish("r1", "arm/state", "a")
     publish("r2", "arm/state", "b", shared=True)
     publish("r2", "status", b'{"level": 3}', shared=True, schema=None)
     publish("r2", "arm/state", b"not CDR", shared=True)
-    append, calls = fleet_ingest.append_stored, []
+    append, calls = FleetTable.append, []
 
     def crash_once(*arguments, **options):
-        calls.append(arguments[2])
+        calls.append(arguments[0].journal.table)
         if len(calls) == 2:
             raise KeyboardInterrupt
         if len(calls) == 4:
             publish("r3", "new", "d")
-        elif arguments[2] == "new":
+        elif arguments[0].journal.table == "new":
             stop.set()
         return append(*arguments, **options)
 
-    monkeypatch.setattr(fleet_ingest, "append_stored", crash_once)
+    monkeypatch.setattr(FleetTable, "append", crash_once)
     with pytest.raises(KeyboardInterrupt):
         ingest()
     publish("r1", "arm/state", "c")
@@ -149,7 +151,7 @@ def test_fewer_topics_can_be_selected_after_too_many_tables(
     for name in "abc":
         publish("r1", name, "second")
     with monkeypatch.context() as patch:
-        patch.setattr(fleet_ingest, "TABLES_MAX", 2)
+        patch.setattr(destination, "TABLES_MAX", 2)
         with pytest.raises(OptionError, match="select fewer"):
             ingest()
         fewer = [f"{site}/r1/a", f"{site}/r1/b"]
@@ -162,18 +164,18 @@ def test_fewer_topics_can_be_selected_after_too_many_tables(
 def test_a_batch_that_one_table_has_is_kept_when_another_refuses(
     ingest, publish, lake, monkeypatch
 ):
-    append, tables = fleet_ingest.append_stored, []
+    append, tables = FleetTable.append, []
 
-    def only_one(spark, lake, table, *more, **options):
-        tables.append(table)
+    def only_one(table, *more, **options):
+        tables.append(table.journal.table)
         if len(tables) > 1:
             raise OptionError("refused")
-        return append(spark, lake, table, *more, **options)
+        return append(table, *more, **options)
 
     for name in "ab":
         publish("r1", name, "once")
     with monkeypatch.context() as patch:
-        patch.setattr(fleet_ingest, "append_stored", only_one)
+        patch.setattr(FleetTable, "append", only_one)
         with pytest.raises(OptionError, match="refused"):
             ingest()
     assert ingest().rows == {tables[1]: 1}

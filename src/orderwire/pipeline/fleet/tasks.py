@@ -2,7 +2,7 @@
 
 import uuid
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,11 +13,11 @@ import pyarrow as pa
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import reference_of
 from orderwire.pipeline.errors import LakeError, OptionError
+from orderwire.pipeline.ingestion.shares import Share
 from orderwire.pipeline.lake_files import NOT_SHARED
-from orderwire.pipeline.order.columns import order_columns
-from orderwire.pipeline.source.offsets import OffsetRange
-from orderwire.pipeline.typed.name_columns import header_arrays, name_columns
-from orderwire.pipeline.typed.task import RECORD, read_range
+from orderwire.pipeline.typed.inputs import Input
+from orderwire.pipeline.typed.kinds import NAME_COLUMNS
+from orderwire.pipeline.typed.name_columns import header_arrays
 from orderwire.trace.locations import Location, open_input, open_output
 
 TABLES_MAX = 500
@@ -48,13 +48,12 @@ class Staged:
 class Divide:
     """Stages ranges of offsets."""
 
-    client: tuple[tuple[str, str], ...]
     folder: Location
     by_schema: bool
     shared: frozenset[str]
     """The Kafka topics that are keyed by name."""
 
-    def __call__(self, ranges: Sequence[OffsetRange]) -> dict[Group, tuple[Location, int]]:
+    def __call__(self, share: Share) -> dict[Group, tuple[Location, int]]:
         """Return each group's file and its size before compression."""
         if isinstance(self.folder, Path) and not self.folder.is_dir():
             raise LakeError(f"an executor cannot see {self.folder}. {NOT_SHARED}")
@@ -63,7 +62,7 @@ class Divide:
         sizes: dict[Group, int] = defaultdict(int)
         options = pa.ipc.IpcWriteOptions(compression="lz4")
         with ExitStack() as held:
-            for group, records in (pair for each in ranges for pair in self._groups(each)):
+            for group, records in self._groups(share):
                 if group not in writers:
                     if len(writers) >= TABLES_MAX:
                         raise too_many_tables(group.topic or group.schema)
@@ -75,23 +74,21 @@ class Divide:
                 sizes[group] += records.nbytes
         return {group: (path, sizes[group]) for group, path in paths.items()}
 
-    def _groups(self, wanted: OffsetRange) -> Iterator[tuple[Group, pa.RecordBatch]]:
-        for batch in read_range(self.client, wanted):
-            order = order_columns(batch["topic"], batch["partition"], batch["headers"])
-            named = name_columns(batch, order["_stream_topic"], shared=wanted.topic in self.shared)
-            records = pa.record_batch([*batch.columns, *named.values()], [*RECORD.names, *named])
+    def _groups(self, share: Share) -> Iterator[tuple[Group, pa.RecordBatch]]:
+        for records in Input(share, self.shared).records():
             headers: dict[int, bytes] = {}
             if self.by_schema:
-                found = header_arrays(batch, SCHEMA_HEADER)
+                found = header_arrays(records, SCHEMA_HEADER)
                 headers = dict(zip(*(each.to_pylist() for each in found), strict=True))
             ids = {each: reference_of(each) for each in set(headers.values())}
             rows: dict[tuple[str, str], list[int]] = defaultdict(list)
-            names = zip(*(each.to_pylist() for each in named.values()), strict=True)
-            for row, (name, robot) in enumerate(names):
+            columns = records.select(["topic", *(column.name for column in NAME_COLUMNS)]).columns
+            names = zip(*(each.to_pylist() for each in columns), strict=True)
+            for row, (topic, name, robot) in enumerate(names):
                 if schema := headers and ids.get(headers.get(row, b"")):
                     rows[schema, ""].append(row)
                 else:
-                    rows["", name[len(robot) + 1 :] if robot else name or wanted.topic].append(row)
+                    rows["", name[len(robot) + 1 :] if robot else name or topic].append(row)
             for group, chosen in rows.items():
                 yield Group(*group), records if len(rows) == 1 else records.take(chosen)
 

@@ -1,13 +1,37 @@
 """Which commit describes a typed table. Its rows cannot show that, as a transform chose them."""
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.log import IngestCommit, IngestLog
-from orderwire.pipeline.lake import removal
+from orderwire.pipeline.ingestion.records import Record, Records, batch_in
+from orderwire.pipeline.lake import Lake, removal
 
 EXPIRED = "an operation that is no longer in its history"
+
+
+T = TypeVar("T")
+
+
+def effective_record(records: Records, version: int) -> tuple[Record | None, list[str]]:
+    """Return the newest record that no restore has undone, and later removals, newest first.
+
+    Raises LakeError if that record is lost.
+    """
+    lake, table = records.lake, records.table
+    batch, version, removals = _search(lake, table, version, batch_in)
+    if version == 0:
+        return None, []
+    if batch is not None:
+        return records.require(batch), removals
+    batch = records.newest()
+    while batch is not None:
+        record = records.require(batch)
+        if record.read_version < version:
+            return record, removals + [EXPIRED] * (lake.rows(table) < record.rows)
+        batch = record.previous
+    return None, []
 
 
 def effective_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
@@ -15,21 +39,23 @@ def effective_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
 
     Raises LakeError if the table holds batches of the topic, but their records are lost.
     """
+    records = Records(log.lake, log.table)
+    record, removals = effective_record(records, log.lake.version(log.table) or 0)
+    for each in records.basis(record):
+        if log.topic in each.topics:
+            return each.topics[log.topic], removals
+    return effective_own_commit(log)
+
+
+def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
+    """Like `effective_commit`, among the commits under the topic's own application id."""
     lake, table = log.lake, log.table
-    version = lake.version(table) or 0
-    removals: list[str] = []
-    while version > 0 and (info := lake.commit_info(table, version)):
-        if commit := log.commit_in(info):
-            return commit, removals
-        if info.get("operation") == "RESTORE":
-            version = _restored_version(log, info)
-            continue
-        if operation := removal(info):
-            removals.append(operation)
-        version -= 1
+    commit, version, removals = _search(lake, table, lake.version(table) or 0, log.commit_in)
     if version == 0:
         return None, []
-    for commit in log.commits():
+    if commit:
+        return commit, removals
+    for commit in log.own_commits():
         if commit.read_versions[table] < version:
             return commit, removals + [EXPIRED] * (lake.rows(table) < commit.table_rows[table])
     if lake.rows(table) and log.was_used():
@@ -40,9 +66,29 @@ def effective_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
     return None, []
 
 
-def _restored_version(log: IngestLog, restore: Mapping[str, Any]) -> int:
+def _search(
+    lake: Lake, table: str, version: int, find: Callable[[Mapping[str, Any]], T | None]
+) -> tuple[T | None, int, list[str]]:
+    """Go back through the history, skipping what restores have undone, until `find` has a result.
+
+    Returns the result, the version at which the search ended, and the removals after it.
+    """
+    removals: list[str] = []
+    while version > 0 and (info := lake.commit_info(table, version)):
+        if (found := find(info)) is not None:
+            return found, version, removals
+        if info.get("operation") == "RESTORE":
+            version = _restored_version(lake, table, info)
+            continue
+        if operation := removal(info):
+            removals.append(operation)
+        version -= 1
+    return None, version, removals
+
+
+def _restored_version(lake: Lake, table: str, restore: Mapping[str, Any]) -> int:
     if (named := str(restore.get("operationParameters", {}).get("version"))).isdigit():
         return int(named)
-    files = log.lake.files(log.table, restore["version"])  # it was restored to a point in time
+    files = lake.files(table, restore["version"])  # it was restored to a point in time
     earlier = range(restore["version"] - 1, 0, -1)
-    return next((each for each in earlier if log.lake.files(log.table, each) == files), 0)
+    return next((each for each in earlier if lake.files(table, each) == files), 0)

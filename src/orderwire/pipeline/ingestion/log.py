@@ -1,77 +1,39 @@
-"""What each commit of an ingest records about its source.
+"""One topic's commits to a table.
 
-The record is part of the Delta commit (`commitInfo.orderwire.ingest`). Delta expires old commits,
-so a copy is kept in `<table>/_ingest/<application>/<batch>.json`. That file is written before the
-commit, and counts only once the table's transaction version for the application has reached it.
+They are part of the table's records (`ingestion.records`). Up to 0.4.0 each topic had its own
+application id, and a copy of each commit in `<table>/_ingest/<application>/<batch>.json`. These
+count until the table's records include the topic.
 """
 
 import hashlib
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, Literal
+from functools import cached_property
+from typing import Any
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.pipeline.errors import LakeError, OptionError
-from orderwire.pipeline.ingestion.topic_probe import RecordDigest, TopicProbe
+from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.ingestion.records import RECORDS as RECORDS
+from orderwire.pipeline.ingestion.records import Records, decode_versioned
+from orderwire.pipeline.ingestion.state import FORMAT_VERSION as FORMAT_VERSION
+from orderwire.pipeline.ingestion.state import IngestCommit as IngestCommit
+from orderwire.pipeline.ingestion.state import Position as Position
+from orderwire.pipeline.ingestion.state import Skipped as Skipped
+from orderwire.pipeline.ingestion.state import Tally as Tally
+from orderwire.pipeline.ingestion.state import TypedBatch as TypedBatch
+from orderwire.pipeline.ingestion.state import named, replaced_logs
+from orderwire.pipeline.ingestion.topic_probe import TopicProbe
 from orderwire.pipeline.lake import COMMIT_KEY, Lake
-from orderwire.pipeline.source import anchors
-from orderwire.pipeline.source.offsets import TopicPartition, Watermarks
-from orderwire.pipeline.typed.kinds import Kind
-from orderwire.pipeline.typed.latest.state import KeyOrder
+from orderwire.pipeline.source.offsets import Watermarks
 from orderwire.trace.locations import (
+    Location,
     S3Path,
     put,
 )
 
-FORMAT_VERSION = 1
-RECORDS = "_ingest"
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _NAME_CHARACTERS_MAX = 242
-
-
-class Skipped(msgspec.Struct, frozen=True, kw_only=True):
-    """Records that were left out on request, between offsets `start` and `end` (exclusive)."""
-
-    topic: str
-    partition: int
-    start: int
-    end: int
-    records: int
-    reason: Literal["gap", "bad_record"]
-    saved_in: str | None = None
-    """The folder that holds the bad records as Parquet, relative to the lake."""
-
-    def __str__(self) -> str:
-        why = "no longer on the broker"
-        if self.reason == "bad_record":
-            why = f"not valid trace records, saved in {self.saved_in}"
-        return (
-            f"{self.topic}/{self.partition}: {self.records} records at offsets {self.start} to "
-            f"{self.end - 1} are {why}"
-        )
-
-
-class Tally(msgspec.Struct, frozen=True):
-    """The rows of one partition in `raw_messages`: their number and their range of offsets."""
-
-    rows: int
-    lowest: int
-    highest: int
-
-
-class Position(msgspec.Struct, frozen=True):
-    """One partition's offsets in a commit, which holds those from `start` to `end` (exclusive)."""
-
-    first: int
-    """Where the ingest of this partition began."""
-    start: int
-    end: int
-    last: RecordDigest | None = None
-    """The record before `end`. It reveals a log that was truncated and has grown again."""
-    epoch: int | msgspec.UnsetType | None = msgspec.UNSET
-    """The leader epoch of `last`. It does the same if compaction has removed that record."""
 
 
 def changed_partitions(
@@ -81,73 +43,13 @@ def changed_partitions(
     bounds: Mapping[int, Watermarks],
 ) -> dict[int, str]:
     """Describe the partitions whose records before the position are not those that were read."""
-    named = {TopicPartition(topic, number): at for number, at in positions.items()}
-    changed = anchors.changes(
-        probe.last_records,
-        {
-            p: anchors.Anchor(
-                at.last.offset, None if at.epoch is msgspec.UNSET else at.epoch, at.last.sha256
-            )
-            for p, at in named.items()
-            if at.last
-        },
-        {p: at.end for p, at in named.items()},
-        {TopicPartition(topic, number): marks for number, marks in bounds.items()},
-    )
-    return {p.partition: f"partition {p.partition} {why}" for p, why in changed.items()}
-
-
-class TypedBatch(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a commit to a typed table records in addition."""
-
-    batch: int
-    dead_letters: dict[str, int]
-    """Rows per file that the batch adds to the dead-letter table."""
-    record: Kind | None
-    """The type of the records, if a transform keeps the table's columns from showing it."""
-    retried: bool = False
-    """The batch decoded the topic's dead letters again, and replaces them with its own."""
-    upsert: bool = False
-    keys: KeyOrder | None = None
-
-
-class IngestCommit(msgspec.Struct, frozen=True, kw_only=True):
-    """One commit, with everything needed to continue after it."""
-
-    version: int = FORMAT_VERSION
-    topic: str
-    topic_id: str | None = None
-    partitions: dict[int, Position] = {}
-    files: dict[str, int] = {}
-    """Rows per added file."""
-    tallies: dict[int, Tally] = {}
-    """The topic's rows in `raw_messages` after this commit, per partition."""
-    read_versions: dict[str, int] = {}
-    """The version of each target table that this commit was based on."""
-    table_rows: dict[str, int] = {}
-    """Rows that each trace or typed table holds at least; used when its history has expired."""
-    skipped: tuple[Skipped, ...] = ()
-    typed: TypedBatch | msgspec.UnsetType = msgspec.UNSET
-
-
-class _Versioned(msgspec.Struct):
-    version: int
+    changed = replaced_logs(probe.last_records, named({topic: positions}), named({topic: bounds}))
+    return {where.partition: why for where, why in changed.items()}
 
 
 def decode_commit(content: bytes, origin: str) -> IngestCommit:
     """Decode a commit record. Raises LakeError."""
-    try:
-        version = msgspec.json.decode(content, type=_Versioned).version
-        if version != FORMAT_VERSION:
-            raise LakeError(
-                f"{origin} has format version {version}, but this release reads version "
-                f"{FORMAT_VERSION}; upgrade Orderwire"
-            )
-        return msgspec.json.decode(content, type=IngestCommit)
-    except UNREADABLE as error:
-        raise LakeError(
-            f"{origin} is corrupt ({error}); remove it to continue from the table"
-        ) from None
+    return decode_versioned(content, origin, IngestCommit, FORMAT_VERSION)
 
 
 class IngestLog:
@@ -166,10 +68,21 @@ class IngestLog:
         if len(self.name) > _NAME_CHARACTERS_MAX:  # it must fit into a file name
             self.name = self.name[:200] + hashlib.sha256(topic.encode()).hexdigest()[:16]
         self.application = f"ingest.{self.name}"
-        self._folder = lake.path(self.table) / RECORDS / self.application
+
+    @cached_property
+    def _folder(self) -> Location:
+        return self.lake.path(self.table) / RECORDS / self.application
 
     def commits(self) -> Iterator[IngestCommit]:
         """Yield the commits, newest first. Raises LakeError."""
+        newer = None
+        for record in Records(self.lake, self.table).committed():
+            if (commit := record.topics.get(self.topic)) and commit != newer:
+                yield (newer := commit)
+        yield from self.own_commits()
+
+    def own_commits(self) -> Iterator[IngestCommit]:
+        """Yield the commits under the topic's own application id, newest first."""
         last = self.lake.recorded(self.table, self.application)
         if last is None:
             return

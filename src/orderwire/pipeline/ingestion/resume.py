@@ -6,25 +6,28 @@ Needs no Spark and changes nothing.
 import logging
 import os
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
 from time import monotonic, sleep
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from orderwire.pipeline.checkpoints import CHECKPOINTS, applications_of, end_offsets, last_batch
 from orderwire.pipeline.errors import DataLossError, LakeError, PipelineError, TopicChangedError
-from orderwire.pipeline.ingestion.lineage import EXPIRED, effective_commit
+from orderwire.pipeline.ingestion.brokers import Brokers, Survey
+from orderwire.pipeline.ingestion.journal import RAW, Journal
+from orderwire.pipeline.ingestion.lineage import EXPIRED, effective_own_commit
 from orderwire.pipeline.ingestion.log import (
     IngestCommit,
     IngestLog,
     Position,
     Skipped,
     Tally,
-    changed_partitions,
 )
-from orderwire.pipeline.ingestion.rows import stored_digests, tally_files
+from orderwire.pipeline.ingestion.rows import stored_digests, tally_topics
+from orderwire.pipeline.ingestion.state import named, replaced_logs
 from orderwire.pipeline.ingestion.topic_probe import TopicProbe
 from orderwire.pipeline.source import offsets
 from orderwire.pipeline.source.offsets import TopicPartition, Watermarks
@@ -64,45 +67,19 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
 
 def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery) -> Resume:
     """Decide where to continue. Raises PipelineError if records would be lost or duplicated."""
-    bounds, topic_id = probe.bounds(), probe.topic_id()
-    versions = {table: log.lake.version(table) or 0 for table in log.tables}
-    latest, removals = effective_commit(log) if log.typed else (next(log.commits(), None), [])
-    _check_files(log)
-    earlier = any(applications_of(log.lake, table, log.name) for table in log.tables)
-    earlier |= log.last_batch() > 0  # even if the Delta log has been lost
-    base = latest or _initial(log, bounds, starting, earlier=earlier)
-    if log.typed:
-        state = replace(base, files={}) if _deletion_accepted(log, removals, recovery) else base
-    else:
-        state = (_trace_state if log.trace else _raw_state)(log, base, recovery)
-    if not (state.topic_id and topic_id) or state.topic_id == topic_id:
-        bounds = _after_open_transactions(state, probe, bounds)
-    positions = _checked_positions(log, state, probe, topic_id, bounds, recovery)
-    gaps = _gaps(log.topic, positions, bounds, recovery)
-    for gap in gaps:
-        positions[gap.partition] = Position(positions[gap.partition].first, gap.end, gap.end)
-    behind = any(positions[number].end < marks.high for number, marks in bounds.items())
-    if latest is None:
-        # The first batch records a plain start from the earliest offsets.
-        changed = earlier or bool(state.tallies) or starting != "earliest" or not behind
-        rebuild = log.trace and earlier
-    else:
-        changed = state is not latest or topic_id != latest.topic_id
-        rebuild = log.trace and (state is not latest or bool(_removals(log, "dests", latest)))
-    return Resume(
-        state=replace(
-            state, topic_id=topic_id, partitions=positions, skipped=gaps, read_versions=versions
-        ),
-        behind=behind,
-        must_commit=changed or rebuild or positions != base.partitions,
-        rebuild_dests=rebuild,
-    )
+    journal = Journal(log.lake, log.table)
+    check_table(journal, recovery)
+    brokers = Brokers(lambda _: probe)
+    survey = brokers.survey([log.topic])
+    return resume_topics(journal, brokers, survey, {log.topic: starting}, recovery)[log.topic]
 
 
-def _check_files(log: IngestLog) -> None:
-    for table in log.tables:
-        files = log.lake.statistics(table)
-        sizes = {str(path): size for path, (size, _) in files_under(log.lake.path(table)).items()}
+def check_table(journal: Journal, recovery: Recovery) -> None:
+    """Raise LakeError if the table has lost files, or rows without the operator's consent."""
+    lake = journal.lake
+    for table in journal.tables:
+        files = lake.statistics(table)
+        sizes = {str(path): size for path, (size, _) in files_under(lake.path(table)).items()}
         for path, file in files.items():
             if path not in sizes and os.path.isfile(path):  # linked, or outside the table's folder
                 sizes[path] = os.path.getsize(path)
@@ -111,10 +88,110 @@ def _check_files(log: IngestLog) -> None:
                     f"data file {path} of table {table} is missing or truncated. Restore it from "
                     "a backup, or restore the table to a version before it was added"
                 )
+    _deletion_accepted(journal.table, journal.removals, recovery)
+
+
+class _Stored(NamedTuple):
+    """What the table says about a topic."""
+
+    state: IngestCommit
+    is_new: bool
+    must_commit: bool
+    rebuild_dests: bool
+
+
+def resume_topics(
+    journal: Journal,
+    brokers: Brokers,
+    survey: Survey,
+    starts: Mapping[str, str | None],
+    recovery: Recovery,
+) -> dict[str, Resume]:
+    """Like `resume`, for many topics at once.
+
+    `starts` has the `startingOffsets` of each, which apply if it was never ingested. With None it
+    starts at offset 0, so that its expired records are a gap.
+    """
+    stored, tallies = {}, _tallies(journal, starts)
+    for topic, starting in starts.items():
+        bounds = survey.bounds[topic]
+        stored[topic] = _stored(journal, topic, bounds, starting, tallies.get(topic, {}), recovery)
+    same = {t: each.state for t, each in stored.items() if not survey.is_recreated(each.state)}
+    for topic, state in same.items():
+        survey.bounds[topic] = _after_open_transactions(state, brokers, survey.bounds[topic])
+    ingested = named({topic: state.partitions for topic, state in same.items()})
+    replaced = replaced_logs(brokers.last_records, ingested, named(survey.bounds))
+    plans, versions = {}, journal.versions()
+    for topic, (old, is_new, must_commit, rebuild_dests) in stored.items():
+        bounds, topic_id = survey.bounds[topic], survey.ids.get(topic)
+        positions = _checked_positions(journal.log(topic), old, brokers, survey, replaced, recovery)
+        state = replace(
+            old, topic_id=topic_id, partitions=positions, skipped=(), read_versions=versions
+        )
+        state = after_gaps(state, bounds, recovery)
+        behind = any(state.partitions[n].end < marks.high for n, marks in bounds.items())
+        # The first batch records a plain start.
+        changed = not behind if is_new else topic_id != old.topic_id
+        plans[topic] = Resume(
+            state=state,
+            behind=behind,
+            must_commit=must_commit or changed or state.partitions != old.partitions,
+            rebuild_dests=rebuild_dests,
+        )
+    return plans
+
+
+def _tallies(journal: Journal, topics: Iterable[str]) -> dict[str, dict[int, Tally]]:
+    """Count the topics' rows in `raw_messages`, unless the records account for all of its rows."""
+    lake, table, last = journal.lake, journal.table, journal.last
+    if table != RAW:
+        return {}
+    recorded = {topic: state.tallies for topic, state in journal.topics.items()}
+    rows = sum(tally.rows for tally in named(recorded).values())
+    if last and rows == lake.rows(table) and not lake.removals(table, last.read_version)[0]:
+        return recorded
+    return tally_topics(lake.statistics(table), {topic: {} for topic in topics})
+
+
+def _stored(
+    journal: Journal,
+    topic: str,
+    bounds: Mapping[int, Watermarks],
+    starting: str | None,
+    tallies: dict[int, Tally],
+    recovery: Recovery,
+) -> _Stored:
+    log, latest = journal.log(topic), journal.topics.get(topic)
+    earlier = rebuild = False
+    if is_migrated := latest is None and journal.has_own_commits(topic):
+        if log.typed:
+            latest, removals = effective_own_commit(log)
+            _deletion_accepted(log.table, removals, recovery)
+        else:
+            latest = next(log.own_commits(), None)
+        earlier = any(applications_of(log.lake, table, log.name) for table in log.tables)
+        earlier |= log.last_batch() > 0  # even if the Delta log has been lost
+        rebuild = len({log.lake.recorded(table, log.application) for table in log.tables}) > 1
+    if is_lost := latest is None and journal.has_lost_records:
+        starting = None if starting == "earliest" else starting
+    state = latest or _initial(log, bounds, starting, earlier=earlier)
+    if log.trace:
+        state = _trace_state(log, state, recovery)
+        if latest is None:
+            rebuild |= earlier or is_lost
+        else:
+            rebuild |= state is not latest or bool(_removals(log, "dests", latest))
+    elif not log.typed:
+        state = _raw_state(log, state, tallies, recovery)
+    if latest is None:
+        changed = bool(state.tallies) or starting not in ("earliest", None)
+    else:
+        changed = state is not latest
+    return _Stored(state, latest is None, changed or is_migrated or rebuild, rebuild)
 
 
 def _initial(
-    log: IngestLog, bounds: Mapping[int, Watermarks], starting: str, *, earlier: bool
+    log: IngestLog, bounds: Mapping[int, Watermarks], starting: str | None, *, earlier: bool
 ) -> IngestCommit:
     """Return the start for a table without commit records: a new one, or the first release's."""
     reached: dict[int, int] = {}
@@ -122,17 +199,18 @@ def _initial(
         checkpoint = log.lake.root / CHECKPOINTS / log.name
         with suppress(LakeError):
             reached = end_offsets(checkpoint, last_batch(checkpoint, "commits"), log.topic)
-    wanted = offsets.parse_wanted("startingOffsets", starting)
+    wanted = offsets.parse_wanted("startingOffsets", starting or "earliest")
     if earlier and wanted == "earliest":
         # The checkpoint may be ahead of the table, so it only serves to reveal a gap.
         start = {n: min(marks.low, reached.get(n, 0)) for n, marks in bounds.items()}
     elif reached:
         start = reached
+    elif starting is None:
+        start = dict.fromkeys(bounds, 0)
     else:
-        named = {TopicPartition(log.topic, number): marks for number, marks in bounds.items()}
         if not isinstance(wanted, str):  # it may name other topics too
             wanted = {p: offset for p, offset in wanted.items() if p.topic == log.topic}
-        resolved = offsets.resolve("startingOffsets", wanted, named)
+        resolved = offsets.resolve("startingOffsets", wanted, named({log.topic: bounds}))
         start = {name.partition: offset for name, offset in resolved.items()}
     positions = {number: Position(offset, offset, offset) for number, offset in start.items()}
     return IngestCommit(topic=log.topic, partitions=positions)
@@ -148,11 +226,11 @@ def _removals(log: IngestLog, table: str, commit: IngestCommit) -> list[str]:
     return operations
 
 
-def _deletion_accepted(log: IngestLog, removals: list[str], recovery: Recovery) -> bool:
+def _deletion_accepted(table: str, removals: list[str], recovery: Recovery) -> bool:
     """Return whether rows stay deleted. Rows that a restore removed are ingested again."""
     if not removals or removals[0] == "RESTORE":
         return False
-    what = f"table {log.table} was changed by {removals[0]} after the last ingest of {log.topic}"
+    what = f"table {table} was changed by {removals[0]} after the last ingest"
     if not recovery.accept_deleted_rows:
         raise LakeError(
             f"{what}, so ingested rows may be missing. Restore the table to an earlier version, "
@@ -171,19 +249,20 @@ def _trace_state(log: IngestLog, latest: IngestCommit, recovery: Recovery) -> In
     removals = _removals(log, log.table, latest)
     if not removals:
         return latest
-    if _deletion_accepted(log, removals, recovery):
+    if _deletion_accepted(log.table, removals, recovery):
         return replace(latest, files={})
     # Events do not carry their offsets, but they are deduplicated: reading again is safe.
     _LOG.warning("table events was restored; reading %s again from its start", log.topic)
     return replace(latest, partitions=_rewound(latest))
 
 
-def _raw_state(log: IngestLog, latest: IngestCommit, recovery: Recovery) -> IngestCommit:
+def _raw_state(
+    log: IngestLog, latest: IngestCommit, tallies: dict[int, Tally], recovery: Recovery
+) -> IngestCommit:
     """Return `latest` itself if it still describes the table, or else the state that does."""
-    tallies = tally_files(log.topic, log.lake.statistics(log.table), {})
     if tallies == latest.tallies:
         return latest
-    if _deletion_accepted(log, _removals(log, log.table, latest), recovery):
+    if _deletion_accepted(log.table, _removals(log, log.table, latest), recovery):
         return replace(latest, tallies=tallies)
     for commit in log.commits():
         if commit.tallies == tallies:
@@ -206,7 +285,7 @@ def _after_rows(log: IngestLog, partition: int, tally: Tally) -> Position:
 
 
 def _after_open_transactions(
-    state: IngestCommit, probe: TopicProbe, bounds: dict[int, Watermarks]
+    state: IngestCommit, brokers: Brokers, bounds: dict[int, Watermarks]
 ) -> dict[int, Watermarks]:
     """Return the bounds once no open transaction precedes a position.
 
@@ -218,6 +297,7 @@ def _after_open_transactions(
 
     if not beyond(bounds):
         return bounds
+    probe = brokers.probe(state.topic)
     with closing(probe.uncommitted()) as everything:
         truncated = beyond(everything.bounds())
     deadline = monotonic() + TRANSACTION_WAIT_SECONDS
@@ -237,18 +317,18 @@ def _after_open_transactions(
 def _checked_positions(
     log: IngestLog,
     state: IngestCommit,
-    probe: TopicProbe,
-    topic_id: str | None,
-    bounds: Mapping[int, Watermarks],
+    brokers: Brokers,
+    survey: Survey,
+    replaced: Mapping[TopicPartition, str],
     recovery: Recovery,
 ) -> dict[int, Position]:
     """Return a position for each of the broker's partitions, if this is still the same log."""
+    bounds, topic_id = survey.bounds[log.topic], survey.ids.get(log.topic)
     beginning = dict.fromkeys(bounds, Position(0, 0, 0))
-    if state.topic_id and topic_id and state.topic_id != topic_id:
+    if survey.is_recreated(state):
         _accept_change(log, f"its id is {topic_id}, not {state.topic_id}", recovery)
         return beginning
     positions = beginning | state.partitions
-    changed = changed_partitions(log.topic, probe, state.partitions, bounds)
     for number, position in state.partitions.items():
         marks, last = bounds.get(number), position.last
         if marks is None:
@@ -257,19 +337,20 @@ def _checked_positions(
             continue
         if marks.high < position.end:
             why = f"partition {number} ends at offset {marks.high}, before {position.end}"
-        elif number in changed:
-            why = changed[number]
+        elif (where := TopicPartition(log.topic, number)) in replaced:
+            why = replaced[where]
         elif (  # 0.2.0 kept an earlier record if the last offset had none
             last is not None
             and position.epoch is msgspec.UNSET
             and last.offset >= marks.low
-            and probe.digest(number, last.offset) not in (None, last)
+            and brokers.probe(log.topic).digest(number, last.offset) not in (None, last)
         ):
             why = f"partition {number} has a different record at offset {last.offset}"
         else:
             continue
         _accept_change(log, why, recovery)
         shared = range(marks.low, min(marks.high, position.end))
+        probe = brokers.probe(log.topic)
         offset = marks.low if log.trace else _divergence(log, probe, number, shared, position.first)
         positions[number] = Position(min(position.first, offset), offset, offset)
     return positions
@@ -309,12 +390,11 @@ def _accept_change(log: IngestLog, why: str, recovery: Recovery) -> None:
     _LOG.warning("%s; adding its new records", what)
 
 
-def _gaps(
-    topic: str,
-    positions: Mapping[int, Position],
-    bounds: Mapping[int, Watermarks],
-    recovery: Recovery,
-) -> tuple[Skipped, ...]:
+def after_gaps(
+    state: IngestCommit, bounds: Mapping[int, Watermarks], recovery: Recovery
+) -> IngestCommit:
+    """Move a position past the records that the broker has deleted. Raises DataLossError."""
+    topic, positions = state.topic, dict.fromkeys(bounds, Position(0, 0, 0)) | state.partitions
     gaps = tuple(
         Skipped(topic=topic, partition=n, start=at, end=low, records=low - at, reason="gap")
         for n, (low, _) in sorted(bounds.items())
@@ -326,4 +406,6 @@ def _gaps(
             f"the table's position in {len(gaps)} of {len(bounds)} partitions. Pass --skip-gaps to "
             "record the gap and continue"
         )
-    return gaps
+    for gap in gaps:
+        positions[gap.partition] = Position(positions[gap.partition].first, gap.end, gap.end)
+    return replace(state, partitions=positions, skipped=state.skipped + gaps)

@@ -20,33 +20,43 @@ _TABLE = "raw_messages"
 def tally_files(
     topic: str, files: Mapping[str, Mapping[str, Any]], before: Mapping[int, Tally]
 ) -> dict[int, Tally]:
-    """Add the topic's rows in these files to `before`.
+    """Add the topic's rows in these files to `before`."""
+    return tally_topics(files, {topic: before})[topic]
+
+
+def tally_topics(
+    files: Mapping[str, Mapping[str, Any]], before: Mapping[str, Mapping[int, Tally]]
+) -> dict[str, dict[int, Tally]]:
+    """Add the rows in these files to the tallies of some topics.
 
     A file is read only if its statistics are not enough, as after a compaction.
     """
-    tallies = dict(before)
+    tallies = {topic: dict(partitions) for topic, partitions in before.items()}
 
-    def add(partition: int, rows: int, lowest: int, highest: int) -> None:
-        old = tallies.get(partition, Tally(0, lowest, highest))
-        tallies[partition] = Tally(
-            old.rows + rows, min(old.lowest, lowest), max(old.highest, highest)
-        )
+    def add(topic: str, partition: int, rows: int, lowest: int, highest: int) -> None:
+        if topic in tallies:
+            old = tallies[topic].get(partition, Tally(0, lowest, highest))
+            tallies[topic][partition] = Tally(
+                old.rows + rows, min(old.lowest, lowest), max(old.highest, highest)
+            )
 
     mixed = []
     for path, file in files.items():
-        known = [file.get(n) for n in ("min.partition", "num_records", "min.offset", "max.offset")]
+        names = ("min.topic", "min.partition", "num_records", "min.offset", "max.offset")
         if (
-            None not in known
-            and file.get("min.topic") == file.get("max.topic") == topic
+            all(file.get(name) is not None for name in names)
+            and file["min.topic"] == file.get("max.topic")
+            and file["min.topic"] in tallies
             and file["min.partition"] == file["max.partition"]
         ):
-            add(file["min.partition"], file["num_records"], file["min.offset"], file["max.offset"])
-        elif _may_hold(file, topic=topic):
+            add(*(file[name] for name in names))
+        elif any(_may_hold(file, topic=topic) for topic in tallies):
             mixed.append(path)
-    measures = [("offset", "count"), ("offset", "min"), ("offset", "max")]
-    for batch in _scan(mixed, ["partition", "offset"], topic=topic):
-        for row in pa.table(batch).group_by("partition").aggregate(measures).to_pylist():
-            add(row["partition"], row["offset_count"], row["offset_min"], row["offset_max"])
+    keys, measures = ["topic", "partition"], ("count", "min", "max")
+    for batch in _scan(mixed, [*keys, "offset"]):
+        groups = pa.table(batch).group_by(keys).aggregate([("offset", each) for each in measures])
+        for row in groups.to_pylist():
+            add(row["topic"], row["partition"], *(row[f"offset_{each}"] for each in measures))
     return tallies
 
 

@@ -8,7 +8,12 @@ from typing import Any, Protocol
 
 import msgspec
 
-from orderwire.pipeline.errors import OptionError, PipelineError, UnknownTopicError
+from orderwire.pipeline.errors import (
+    BrokerUnavailableError,
+    OptionError,
+    PipelineError,
+    UnknownTopicError,
+)
 from orderwire.pipeline.source.anchors import Anchor, Anchors, digest
 from orderwire.pipeline.source.client import ReadLimits
 from orderwire.pipeline.source.kafka_client import REQUEST_SECONDS_MAX, KafkaClient, spelled_id
@@ -166,7 +171,7 @@ class JavaProbe:
             self._consumer.seek(name, wanted.start)
             while wanted.start <= self._consumer.position(name) < wanted.end:
                 if time.monotonic() > deadline:
-                    raise PipelineError(f"timed out reading {wanted}")
+                    raise BrokerUnavailableError(f"timed out reading {wanted}")
                 polled = self._consumer.poll(self._jvm.java.time.Duration.ofMillis(200))
                 records = polled.records(name)
                 if inside := bisect_left(records, wanted.end, key=lambda r: r.offset()):
@@ -196,4 +201,6 @@ class JavaProbe:
         try:
             yield
         except Py4JJavaError as error:
-            raise PipelineError(f"topic {self._topic}: {error.java_exception}") from None
+            cause = str(error.java_exception)
+            kind = BrokerUnavailableError if "TimeoutException" in cause else PipelineError
+            raise kind(f"topic {self._topic}: {cause}") from None

@@ -74,15 +74,23 @@ def record_batches(
     In one batch, if Arrow's 32-bit offsets allow it.
     """
     assert messages, f"no message of {topic}/{partition}"
-    chunk = _Chunk(topic, partition, messages)
+    return _batches(_Chunk(topic, partition, messages), schema)
+
+
+def mixed_batches(messages: Sequence[Message], schema: pa.Schema) -> list[pa.RecordBatch]:
+    """Like `record_batches`, for records of any partitions, with `topic()` and `partition()`."""
+    return _batches(_Chunk(None, None, messages), schema)
+
+
+def _batches(chunk: "_Chunk", schema: pa.Schema) -> list[pa.RecordBatch]:
     try:
         columns = [_BUILD[field.name](chunk) for field in schema]
     except _TooLongError:
-        half = len(messages) // 2
-        assert half, f"{topic}/{partition}: one record of more than {BINARY_BYTES_MAX} bytes"
-        return record_batches(topic, partition, messages[:half], schema) + record_batches(
-            topic, partition, messages[half:], schema
-        )
+        half = len(chunk) // 2
+        assert half, f"one record of more than {BINARY_BYTES_MAX} bytes"
+        first = _Chunk(chunk.topic, chunk.partition, chunk.messages[:half])
+        second = _Chunk(chunk.topic, chunk.partition, chunk.messages[half:])
+        return _batches(first, schema) + _batches(second, schema)
     return [pa.RecordBatch.from_arrays(columns, schema=schema)]
 
 
@@ -124,9 +132,11 @@ _STAMP = np.dtype([("kind", np.int32), ("ms", np.int64)])
 
 
 class _Chunk:
-    """Records of one partition, and what several columns share."""
+    """Records, and what several columns share. Without a topic, they are of any partitions."""
 
-    def __init__(self, topic: str, partition: int, messages: Sequence[Message]) -> None:
+    def __init__(
+        self, topic: str | None, partition: int | None, messages: Sequence[Message]
+    ) -> None:
         self.topic = topic
         self.partition = partition
         self.messages = messages
@@ -164,16 +174,20 @@ def _value(chunk: _Chunk) -> pa.Array:
 
 
 def _topic(chunk: _Chunk) -> pa.Array:
+    if chunk.topic is None:
+        return pa.array(chunk.all("topic"), pa.string())
     return pa.repeat(pa.scalar(chunk.topic, pa.string()), len(chunk))
 
 
 def _partition(chunk: _Chunk) -> pa.Array:
+    if chunk.topic is None:
+        return pa.array(chunk.all("partition"), pa.int32())
     return pa.repeat(pa.scalar(chunk.partition, pa.int32()), len(chunk))
 
 
 def _offset(chunk: _Chunk) -> pa.Array:
     first, last = chunk.messages[0].offset(), chunk.messages[-1].offset()
-    if last - first + 1 == len(chunk):  # ascending, so nothing is missing between
+    if chunk.topic and last - first + 1 == len(chunk):  # ascending, so nothing is missing between
         return pa.array(np.arange(first, last + 1, dtype=np.int64))
     return pa.array(np.fromiter(chunk.all("offset"), np.int64, len(chunk)))
 

@@ -10,7 +10,7 @@ import os
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, Protocol, cast
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection
@@ -18,6 +18,7 @@ from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient
 
 from orderwire.pipeline.errors import (
+    BrokerUnavailableError,
     OptionError,
     PipelineError,
     TopicAccessError,
@@ -55,6 +56,10 @@ _MOVED = frozenset(
 LOOK_SECONDS = 1.0
 """Silence after which a read looks at the watermarks: is what it waits for still there?"""
 POLL_SECONDS_MAX = 0.2
+_TOGETHER_SECONDS = 5.0
+"""Time without a record after which `read_many` reads its ranges one by one."""
+_SINGLE_REQUESTS_MAX = 4
+"""For more topics than this, one request gets the metadata of all."""
 CLIENTS_MAX = 8
 """Most cached clients of one process; the one unused for longest is closed."""
 
@@ -94,7 +99,7 @@ def metadata_error(topic: str, servers: str, error: KafkaError) -> PipelineError
             f"not authorized to read topic {topic} on {servers} ({error.name()}); "
             "grant this user an ACL with the Read operation"
         )
-    return PipelineError(
+    return BrokerUnavailableError(
         f"no metadata for topic {topic} on {servers}: {error.str()} ({error.name()})"
     )
 
@@ -104,18 +109,30 @@ def spelled_id(text: str) -> str | None:
     return None if text == _NO_TOPIC_ID else text.replace("+", "-").replace("/", "_")
 
 
-class _Polled(Message, Protocol):
+class Polled(Message, Protocol):
     """A record, or an event in its place."""
 
     def error(self) -> KafkaError | None:
         """What the event says; None for a record."""
         ...
 
-    def topic(self) -> str: ...
+    def topic(self) -> str:
+        """The Kafka topic."""
+        ...
 
-    def partition(self) -> int: ...
+    def partition(self) -> int:
+        """The partition's number."""
+        ...
 
-    def leader_epoch(self) -> int | None: ...
+    def leader_epoch(self) -> int | None:
+        """The epoch in which the record was written."""
+        ...
+
+
+def anchor_of(record: Polled) -> Anchor:
+    """Identify a record."""
+    sha256 = digest(record.timestamp()[1], record.key(), record.value())
+    return Anchor(record.offset(), record.leader_epoch(), sha256)
 
 
 class KafkaClient:
@@ -164,12 +181,12 @@ class KafkaClient:
         """Return the last record of each range that has one, reading all ranges at once."""
         consumer, limits = self._consumer, ReadLimits()
         left = {TopicPartition(each.topic, each.partition): each for each in wanted}
-        last: dict[TopicPartition, _Polled] = {}
+        last: dict[TopicPartition, Polled] = {}
         consumer.assign([ClientPartition(*each[:3]) for each in wanted])
         progress = time.monotonic()
         try:
             while left:
-                got = cast("_Polled | None", consumer.poll(POLL_SECONDS_MAX))
+                got = cast("Polled | None", consumer.poll(POLL_SECONDS_MAX))
                 error = None if got is None else got.error()
                 code = error and error.code()
                 if got is None or code not in (None, *_RANGE_ENDS):
@@ -189,24 +206,27 @@ class KafkaClient:
                     consumer.incremental_unassign([ClientPartition(*where)])
         finally:
             consumer.unassign()
-        return {
-            where: Anchor(
-                m.offset(), m.leader_epoch(), digest(m.timestamp()[1], m.key(), m.value())
-            )
-            for where, m in last.items()
-        }
+        return {where: anchor_of(record) for where, record in last.items()}
 
     def topics(self) -> list[str]:
         """Return the names of all topics except the broker's internal ones."""
+        return sorted(self._all_topics().keys() - _INTERNAL_TOPICS)
+
+    def _all_topics(self) -> dict[str, Any]:
         try:
-            metadata = self._consumer.list_topics(timeout=REQUEST_SECONDS_MAX)
+            return dict(self._consumer.list_topics(timeout=REQUEST_SECONDS_MAX).topics)
         except KafkaException as error:
             raise self._unreachable("metadata", error) from None
-        return sorted(metadata.topics.keys() - _INTERNAL_TOPICS)
 
     def partitions(self, topics: Sequence[str]) -> list[TopicPartition]:
         """Return the partitions of the topics that exist. Other errors raise PipelineError."""
-        return sorted(TopicPartition(t, number) for t in topics for number in self._numbers(t))
+        listed = self._all_topics() if len(topics) > _SINGLE_REQUESTS_MAX else {}
+        found: list[TopicPartition] = []
+        for topic in topics:
+            about = listed.get(topic)
+            numbers = about.partitions if about and about.error is None else self._numbers(topic)
+            found += [TopicPartition(topic, number) for number in numbers]
+        return sorted(found)
 
     def _numbers(self, topic: str) -> list[int]:
         deadline = time.monotonic() + REQUEST_SECONDS_MAX
@@ -246,12 +266,9 @@ class KafkaClient:
         try:
             while position < end:
                 room = min(limits.chunk_messages - len(waiting), end - position)
-                got = cast("list[_Polled]", consumer.consume(room, 0.0))
-                if not got:
-                    first = consumer.poll(min(POLL_SECONDS_MAX, limits.stuck_ms / 1000))
-                    got = [] if first is None else [cast("_Polled", first)]
+                got = self._poll(room, min(POLL_SECONDS_MAX, limits.stuck_ms / 1000))
                 before = position
-                events: list[tuple[_Polled, KafkaError]] = []
+                events: list[tuple[Polled, KafkaError]] = []
                 records = got
                 if got and any(map(type(got[0]).error, got)):
                     events = [(m, error) for m in got if (error := m.error()) is not None]
@@ -307,6 +324,56 @@ class KafkaClient:
         finally:
             consumer.unassign()
 
+    def read_many(self, wanted: Sequence[OffsetRange]) -> Generator[Sequence[Polled], None, None]:
+        """Like `read`, for ranges of different partitions, which share their requests.
+
+        Each partition's records are in order. After an error or a timeout, `read` takes over the
+        unfinished ranges and finds the cause.
+        """
+        consumer, limits = self._consumer, ReadLimits()
+        ends = {(each.topic, each.partition): each.end for each in wanted}
+        positions = {(each.topic, each.partition): each.start for each in wanted}
+        assigned, has_failed = set(positions), False
+        consumer.assign([ClientPartition(*each[:3]) for each in wanted])
+        try:
+            progress = time.monotonic()
+            while positions and not has_failed and time.monotonic() - progress < _TOGETHER_SECONDS:
+                records, passed = [], set()
+                for each in self._poll(limits.chunk_messages, POLL_SECONDS_MAX):
+                    where, offset = (each.topic(), each.partition()), each.offset()
+                    error = each.error()
+                    if error and error.code() != KafkaError._PARTITION_EOF:
+                        has_failed = True
+                        break
+                    if where not in positions:
+                        if not error:
+                            passed.add(where)
+                    elif offset >= ends[where]:
+                        del positions[where]
+                    elif not error and offset >= positions[where]:
+                        records.append(each)
+                        positions[where] = offset + 1
+                        if offset + 1 == ends[where]:
+                            del positions[where]
+                if passed := passed & assigned:  # or their backlog would be fetched
+                    consumer.incremental_unassign([ClientPartition(*where) for where in passed])
+                    assigned -= passed
+                if records:
+                    yield records
+                    progress = time.monotonic()
+        finally:
+            consumer.unassign()
+        for where, position in positions.items():
+            rest = self.read(OffsetRange(*where, position, ends[where]), limits)
+            yield from cast("Iterator[Sequence[Polled]]", rest)
+
+    def _poll(self, count_max: int, seconds: float) -> list[Polled]:
+        """Return the records and events that have arrived, or else wait for one."""
+        got = self._consumer.consume(count_max, 0.0)
+        if not got and (first := self._consumer.poll(seconds)) is not None:
+            got = [first]
+        return cast("list[Polled]", got)
+
     def close(self) -> None:
         """Close the connections."""
         self._consumer.close()
@@ -355,7 +422,7 @@ class KafkaClient:
 
     def _unreachable(self, what: str, error: KafkaException) -> PipelineError:
         self._consumer.poll(0.0)  # lets error_cb tell what happened meanwhile
-        return PipelineError(
+        return BrokerUnavailableError(
             f"{self._servers} returned no {what}: {error.args[0]}; last error: {self._last_error}"
         )
 

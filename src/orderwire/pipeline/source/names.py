@@ -3,14 +3,14 @@
 import logging
 import re
 from collections.abc import Callable, Container
-from contextlib import suppress
 from functools import lru_cache
+from itertools import chain
 
 from orderwire.kernel import names as bridged
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, parse_shared, topic_name
 from orderwire.pipeline.errors import OptionError, TopicAccessError
 from orderwire.pipeline.source.client import ReadLimits, TopicClient
-from orderwire.pipeline.source.offsets import OffsetRange
+from orderwire.pipeline.source.offsets import Bounds, OffsetRange, refuse_unanswered
 
 _LOG = logging.getLogger(__name__)
 KAFKA_NAME = re.compile(r"[A-Za-z0-9._-]+")
@@ -60,32 +60,62 @@ class Catalog:
     """
 
     def __init__(self, client: TopicClient) -> None:
-        self.names = {topic: topic_name(topic) for topic in client.topics()}
+        self.names: dict[str, str | None] = {}
         self.shared: dict[str, set[str]] = {}
-        with suppress(TopicAccessError):
-            aliases = client.partitions([ALIASES_TOPIC]) if ALIASES_TOPIC in self.names else []
-            for where, marks in client.bounds(aliases).items():
-                limits = ReadLimits(fail_on_data_loss=False)
-                for messages in client.read(OffsetRange(*where, *marks), limits):
-                    for each in messages:
-                        self._add_alias(each.key() or b"", each.value() or b"")
+        self._client = client
+        self._aliases: dict[str, str] = {}
+        self._read: Bounds = {}
+        self.refresh()
 
-    def _add_alias(self, key: bytes, value: bytes) -> None:
-        name, topic = key.decode(errors="replace"), value.decode(errors="replace")
-        if topic in self.names and (shared := parse_shared(name)) is not None:
-            self.shared.setdefault(topic, set()).add(shared[0])
-        elif topic in self.names and kafka_name(name) == topic:
-            self.names[topic] = name
+    def refresh(self) -> bool:
+        """Bring the catalog up to date, and return whether it may have changed."""
+        topics = self._client.topics()
+        has_aliases = ALIASES_TOPIC in topics and self._read_aliases()
+        if not has_aliases and topics == list(self.names):
+            return False
+        self.names, self.shared = {topic: topic_name(topic) for topic in topics}, {}
+        for name, topic in self._aliases.items():
+            if topic in self.names and (shared := parse_shared(name)) is not None:
+                self.shared.setdefault(topic, set()).add(shared[0])
+            elif topic in self.names and kafka_name(name) == topic:
+                self.names[topic] = name
+        return True
 
-    def matching(self, pattern: str) -> list[str]:
-        """Return the topics that match, and the shared ones that hold only such topics."""
-        matches = matcher(pattern)
-        found = [
-            topic
-            for topic, name in self.names.items()
-            if matches(topic, name)
-            or (topic in self.shared and all(_covers(matches, p) for p in self.shared[topic]))
-        ]
+    def _read_aliases(self) -> bool:
+        """Read the aliases again if their topic has changed, and return whether it has."""
+        client, limits = self._client, ReadLimits(fail_on_data_loss=False)
+        aliases = {}
+        try:
+            partitions = client.partitions([ALIASES_TOPIC])
+            refuse_unanswered(partitions, bounds := client.bounds(partitions))
+            if bounds == self._read:
+                return False
+            for where, marks in bounds.items():
+                for each in chain.from_iterable(client.read(OffsetRange(*where, *marks), limits)):
+                    name = (each.key() or b"").decode(errors="replace")
+                    # A tombstone leaves the name without a topic.
+                    aliases[name] = (each.value() or b"").decode(errors="replace")
+        except TopicAccessError:
+            return False
+        self._aliases, self._read = aliases, bounds
+        return True
+
+    def matching(
+        self, pattern: str, was_read: Callable[[str], bool] = lambda _: False
+    ) -> list[str]:
+        """Return the topics that match, and the shared ones that hold only such topics.
+
+        A shared topic that `was_read` before stays selected when it gains other topics.
+        """
+        matches, found = matcher(pattern), []
+        for topic, name in self.names.items():
+            written = self.shared.get(topic, set())
+            others = {each for each in written if not _covers(matches, each)}
+            if matches(topic, name) or (written and not others):
+                found.append(topic)
+            elif others != written and was_read(topic):
+                found.append(topic)
+                _warn_of_others(pattern, topic, min(others))
         self.warn_of_shared(pattern, set(found))
         return found
 
@@ -102,8 +132,18 @@ class Catalog:
 def _warn_of_part(pattern: str, topic: str) -> None:
     _LOG.warning(
         "not reading the Kafka topic %s, which holds %r together with other topics; name that "
-        "Kafka topic, and filter by the column _topic_name",
+        "Kafka topic, and filter by the column _topic_name. If the others are a mistake, remove "
+        "them with `orderwire topic aliases`",
         *(topic, pattern),
+    )
+
+
+@lru_cache(1_024)
+def _warn_of_others(pattern: str, topic: str, other: str) -> None:
+    _LOG.warning(
+        "still reading all of the Kafka topic %s, although it now holds %r, which is outside %r. "
+        "If that is a mistake, correct the writer's prefix and see `orderwire topic aliases`",
+        *(topic, other, pattern),
     )
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.names import any_name
-from orderwire.pipeline.errors import OptionError, PipelineError
+from orderwire.pipeline.errors import BrokerUnavailableError, OptionError
 
 EARLIEST = -2
 LATEST = -1
@@ -256,7 +256,7 @@ def refuse_unanswered(names: Iterable[TopicPartition], bounds: Bounds | Offsets)
     """Raise PipelineError if a partition has no watermarks, because its leader is unavailable."""
     unavailable = [partition for partition in names if partition not in bounds]
     if unavailable:
-        raise PipelineError(
+        raise BrokerUnavailableError(
             f"the leader of {unavailable[0]} is unavailable ({len(unavailable)} partitions "
             "affected); retry when it is back"
         )

@@ -5,6 +5,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+from orderwire.kernel.files import sync_directory
 from orderwire.pipeline.errors import LakeError
 from orderwire.trace.locations import Location, S3Access, S3Path, put
 
@@ -22,6 +23,7 @@ def _link(file: Path, content: bytes) -> bool:
         return False
     finally:
         temporary.unlink()
+    sync_directory(file.parent)
     return True
 
 

@@ -3,34 +3,68 @@
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
-from orderwire.pipeline.ingestion.lineage import effective_commit
-from orderwire.pipeline.ingestion.log import RECORDS, IngestCommit, IngestLog, decode_commit
+from orderwire.pipeline.ingestion.journal import Journal
+from orderwire.pipeline.ingestion.lineage import effective_own_commit
+from orderwire.pipeline.ingestion.log import IngestCommit, decode_commit
+from orderwire.pipeline.ingestion.records import APPLICATION, RECORDS, Record, decode_record
 from orderwire.pipeline.lake import Lake
 from orderwire.trace.locations import Location
 
 
 def ingested_offsets(lake: Lake, name: str) -> dict[str, dict[int, int]]:
     """Return where the last ingest ended, per topic and partition."""
-    offsets = {}
-    for folder in (lake.path(name) / RECORDS).glob("*"):
+    states = {}
+    for folder in (lake.path(name) / RECORDS).glob(f"{APPLICATION}.*"):
         record = folder / f"{lake.recorded(name, folder.name)}.json"
         with suppress(FileNotFoundError):
             commit = decode_commit(record.read_bytes(), str(record))
-            offsets[commit.topic] = {n: at.end for n, at in sorted(commit.partitions.items())}
-    return offsets
+            states[commit.topic] = commit
+    states |= Journal(lake, name).topics
+    return {
+        topic: {number: at.end for number, at in sorted(state.partitions.items())}
+        for topic, state in states.items()
+    }
 
 
 def expired_records(lake: Lake, name: str, old: Collection[Location]) -> set[Location]:
     """Return which of these old and superseded records may be deleted."""
-    return {file for file in old if not decode_commit(file.read_bytes(), str(file)).skipped}
+    batches = [int(file.stem) for file in old if file.parent.name == APPLICATION]
+    needed = _needed_after(Journal(lake, name), max(batches)) if batches else set()
+    return {file for file in set(old) - needed if not _decode(file).skipped}
+
+
+def _needed_after(journal: Journal, batch: int) -> set[Location]:
+    """Return the records that the one in effect, and those after a batch, are based on."""
+    records = journal.records
+    needed = [each.batch for each in records.basis(journal.last)]
+    for number in range(batch + 1, (records.newest() or 0) + 1):
+        if records.file(number).exists() and (record := records.read(number)):
+            # Only now is it certain that one of these records was committed.
+            if record.previous is not None and record.previous > batch:
+                break
+            needed += [each.batch for each in records.basis(record)]
+    return set(map(records.file, needed))
 
 
 def key_files(lake: Lake, name: str, records: Iterable[Location]) -> set[Location]:
     """Return the files of the key index that these commit records, or those in effect, name."""
-    commits: list[IngestCommit | None] = [
-        decode_commit(file.read_bytes(), str(file)) for file in records if file.suffix == ".json"
-    ]
-    for topic in {commit.topic for commit in commits if commit}:
-        commits.append(effective_commit(IngestLog(lake, topic, trace=False, table=name))[0])
-    states = (each.typed.keys for each in commits if each and each.typed and each.typed.keys)
-    return {lake.path(name) / file for state in states for file in state.files}
+    journal = Journal(lake, name)
+    files, unmigrated = _key_files(journal.topics.values()), set()
+    for record in (_decode(file) for file in records if file.suffix == ".json"):
+        if isinstance(record, Record):
+            files |= _key_files(record.topics.values())
+        else:
+            files |= _key_files([record])
+            unmigrated |= {record.topic} - journal.topics.keys()
+    files |= _key_files(effective_own_commit(journal.log(topic))[0] for topic in unmigrated)
+    return {lake.path(name) / file for file in files}
+
+
+def _key_files(states: Iterable[IngestCommit | None]) -> set[str]:
+    orders = (each.typed.keys for each in states if each and each.typed and each.typed.keys)
+    return {file for order in orders for file in order.files}
+
+
+def _decode(file: Location) -> Record | IngestCommit:
+    decode = decode_record if file.parent.name == APPLICATION else decode_commit
+    return decode(file.read_bytes(), str(file))

@@ -4,18 +4,18 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
-from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.errors import InterferenceError, OptionError
 from orderwire.pipeline.executors import prepare_executors
+from orderwire.pipeline.ingestion.shares import make_folder, map_tasks
 from orderwire.pipeline.lake import Lake
-from orderwire.pipeline.lake_files import TASKS_PER_CORE, reported_files, reset_folder
+from orderwire.pipeline.lake_files import TASKS_PER_CORE, reported_files
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed import column_limit, evolution, kinds
@@ -33,6 +33,9 @@ from orderwire.schemas import Schema
 from orderwire.trace.locations import Location
 
 _LOG = logging.getLogger(__name__)
+COMMIT_ATTEMPTS_MAX = 10
+DRIVER_TABLE_BYTES_MAX = 8 << 20
+"""For a small batch, the driver also searches and rewrites a table of up to this size."""
 
 
 def check_table_name(lake: Lake, table: str) -> None:
@@ -52,47 +55,49 @@ def append_stored(
     application: str,
     extra: tuple[pa.Field, ...] = (),
     *,
-    batch: int = 0,
-    sources: SchemaSources | None = None,
+    verify: Callable[[], None] = lambda: None,
 ) -> tuple[int, int]:
-    """Decode stored records into a typed table, in one commit per application id and batch.
+    """Decode stored records into a typed table, in one commit per application id.
 
-    Returns the rows and the dead letters added; none if this batch has been committed before.
+    Returns the rows and the dead letters added; none if this has been committed before. `verify`
+    raises if the table must not take them. No other commit can come between it and this one.
     """
     check_table_name(lake, table)
-    landing = Landing(spark, lake, table, sources or SchemaSources({}))
+    landing = Landing(spark, lake, table, SchemaSources({}))
     landing.sources.known |= {Reference("log", each.id): each for each in schemas}
     with landing.locked():
-        target = landing.target = Target(lake, table, landing.run_tasks, (), upsert=False)
-        if target.upsert:
-            raise OptionError(f"table {table} holds upserts; ingest into another table")
-        if (recorded := lake.recorded(table, application)) is not None and recorded >= batch:
+        landing.open_for_appends(kinds.EMPTY)
+        if lake.recorded(table, application) is not None:
             return 0, 0
-        landing.use(target.stored_kind() if target.columns else kinds.EMPTY)
-        folder, dead_folder = (
-            lake.batch_folder(n, application, batch) for n in (table, table + SUFFIX)
-        )
-        reset_folder(folder)
-        task = DecodeTask(
-            (), landing.kind, batch, folder, dead_folder, False, target.partition_by, extra=extra
-        )
-        while True:
-            kind, done = landing.decode(task, parts)
-            if not (inexact := landing.prepare(task.schema(kind), kind)):
-                break
-            task = replace(task, kind=as_text(kind, inexact))
-        dead = {name: rows for each in done for name, rows in each.dead_letters.items()}
-        files = {name: rows for each in done for name, rows in each.files.items()}
-        # Dead letters first: the second commit marks the work as done.
-        for name, schema, written in (
-            (table + SUFFIX, DEAD_LETTERS, dead),
-            (table, task.schema(kind), files),
-        ):
-            if written or name == table:
+        task = landing.plain_task(application, 0, extra)
+        staged = landing.stage(task, parts)
+        for attempt in range(1, COMMIT_ATTEMPTS_MAX + 1):
+            before = lake.prepare(table, task.schema(staged.kind))
+            if before.transaction_version(application) is not None:
+                return 0, 0
+            verify()
+            if staged.letters:  # first, because the second commit marks the work as done
                 lake.append_files(
-                    name, schema, partial(reported_files, rows=written), application, batch
+                    table + SUFFIX, DEAD_LETTERS, lambda _: staged.letters, application, 0
                 )
-    return sum(files.values()), sum(dead.values())
+            try:
+                added = lake.rewrite(table, before, staged.files, application, 0)
+                break
+            except InterferenceError:
+                if attempt == COMMIT_ATTEMPTS_MAX:
+                    raise
+    return added.rows, sum(staged.dead_letters.values())
+
+
+class StagedRows(NamedTuple):
+    """Decoded records in synced files."""
+
+    kind: Kind
+    reports: list[Decoded]
+    files: list[Location]
+    letters: list[Location]
+    dead_letters: dict[str, int]
+    """Rows per name of the files in `letters`."""
 
 
 @dataclass
@@ -111,6 +116,8 @@ class Landing:
     guessed: set[str] = field(default_factory=set)
     """The partition columns of a new table that the schema does not declare."""
     advice: Advice = field(default_factory=Advice)
+    in_driver: bool = False
+    """Whether the current batch is too small to be worth a Spark job."""
 
     @property
     def dead_table(self) -> str:
@@ -123,6 +130,38 @@ class Landing:
         prepare_executors(self.spark)
         with self.lake.lock(f"table.{self.table}", f"ingest into table {self.table}"):
             yield
+
+    def open_for_appends(self, declared: Kind) -> None:
+        """Start from the table as it is now. Raises OptionError if it holds upserts."""
+        target = self.target = Target(self.lake, self.table, self.run_tasks, (), upsert=False)
+        if target.upsert:
+            raise OptionError(f"table {self.table} holds upserts; ingest into another table")
+        self.use(kinds.declare(target.stored_kind() if target.columns else kinds.EMPTY, declared))
+
+    def plain_task(self, application: str, batch: int, extra: tuple[pa.Field, ...]) -> DecodeTask:
+        """Return a task that writes stored records into the folders of a batch."""
+        make_folder(folder := self.lake.batch_folder(self.table, application, batch))
+        dead_folder = self.lake.batch_folder(self.dead_table, application, batch)
+        partition_by = self.target.partition_by
+        return DecodeTask(
+            (), self.kind, batch, folder, dead_folder, False, partition_by, extra=extra
+        )
+
+    def stage(self, task: DecodeTask, parts: Sequence[Part]) -> StagedRows:
+        """Decode records, with types that the table can take."""
+        while True:
+            kind, reports = self.decode(task, parts)
+            rows = {name: count for each in reports for name, count in each.files.items()}
+            dead = {name: count for each in reports for name, count in each.dead_letters.items()}
+            letters = reported_files(task.dead_letter_folder, dead)
+            staged = StagedRows(kind, reports, reported_files(task.folder, rows), letters, dead)
+            if not (inexact := self.accept(task.schema(kind), staged)):
+                return staged
+            task = replace(task, kind=as_text(kind, inexact))
+
+    def accept(self, schema: pa.Schema, staged: StagedRows) -> ColumnPath:
+        """Make the table ready for decoded rows; see `prepare`."""
+        return self.prepare(schema, staged.kind)
 
     def resume(self) -> None:
         """Continue with the schemas that the table remembers."""
@@ -188,18 +227,18 @@ class Landing:
 
     def run_tasks(self, task: Callable[[list[Any]], Any], items: Sequence[Any]) -> list[Any]:
         """Divide the items into groups, and return the result for each group."""
-        context = self.spark.sparkContext
-        count = min(len(items), TASKS_PER_CORE * context.defaultParallelism)
-        groups = [list(items[at::count]) for at in range(count)]
-        return context.parallelize(groups, count).map(task).collect() if groups else []
+        sizes = (file["size_bytes"] for file in self.lake.statistics(self.table).values())
+        in_driver = self.in_driver and sum(sizes) <= DRIVER_TABLE_BYTES_MAX
+        tasks = 1 if in_driver else TASKS_PER_CORE * self.spark.sparkContext.defaultParallelism
+        groups = [list(items[at::tasks]) for at in range(min(len(items), tasks))]
+        return map_tasks(self.spark, task, groups, in_driver=in_driver)
 
     def decode(self, task: DecodeTask, parts: Sequence[Part]) -> tuple[Kind, list[Decoded]]:
         """Run the tasks, and repeat those that lacked a schema or whose types another has widened.
 
         Each round that repeats a task has added a schema or extended the type, so the rounds end.
         """
-        context, kind = self.spark.sparkContext, task.kind
-        before = typed = kind
+        before = typed = kind = task.kind
         self.writers = []
         done: dict[Part, Decoded] = {}
         self.sources.forget_failures()
@@ -207,9 +246,8 @@ class Landing:
             known = self.sources.known
             used = {each.encoding for each in known.values() if isinstance(each, Schema)}
             prepare_executors(self.spark, *(n for each in used for n in LIBRARIES.get(each, ())))
-            slices = min(len(left), TASKS_PER_CORE * context.defaultParallelism)
             task = replace(task, kind=kind, schemas=known, key_defaults=self.sources.key_defaults)
-            reports = context.parallelize(left, slices).map(task).collect()
+            reports = map_tasks(self.spark, task, left, in_driver=self.in_driver)
             done.update(zip(left, reports, strict=True))
             self.sources.look_up({each for report in reports for each in report.missing})
             # Schemas come first, so that no value decides a type that one of them gives.

@@ -11,9 +11,10 @@ import pyarrow as pa
 from deltalake import DeltaTable, Schema, TableFeatures
 
 from orderwire.pipeline.errors import LakeError, OptionError
+from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.lake import Lake
-from orderwire.pipeline.lake_files import reset_folder
 from orderwire.pipeline.order.columns import CAUSAL
+from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.typed import evolution, kinds, remembered
 from orderwire.pipeline.typed.kinds import Kind
 from orderwire.pipeline.typed.rewrites import ColumnPath, Rewritten, StoredFile, Widen, added_files
@@ -56,7 +57,7 @@ class Target:
         """The table is older than what it remembers."""
         if lake.version(name) is None:
             return
-        about, self.columns = lake.delta(name).metadata(), lake.schema(name)
+        about, self.columns = lake.existing(name).metadata(), lake.schema(name)
         self.partition_by = tuple(about.partition_columns)
         if partition_by and list(map(str.lower, partition_by)) != [
             *map(str.lower, self.partition_by)
@@ -106,7 +107,7 @@ class Target:
         properties[remembered.PROPERTY] = msgspec.json.encode(self.remembered).decode()
         if declared.fields or declared.notation:
             properties[DECLARED] = msgspec.json.encode(declared).decode()
-        self.lake.create(self.name, schema, partition_by=self.partition_by, properties=properties)
+        self.lake.prepare(self.name, schema, partition_by=self.partition_by, properties=properties)
 
     def widen(
         self,
@@ -155,7 +156,7 @@ class Target:
             batch = 1 + max(
                 [table.transaction_version(WIDENING) or 0, *(int(f.name) for f in used)]
             )
-            reset_folder(folder := lake.batch_folder(name, WIDENING, batch))
+            make_folder(folder := lake.batch_folder(name, WIDENING, batch))
             task = Widen(folder, schema, self.partition_by, wider, changes, record)
             reports = self.run(task, self.files(table))
             if inexact := max((report.inexact for report in reports), default=()):
@@ -173,7 +174,7 @@ class Target:
             table.alter.add_feature(feature, allow_protocol_versions_increase=True)
             self.lake.sync_log(self.name, [table.version()])
 
-    def files(self, table: DeltaTable) -> list[StoredFile]:
+    def files(self, table: DeltaTable | Snapshot) -> list[StoredFile]:
         """Return the files of this version."""
         return sorted(self.lake.partitions(self.name, table.version()).items())
 

@@ -1,6 +1,6 @@
 """What executors run for a batch of upserts."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -43,20 +43,25 @@ class Upsert(Rewrite):
     """Stored files whose rows may be later than the batch's."""
     chosen: Any = None
     """The numbers of the batch's rows that count, at most one per key. By default, all."""
+    others: tuple["Upsert", ...] = ()
+    """The same for the batch's further topics."""
 
     def __call__(self, files: Iterable[StoredFile]) -> Rewritten:
         """Rewrite those of these files that belong to the batch or hold one of its keys."""
         writer = PartitionWriter(self.folder, self.partition_by, UPSERT_FILE_ROWS)
-        report, records = Rewritten(), self._records()
+        report, kept, replacing = Rewritten(), {}, {}
+        for part in (self, *self.others):
+            records = part._records()
+            replacing[part.topic] = _keys(records.filter(pc.field("replaces")))
+            for number, file in enumerate(part.batch):
+                kept[file] = records.filter(pc.field("file") == number)["keep"]
         stored = []
         for file, values in files:
-            if file in self.batch:
-                keep = records.filter(pc.field("file") == self.batch.index(file))["keep"]
-                report.upserted += pc.sum(keep).as_py()
-                self._copy((file, values), keep, writer)
+            if file in kept:
+                report.upserted += pc.sum(kept[file]).as_py()
+                self._copy((file, values), kept[file], writer)
             else:
                 stored.append((file, values))
-        replacing = _keys(records.filter(pc.field("replaces")))
         for each, (_, replaced) in zip(stored, self._stored(stored, replacing), strict=True):
             if pc.any(replaced).as_py():
                 report.removed.append(each[0])
@@ -71,13 +76,23 @@ class Upsert(Rewrite):
             at += len(batch)
 
     def _stored(
-        self, files: Iterable[StoredFile], keys: pa.Table, *more: str
+        self, files: Iterable[StoredFile], keys: Mapping[str, pa.Table], *more: str
     ) -> Iterator[tuple[pa.Table, Any]]:
-        """Yield the keys and further columns of each file's rows, and which of them `keys` has."""
+        """Yield key and further columns of each file's rows, and which have their topic's keys."""
         decoded = [name for name in KEY_COLUMNS if name in self.schema.names]
         columns = [*decoded, "_key", *more, "_topic"]
         tables = (dataset([file[0]], self.schema, dict([file])).to_table(columns) for file in files)
-        return searched(tables, lambda rows: self._has_key(rows, keys))
+        return searched(tables, lambda rows: self._has_topic_key(rows, keys))
+
+    def _has_topic_key(self, rows: pa.Table, keys: Mapping[str, pa.Table]) -> Any:
+        found = np.zeros(len(rows), bool)
+        numbered = pa.table({"topic": rows["_topic"], "row": np.arange(len(rows))})
+        groups = numbered.group_by("topic", use_threads=False).aggregate([("row", "list")])
+        for topic, numbers in zip(groups["topic"].to_pylist(), groups["row_list"], strict=True):
+            if topic in keys:
+                own = rows if len(groups) == 1 else rows.take(numbers.values)
+                found[numbers.values.to_numpy()] = self._has_key(own, keys[topic])
+        return pa.array(found)
 
     def _has_key(self, rows: pa.Table, keys: pa.Table) -> Any:
         same = pc.is_in(rows["_key"], keys["bytes"], skip_nulls=True)
@@ -88,7 +103,7 @@ class Upsert(Rewrite):
                     [*keys["full"].chunks, *keys["short"].chunks], "large_binary"
                 )
                 same = pc.or_(same, pc.and_(untyped, pc.is_in(legacy_identities(rows), texts)))
-        return pc.and_(pc.fill_null(pc.equal(rows["_topic"], self.topic), False), same)
+        return same
 
     def _records(self) -> pa.Table:
         """Return the keys, `file`, `keep` and `replaces` of the batch's rows."""
@@ -109,7 +124,7 @@ class Upsert(Rewrite):
     def _last(self, batch: pa.Table) -> Any:
         """Return the records that no other one follows, by offset and then by timestamp."""
         keys = _keys(batch)
-        stored = self._stored(self.later, keys, *_POSITION)
+        stored = self._stored(self.later, {self.topic: keys}, *_POSITION)
         rows = pa.concat_tables(
             [batch, *(found.filter(same) for found, same in stored)], promote_options="default"
         )

@@ -1,7 +1,7 @@
 """Upserts: the last record of each key replaces the stored rows of that key."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -19,7 +19,7 @@ from orderwire.trace.locations import Location
 
 @dataclass(frozen=True)
 class Upserts:
-    """The decoded records of one batch."""
+    """The decoded records of one topic in one batch."""
 
     target: Target
     topic: str
@@ -28,6 +28,8 @@ class Upserts:
     """The table may hold later records of their keys."""
     chosen: Any = None
     """See `Upsert.chosen`."""
+    others: tuple["Upserts", ...] = ()
+    """The batch's further topics, which `commit` includes."""
 
     def latest(self, folder: Location, schema: pa.Schema) -> list[Location]:
         """Write the last record of each key, unless it is a tombstone."""
@@ -50,15 +52,18 @@ class Upserts:
         """Replace the rows of the batch's keys by its records, or by the files from `write`."""
         target, lake, name = self.target, self.target.lake, self.target.name
         with lake.files_lock(name):
-            table = lake.delta(name)
+            table = lake.existing(name)
             reset_folder(folder := lake.batch_folder(name, application, batch))
             written, stored = write(folder) if write else (), target.files(table)
-            schema = lake.schema(name, table.version())
-            later = tuple(stored) if self.retried else ()
-            task = Upsert(
-                folder, schema, target.partition_by, self.topic, self.staged, later, self.chosen
-            )
-            staged: list[StoredFile] = [] if write else [(file, {}) for file in self.staged]
+            schema = table.columns
+            tasks = []
+            staged: list[StoredFile] = []
+            for each in (self, *self.others):
+                later = tuple(stored) if each.retried else ()
+                own = each.topic, each.staged, later, each.chosen
+                tasks.append(Upsert(folder, schema, target.partition_by, *own))
+                staged += [] if write else [(file, {}) for file in each.staged]
+            task = replace(tasks[0], others=tuple(tasks[1:]))
             reports = target.run(task, [*staged, *stored])
             removed = [file for report in reports for file in report.removed]
             added = [*written, *added_files(folder, reports)]

@@ -4,8 +4,8 @@ import pytest
 
 from orderwire.bridges.names import topic_name
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
-from orderwire.pipeline import ingest
 from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.ingestion import topic_source
 from orderwire.pipeline.source.client import MemoryClient, MemoryMessage
 from orderwire.pipeline.source.offsets import TopicPartition
 
@@ -28,8 +28,8 @@ def source(monkeypatch):
     client.append(ALIASES_TOPIC, 0, b"")
     alias = MemoryMessage(0, stored(LONG).encode(), LONG.encode())
     client.logs[TopicPartition(ALIASES_TOPIC, 0)] = [alias]
-    monkeypatch.setattr(ingest, "KafkaClient", lambda _: client)
-    return ingest.TopicSource(bootstrap="127.0.0.1:0")
+    monkeypatch.setattr(topic_source, "KafkaClient", lambda _: client)
+    return topic_source.TopicSource(bootstrap="127.0.0.1:0")
 
 
 @pytest.mark.parametrize("name", sorted(set(PUBLISHED) - {"a.b", "/a/b"}))

@@ -12,10 +12,11 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.ingestion.writer import TopicWriter
-from orderwire.pipeline.lake_files import reported_files, reset_folder
+from orderwire.pipeline.ingestion.records import APPLICATION
+from orderwire.pipeline.ingestion.state import IngestCommit
+from orderwire.pipeline.lake_files import reported_files
 from orderwire.pipeline.source import offsets
-from orderwire.pipeline.source.offsets import OffsetRange, Offsets
+from orderwire.pipeline.source.offsets import OffsetRange, Offsets, Watermarks
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.typed.latest.index import Comparison
 from orderwire.pipeline.typed.latest.ranking import CANDIDATES, Ranking
@@ -72,14 +73,16 @@ class Chooser:
     """Chooses for the next batch of a topic."""
 
     target: Target
-    writer: TopicWriter
+    last: IngestCommit
+    """The topic's state before the batch."""
+    batch: int
 
     def state(self) -> KeyOrder:
         """Return the state after the last batch. Raises LakeError."""
-        writer, name = self.writer, self.target.name
-        typed, topic_id, ends = writer.state.typed, writer.state.topic_id, writer.offsets
+        name, typed, topic_id = self.target.name, self.last.typed, self.last.topic_id
+        ends = {number: at.end for number, at in self.last.partitions.items()}
         if not typed or not (state := typed.keys):
-            has_rows = any(at.end > at.first for at in writer.state.partitions.values())
+            has_rows = any(at.end > at.first for at in self.last.partitions.values())
             return KeyOrder(topic_id=topic_id, ends=ends, complete=not has_rows)
         if state.version != VERSION:
             raise LakeError(
@@ -105,12 +108,13 @@ class Chooser:
 
         Without `ends`, the records are dead letters that were decoded again.
         """
-        target, log, state = self.target, self.writer.log, self.state()
+        target, state = self.target, self.state()
         after = replace(state, ends=state.ends | dict(ends))
         if not staged and not dead:
             return Chosen(after, np.arange(0), set())
-        home = f"{KEYS}/{log.application}/{self.writer.batch + 1}"
-        reset_folder(folder := (root := target.lake.path(target.name)) / home)
+        home = f"{KEYS}/{APPLICATION}/{self.batch}"
+        root = target.lake.path(target.name)
+        folder = root / home
         if lost := [file for file in state.files if not (root / file).exists()]:
             raise LakeError(
                 f"table {target.name} lacks the file {lost[0]}, which orders its keys. Restore it "
@@ -133,7 +137,7 @@ class Chooser:
             _LOG.warning(
                 "%d records of %s were logged over %d records after one that follows them, so "
                 "table %s orders them by their writers' timestamps",
-                *(ranked.late, log.topic, OPEN_ROWS, target.name),
+                *(ranked.late, self.last.topic, OPEN_ROWS, target.name),
             )
         after = replace(
             after,
@@ -153,10 +157,13 @@ class Chooser:
         return Chosen(after, rows["row"].to_numpy(), missing)
 
     def rereads(
-        self, client: tuple[tuple[str, str], ...], positions: Collection[tuple[int, int]]
+        self,
+        client: tuple[tuple[str, str], ...],
+        positions: Collection[tuple[int, int]],
+        bounds: Mapping[int, Watermarks],
     ) -> list[Reread]:
         """Return the parts that read these records again, unless retention has deleted them."""
-        topic, bounds, wanted = self.writer.log.topic, self.writer.probe.bounds(), defaultdict(set)
+        topic, wanted = self.last.topic, defaultdict(set)
         for partition, offset in positions:
             if offset >= bounds[partition].low:
                 wanted[partition].add(offset)

@@ -1,0 +1,246 @@
+"""One batch into many tables.
+
+Delta has no transaction across tables, so a table without rows holds the fleet's position. Its
+commit names the batch's records, staged by table. Each table then commits its part, also after a
+crash or a takeover, and whatever the brokers have deleted by then.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import pyarrow as pa
+from pyspark.sql import SparkSession
+
+from orderwire.pipeline.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX, table_of
+from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
+from orderwire.pipeline.fleet import migration
+from orderwire.pipeline.fleet.table import FleetTable
+from orderwire.pipeline.fleet.tasks import TABLES_MAX, Divide, Group, Staged, too_many_tables
+from orderwire.pipeline.ingestion import shares
+from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination
+from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.records import FleetBatch, Records
+from orderwire.pipeline.ingestion.resume import Resume
+from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.state import named
+from orderwire.pipeline.ingestion.topic_source import TopicSource
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.lake_files import sync_files
+from orderwire.pipeline.source import offsets
+from orderwire.pipeline.source.offsets import Offsets
+from orderwire.pipeline.typed import dead_letters
+from orderwire.pipeline.typed.dead_letters import SUFFIX
+from orderwire.pipeline.typed.encodings.framing import Reference
+from orderwire.pipeline.typed.encodings.sources import SchemaSources
+from orderwire.pipeline.typed.kinds import Kind
+from orderwire.pipeline.typed.landing import Landing
+from orderwire.schemas import Schema
+from orderwire.trace.locations import Location, remove_folder
+
+_LOG = logging.getLogger(__name__)
+FOLDER, POSITION, STAGED = "_fleet", "position", "staged"
+FIRST_ROWS = 500
+"""Size of the first batch, whose records may be images. Later ones follow the records' size."""
+_NO_ROWS = pa.schema([("batch", pa.int64())])
+
+
+@dataclass
+class Fleet(Destination):
+    """A typed table per topic or type."""
+
+    spark: SparkSession
+    source: TopicSource
+    lake: Lake
+    schemas: SchemaSources
+    per: str
+    declared: Kind
+    retry: bool
+    planner: Planner = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._home = Lake(self.lake.root / FOLDER)
+        self._home.declare(POSITION)
+        self._rows_max = FIRST_ROWS
+        self._tables: dict[str, FleetTable] = {}
+
+    def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
+        """See `Destination.lock`."""
+        held.enter_context(self.lake.lock("fleet", "ingest of a fleet"))
+        return self._home, POSITION
+
+    def open(self, planner: Planner) -> None:
+        """Check that the tables are as they were left, and give them the last batch."""
+        self.planner, self._tables = planner, {}
+        last = planner.journal.last
+        if last and last.fleet:
+            self._check_per(last.fleet.per)
+            is_staged = self._staging(last.batch).exists()
+            pending = dict.fromkeys(last.fleet.staged, last.batch)
+            self._open_tables(last.fleet.tables | ({} if is_staged else pending), pending)
+            if is_staged:
+                self._distribute(last.batch, last.fleet, in_driver=False)
+        elif ledger := migration.read_ledger(self._home.root):
+            self._check_per(ledger.per)
+            self._migrate(ledger)
+        else:
+            self._open_tables({}, {})
+        self._remove_abandoned()
+
+    def add_topics(self, plans: Mapping[str, Resume]) -> None:
+        """Retry the dead letters of the first topics, if that was requested."""
+        for table in self._tables.values() if self.retry else ():
+            table.retry(plans, self.planner.shared)
+        self.retry = False
+
+    def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
+        """See `Destination.admit`."""
+        return offsets.admit(starts, ends, self.source.rows_max or self._rows_max)
+
+    def tables(self) -> list[tuple[Lake, str]]:
+        """See `Destination.tables`."""
+        own = [(self.lake, name + suffix) for name in self._tables for suffix in ("", SUFFIX)]
+        return [(self._home, POSITION), *own]
+
+    def land(self, batch: Batch, done: Collection[str] = ()) -> None:
+        """Commit a batch. The tables that are `done` have its records already."""
+        number = self.planner.journal.claim()
+        staged = {t: files for t, files in self._stage(batch, number).items() if t not in done}
+        if len(new := staged.keys() - self._tables.keys()) + len(self._tables) > TABLES_MAX:
+            raise too_many_tables(min(new))
+        for name in sorted(new):  # a table that refuses must do so before the batch is binding
+            self._open_table(name)
+        if self.planner.journal.last is None:
+            migration.retire(self._home.root, self.per)
+        held = {name: at for name, table in self._tables.items() if (at := table.held) is not None}
+        fleet = FleetBatch(self.per, held, staged)
+        append = partial(self._home.append_files, POSITION, _NO_ROWS, lambda _: ())
+        self.planner.commit(batch, number, append, fleet=fleet)
+        self._distribute(number, fleet, in_driver=batch.fetched is not None)
+
+    def _staging(self, number: int) -> Location:
+        return self._home.root / STAGED / str(number)
+
+    def _stage(self, batch: Batch, number: int) -> dict[str, dict[str, int]]:
+        """Store the records durably, and return the bytes per table and file."""
+        if not batch.ranges:
+            return {}
+        cores, folder = self.spark.sparkContext.defaultParallelism, self._staging(number)
+        shares.make_folder(folder)
+        client = tuple(self.source.native_settings().items())
+        task_rows_min = 1 + min(shares.TASK_ROWS_MIN, self._rows_max // 8) // cores
+        parts = shares.divide(client, batch.ranges, batch.fetched, cores, task_rows_min)
+        task = Divide(folder, self.per == "type", self.planner.shared)
+        tables: dict[str, dict[str, int]] = defaultdict(dict)
+        for report in shares.map_tasks(
+            self.spark, task, parts, in_driver=batch.fetched is not None
+        ):
+            for group, (file, size) in report.items():
+                tables[self._table_of(group)][file.name] = size
+            sync_files([file for file, _ in report.values() if isinstance(file, Path)])
+        size = sum(sum(files.values()) for files in tables.values())
+        fitting = 1 + batch.size * ROUND_BYTES_PER_CORE // (size + 1)
+        self._rows_max = cores * min(BATCH_ROWS_PER_CORE, fitting)
+        return tables
+
+    def _distribute(self, number: int, fleet: FleetBatch, *, in_driver: bool) -> None:
+        folder = self._staging(number)
+        for name, files in fleet.staged.items():
+            paths = tuple(folder / file for file in files)
+            is_large = sum(files.values()) > TASK_BYTES_MAX
+            parts = [Staged((path,)) for path in paths] if is_large else [Staged(paths)]
+            self._tables[name].append(parts, number, in_driver=in_driver)
+        remove_folder(folder)
+
+    def _remove_abandoned(self) -> None:
+        """Remove the staged records of the batches that can no longer be committed."""
+        journal = self.planner.journal
+        for folder in (self._home.root / STAGED).glob("[0-9]*"):
+            if journal.revoke(int(folder.name)):
+                remove_folder(folder)
+
+    def _table_of(self, group: Group) -> str:
+        if not group.schema:
+            return table_of(group.topic)
+        if not isinstance(self.schemas.known.get(wanted := Reference("log", group.schema)), Schema):
+            self.schemas.look_up([wanted])
+        schema = self.schemas.known[wanted]
+        return table_of((isinstance(schema, Schema) and schema.name) or f"schema-{group.schema}")
+
+    def _check_per(self, per: str) -> None:
+        if per != self.per:
+            raise OptionError(
+                f"the lake {self.lake.root} has a table per {per}, not per {self.per}; use another "
+                "lake"
+            )
+
+    def _open_table(self, name: str) -> FleetTable:
+        landing, planner = Landing(self.spark, self.lake, name, self.schemas), self.planner
+        self._tables[name] = FleetTable(landing, self.declared, planner.recovery, planner.totals)
+        return self._tables[name]
+
+    def _is_ours(self, name: str) -> bool:
+        if name.endswith(SUFFIX):
+            return False
+        try:
+            last = next(Records(self.lake, name).committed(), None)
+            is_migrated = self.lake.recorded(name, migration.APPLICATION) is not None
+        except LakeError:  # another program's table, which no ingest can open
+            return False
+        return is_migrated or (last is not None and last.fleet_batch is not None)
+
+    def _open_tables(self, finished: Mapping[str, int], pending: Mapping[str, int]) -> None:
+        """Raise LakeError if a table lacks its finished batch, or has an unknown one."""
+        others = set(self.lake.tables()) - {*finished, *pending}
+        for name in sorted({*finished, *pending, *filter(self._is_ours, others)}):
+            table, expected = self._open_table(name), finished.get(name)
+            held = table.held
+            if held != expected and (held is None or held != pending.get(name)):
+                self.planner.journal.check_fence()
+                if held is not None and (expected is None or held > expected):
+                    raise LakeError(
+                        f"table {name} is newer than {self._home.root}, so rows would be repeated; "
+                        "restore both from one backup, or use another lake"
+                    )
+                if not self.planner.recovery.accept_deleted_rows:
+                    raise LakeError(
+                        f"table {name} was deleted or restored, and lacks rows that were ingested; "
+                        "pass --accept-deleted-rows to continue without them, or use another lake"
+                    )
+                self.planner.must_commit = True
+            table.accept_changes()
+
+    def _migrate(self, ledger: migration.Ledger) -> None:
+        """Continue from the ledger of 0.4.0, and finish its last batch."""
+        planner, lake, done = self.planner, self.lake, {}
+        ends = ledger.unfinished()
+        for name in lake.tables() if ledger.finished < ledger.batch else ():
+            if lake.recorded(name, migration.APPLICATION) == ledger.batch:
+                done[name] = ledger.batch
+        for name in [name for name in done if name.endswith(SUFFIX)]:
+            del done[name]
+            if name.removesuffix(SUFFIX) not in done:  # its rows were to follow
+                dead_letters.delete(lake, name, f"batch = {ledger.batch}")
+        self._open_tables(ledger.tables, done)
+        planner.journal.topics |= ledger.states()
+        planner.journal.number_after(ledger.batch)
+        planner.survey({where.topic for where in ends}, lambda _: None)
+        bounds, left = named(planner.surveyed.bounds), {}
+        for where, end in ends.items():
+            if where not in bounds:
+                if not planner.recovery.skip_gaps:
+                    raise DataLossError(
+                        f"{where} was deleted before all tables had its records up to offset "
+                        f"{end - 1}. Pass --skip-gaps to continue without them"
+                    )
+                _LOG.warning("skipped the deleted %s up to offset %d", where, end - 1)
+            elif (
+                planner.states[where.topic].topic_id == ledger.topic_ids.get(where.topic)
+                and planner.position(where).end < end <= bounds[where].high
+            ):
+                left[where] = end
+        self.land(planner.plan(left), done)

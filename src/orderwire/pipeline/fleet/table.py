@@ -1,0 +1,80 @@
+"""One table of a fleet. Its journal has no topics, only the fleet's last batch in it."""
+
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import Any
+
+from orderwire.pipeline.failures import FAILURES
+from orderwire.pipeline.fleet import migration
+from orderwire.pipeline.ingestion.planner import open_journal
+from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.records import APPLICATION
+from orderwire.pipeline.ingestion.resume import Recovery
+from orderwire.pipeline.typed import dead_letters
+from orderwire.pipeline.typed.inputs import Input, letters_of
+from orderwire.pipeline.typed.kinds import NAME_COLUMNS, Kind
+from orderwire.pipeline.typed.landing import Landing, check_table_name
+from orderwire.pipeline.typed.task import Stored
+
+
+class FleetTable:
+    """Decodes staged records, and commits them as a typed ingest does."""
+
+    def __init__(
+        self, landing: Landing, declared: Kind, recovery: Recovery, totals: Totals
+    ) -> None:
+        """Check the table, and finish its last commit. Raises PipelineError."""
+        self._landing, self._declared, self._totals = landing, declared, totals
+        lake, accept = landing.lake, recovery.accept_deleted_rows
+        check_table_name(lake, landing.table)
+        with landing.locked():
+            landing.open_for_appends(declared)
+            self.journal = open_journal(lake, landing.table, recovery)
+            self.journal.number_after(lake.recorded(landing.dead_table, migration.APPLICATION))
+            added = dead_letters.resume(self.journal, accept_deleted_rows=accept)
+        totals.rows[landing.dead_table] += added
+
+    @property
+    def held(self) -> int | None:
+        """The last batch of the fleet that the table holds."""
+        last = self.journal.last
+        if last and last.fleet_batch is not None:
+            return last.fleet_batch
+        return self.journal.lake.recorded(self.journal.table, migration.APPLICATION)
+
+    def append(self, parts: Sequence[Stored], fleet_batch: int, *, in_driver: bool) -> None:
+        """Commit the table's records of a batch, unless it has them."""
+        if self.held is None or self.held < fleet_batch:
+            self._landing.in_driver = in_driver
+            self._commit(parts, fleet_batch=fleet_batch)
+
+    def accept_changes(self) -> None:
+        """Record that the ingest continues after a deletion or a restore."""
+        if self.journal.removals or self.journal.is_restored:
+            self._commit([])
+
+    def retry(self, topics: Collection[str], shared: frozenset[str]) -> None:
+        """Decode the dead letters of these Kafka topics again."""
+        if files := dead_letters.files_by_topic(self.journal.lake, self.journal.table, topics):
+            self._landing.in_driver = False
+            self._commit([Input(each, shared) for each in letters_of(files)], retried=tuple(files))
+
+    def _commit(self, parts: Sequence[Stored], **fields: Any) -> None:
+        landing, journal = self._landing, self.journal
+        with landing.locked():
+            journal.check_fence()
+            number = journal.claim()
+            try:
+                landing.open_for_appends(self._declared)
+                task = landing.plain_task(APPLICATION, number, NAME_COLUMNS)
+                staged = landing.stage(task, parts)
+            except FAILURES:
+                journal.check_fence()  # another ingest may have finished the batch and removed it
+                raise
+            schema = task.schema(staged.kind)
+            append = partial(
+                landing.lake.append_files, landing.table, schema, lambda _: staged.files
+            )
+            added = journal.commit(append, number, {}, dead_letters=staged.dead_letters, **fields)
+            self._totals.rows[landing.table] += added.rows
+            self._totals.rows[landing.dead_table] += dead_letters.publish_last(journal)

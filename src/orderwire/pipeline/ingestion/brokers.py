@@ -1,0 +1,124 @@
+"""The driver's view of many topics at once. Every query raises PipelineError."""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing
+from itertools import groupby
+from typing import NamedTuple
+
+from orderwire.pipeline.ingestion.state import IngestCommit
+from orderwire.pipeline.ingestion.topic_probe import NativeProbe, TopicProbe
+from orderwire.pipeline.source.anchors import Anchor, Anchors
+from orderwire.pipeline.source.kafka_client import KafkaClient, Polled
+from orderwire.pipeline.source.offsets import (
+    OffsetRange,
+    TopicPartition,
+    Watermarks,
+    refuse_unanswered,
+)
+
+PROBES_MAX = 32
+"""Probes that stay connected."""
+
+Fetched = Mapping[TopicPartition, Sequence[Polled]]
+
+
+class Survey(NamedTuple):
+    """The ids and watermarks of the topics that exist."""
+
+    ids: dict[str, str]
+    bounds: dict[str, dict[int, Watermarks]]
+
+    def is_recreated(self, state: IngestCommit) -> bool:
+        """Return whether a state belongs to an earlier topic of that name."""
+        return state.topic_id is not None and self.ids.get(state.topic) not in (
+            None,
+            state.topic_id,
+        )
+
+
+class Brokers:
+    """Queries each topic through its own probe."""
+
+    def __init__(self, connect: Callable[[str], TopicProbe]) -> None:
+        self._connect = connect
+        self._probes: dict[str, TopicProbe] = {}
+
+    def probe(self, topic: str) -> TopicProbe:
+        """Return a probe, which is valid until the next call."""
+        if topic not in self._probes:
+            if len(self._probes) == PROBES_MAX:
+                self._probes.popitem()[1].close()
+            self._probes[topic] = self._connect(topic)
+        return self._probes[topic]
+
+    def survey(self, topics: Collection[str]) -> Survey:
+        """Read the ids first: if they still hold later, the watermarks are of the same logs."""
+        return Survey(self.topic_ids(topics), self.bounds(topics))
+
+    def topic_ids(self, topics: Collection[str]) -> dict[str, str]:
+        """Return the ids of the topics that have one."""
+        return {topic: found for topic in topics if (found := self.probe(topic).topic_id())}
+
+    def bounds(self, topics: Collection[str]) -> dict[str, dict[int, Watermarks]]:
+        """Return the watermarks of every partition."""
+        return {topic: self.probe(topic).bounds() for topic in topics}
+
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return the last record of each range that has one."""
+        found: dict[TopicPartition, Anchor] = {}
+        for topic, ranges in groupby(sorted(wanted), lambda each: each.topic):
+            found |= self.probe(topic).last_records(list(ranges))
+        return found
+
+    def fetch(self, wanted: Sequence[OffsetRange], bytes_max: int) -> Fetched | None:
+        """Return the records of these ranges; None if executors have to read them."""
+        return None
+
+    def close(self) -> None:
+        """Close the connections."""
+        while self._probes:
+            self._probes.popitem()[1].close()
+
+
+class NativeBrokers(Brokers):
+    """Queries all topics through one client, in a constant number of requests."""
+
+    def __init__(self, settings: Mapping[str, str]) -> None:
+        super().__init__(lambda topic: NativeProbe(topic, settings))
+        self.client = KafkaClient(settings.items())
+
+    def topic_ids(self, topics: Collection[str]) -> dict[str, str]:
+        """Return the ids of the topics that exist and have one."""
+        return self.client.topic_ids(topics)
+
+    def bounds(self, topics: Collection[str]) -> dict[str, dict[int, Watermarks]]:
+        """Return the watermarks of the topics that exist."""
+        partitions = self.client.partitions(list(topics))
+        refuse_unanswered(partitions, bounds := self.client.bounds(partitions))
+        found: dict[str, dict[int, Watermarks]] = defaultdict(dict)
+        for (topic, number), marks in bounds.items():
+            found[topic][number] = marks
+        return dict(found)
+
+    def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Return the last record of each range that has one."""
+        return self.client.last_records(wanted)
+
+    def fetch(self, wanted: Sequence[OffsetRange], bytes_max: int) -> Fetched | None:
+        """Return the records of these ranges; None if they are larger than the limit."""
+        found: dict[TopicPartition, list[Polled]] = {TopicPartition(*r[:2]): [] for r in wanted}
+        size = 0
+        with closing(self.client.read_many(wanted)) as chunks:
+            for records in chunks:
+                size += sum(map(len, records))
+                if size > bytes_max:
+                    return None
+                for each in records:
+                    found[TopicPartition(each.topic(), each.partition())].append(each)
+        return found
+
+    def close(self) -> None:
+        """Close the connections."""
+        super().close()
+        self.client.close()

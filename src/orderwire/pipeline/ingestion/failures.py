@@ -1,0 +1,56 @@
+"""The failures that an ingest overcomes by itself."""
+
+import logging
+import re
+from collections.abc import Callable
+
+from orderwire.pipeline.errors import DataLossError
+from orderwire.pipeline.failures import FAILURES, WORKER_TIMEOUT, cause_of
+from orderwire.pipeline.ingestion.progress import Totals
+
+_LOG = logging.getLogger(__name__)
+ATTEMPTS_MAX = 4
+"""Consecutive attempts without progress, after failures that a restart may overcome."""
+_INTERFERENCE = (WORKER_TIMEOUT, "InterferenceError", "FencedError")
+_LOSS_IN_TASK = ("DataLossError", "OffsetsWentBackError")
+_BROKER_OUTAGES = ("BrokerUnavailableError", "ReadStuckError")
+_STORE_OUTAGE = re.compile(
+    "AWS Error (NETWORK_CONNECTION|SERVICE_UNAVAILABLE|INTERNAL_FAILURE|SLOW_DOWN|THROTTLING"
+    r"|REQUEST_TIMEOUT|UNKNOWN \(HTTP status (5\d\d|408|429)\))"
+    r"|error sending request|request or response body error|status code: (5\d\d|408|429)"
+)
+"""The messages of Arrow's S3 client and of Rust's `object_store`. Neither has a class for them."""
+_REFUSED_LOGIN = re.compile("code=_(AUTHENTICATION|SSL)")
+
+
+def restarting(attempt: Callable[[], None], totals: Totals) -> None:
+    """Repeat an attempt to ingest after the failures that a restart may overcome.
+
+    A restart examines tables and topics again, and then either continues or names the cause.
+    """
+    failures = 0
+    while True:
+        before = totals.batches, totals.rows.total()
+        try:
+            return attempt()
+        except FAILURES as error:
+            kind, cause = cause_of(error)
+            has_committed = (totals.batches, totals.rows.total()) != before
+            failures = 1 if has_committed else failures + 1
+            is_loss_in_task = kind in _LOSS_IN_TASK and not isinstance(error, DataLossError)
+            if not (kind in _INTERFERENCE or is_loss_in_task) or failures == ATTEMPTS_MAX:
+                raise
+            _LOG.warning(
+                "restarting the ingest (attempt %d of %d): %s",
+                *(failures + 1, ATTEMPTS_MAX, cause.partition(". ")[0]),
+            )
+
+
+def outage_of(error: Exception, *, has_connected: bool) -> str:
+    """Return the cause if waiting can overcome this failure, or else an empty string."""
+    kind, cause = cause_of(error)
+    if kind in _BROKER_OUTAGES:
+        return cause if has_connected or not _REFUSED_LOGIN.search(cause) else ""
+    if kind == "SchemaLookupError":  # from the log or a registry
+        return cause if has_connected and cause.endswith("no record was skipped") else ""
+    return cause.partition("\n")[0] if _STORE_OUTAGE.search(str(error)) else ""

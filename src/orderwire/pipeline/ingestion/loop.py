@@ -1,0 +1,238 @@
+"""The loop of every ingest of topics: survey the log, plan a batch, decode it, commit it.
+
+Ingests differ only in their `Destination`. After a failure the loop forgets everything and
+continues from what the tables hold, because the outcome of the last commit may be unknown.
+"""
+
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from threading import Event
+from typing import NamedTuple
+
+from pyspark.sql import SparkSession
+
+from orderwire.pipeline.errors import DataLossError, InterferenceError, OptionError
+from orderwire.pipeline.executors import prepare_executors
+from orderwire.pipeline.failures import FAILURES
+from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
+from orderwire.pipeline.ingestion.failures import outage_of, restarting
+from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.progress import Progress, Totals
+from orderwire.pipeline.ingestion.resume import Recovery, Resume
+from orderwire.pipeline.ingestion.selection import Selection, Wanted
+from orderwire.pipeline.ingestion.topic_source import TopicSource
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source import names, offsets
+from orderwire.pipeline.source.kafka_client import KafkaClient
+from orderwire.pipeline.source.offsets import Offsets, TopicPartition
+from orderwire.pipeline.storage.upkeep import Maintenance, Upkeep
+
+_LOG = logging.getLogger(__name__)
+BATCH_ROWS_PER_CORE = 2_000_000
+"""Default size of a batch: the work that a crash can undo."""
+OUTAGE_RETRY_SECONDS = 2.0
+
+
+class Destination(ABC):
+    """How records become rows, and which tables get them."""
+
+    takes_fetched = True
+    """Whether `land` can use records that the driver has read."""
+    delay_s = 0.0
+    """How long to wait between finding new records and reading them."""
+
+    @abstractmethod
+    def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
+        """Keep a second ingest from wasting work, and return the table that holds the position."""
+
+    @abstractmethod
+    def open(self, planner: Planner) -> None:
+        """Begin an attempt, and finish a commit that was interrupted."""
+
+    @abstractmethod
+    def add_topics(self, plans: Mapping[str, Resume]) -> None:
+        """Prepare for topics that are new to this attempt."""
+
+    @abstractmethod
+    def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
+        """Return where the next batch ends, given the backlog."""
+
+    @abstractmethod
+    def land(self, batch: Batch) -> None:
+        """Turn a batch into rows, and commit it through the planner. It may have no ranges."""
+
+    @abstractmethod
+    def tables(self) -> list[tuple[Lake, str]]:
+        """Return the tables to maintain."""
+
+
+def admit_per_topic(
+    starts: Offsets,
+    ends: Offsets,
+    topic_rows_max: int | None,
+    batch_rows_max: int,
+    admit: Callable[[Offsets, Offsets, int], Offsets] = offsets.admit,
+) -> Offsets:
+    """Limit each topic's records if there is such a limit, and otherwise those of the batch."""
+    if topic_rows_max is None:
+        return admit(starts, ends, batch_rows_max)
+    topics: dict[str, dict[TopicPartition, int]] = defaultdict(dict)
+    for where, start in starts.items():
+        topics[where.topic][where] = start
+    admitted: dict[TopicPartition, int] = {}
+    for own in topics.values():
+        admitted |= admit(own, {where: ends[where] for where in own}, topic_rows_max)
+    return admit(starts, admitted, max(topic_rows_max, batch_rows_max))
+
+
+class _Feed(NamedTuple):
+    selection: Selection
+    planner: Planner
+    destination: Destination
+
+
+@dataclass
+class Loop:
+    """One run of an ingest. With `interval_s` it polls until `stop`, also through outages."""
+
+    spark: SparkSession
+    source: TopicSource
+    recovery: Recovery
+    interval_s: float | None
+    stop: Event
+    maintenance: Maintenance | None = None
+    on_progress: Callable[[Progress], None] | None = None
+    totals: Totals = field(default_factory=Totals)
+
+    def __post_init__(self) -> None:
+        for name, value in (("interval_s", self.interval_s), ("rows_max", self.source.rows_max)):
+            if value is not None and not value > 0:
+                raise OptionError(f"{name}={value} must be positive")
+        self._upkeep = Upkeep(self.maintenance)
+        self._lag, self._caught_up_at = 0, time.time()
+        self._outage, self._has_connected = "", False
+        self._may_fetch = False
+
+    def run(self, *work: tuple[Wanted, Destination]) -> None:
+        """Ingest each selection of topics into its destination. Raises PipelineError."""
+        # A cluster runs the first batch whatever its size, so that a wrong setup shows at once.
+        self._may_fetch = not prepare_executors(self.spark)
+        while True:
+            try:
+                return restarting(lambda: self._attempt(work), self.totals)
+            except FAILURES as error:
+                has_connected = self._has_connected or self.totals.batches > 0
+                outage = outage_of(error, has_connected=has_connected)
+                if self.interval_s is None or not outage:
+                    raise
+            if not self._outage:
+                _LOG.warning("%s; retrying", outage)
+            self._outage = outage
+            self._report()
+            if self.stop.wait(min(self.interval_s, OUTAGE_RETRY_SECONDS)):
+                return None
+
+    def _attempt(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
+        with ExitStack() as held:
+            brokers = held.enter_context(closing(self.source.brokers(self.spark)))
+            feeds = [self._open(*each, brokers, held) for each in work]
+            while True:
+                began = time.monotonic()
+                try:
+                    self._poll(feeds)
+                except FAILURES as error:
+                    if not outage_of(error, has_connected=True):
+                        for feed in feeds:  # a takeover explains files that have disappeared
+                            feed.planner.refresh()
+                    raise
+                if self.interval_s is None:
+                    return
+                if self.stop.wait(max(0, began + self.interval_s - time.monotonic())):
+                    return
+
+    def _open(
+        self, wanted: Wanted, destination: Destination, brokers: Brokers, held: ExitStack
+    ) -> _Feed:
+        catalog = None
+        if isinstance(brokers, NativeBrokers):
+            catalog = names.Catalog(brokers.client)
+        elif wanted.pattern is not None:
+            client = KafkaClient(self.source.native_settings().items())
+            catalog = names.Catalog(held.enter_context(closing(client)))
+        selection = Selection(self.source, wanted, catalog, follows=self.interval_s is not None)
+        lake, table = destination.lock(selection, held)
+        planner = Planner(lake, table, brokers, self.recovery, self.totals)
+        planner.shared = frozenset(catalog.shared if catalog else ())
+        destination.open(planner)
+        return _Feed(selection, planner, destination)
+
+    def _poll(self, feeds: Sequence[_Feed]) -> None:
+        """Commit everything that the topics hold now."""
+        polled_at = time.time()
+        for feed in feeds:
+            self._survey(feed)
+        self._count_lag(feeds)
+        for feed in feeds:
+            while not self.stop.is_set() and self._land_next(feed):
+                self._count_lag(feeds)
+                if self._lag:
+                    self._after_step(feeds)
+        if not self._lag:
+            self._caught_up_at = polled_at
+        self._after_step(feeds)
+
+    def _survey(self, feed: _Feed) -> None:
+        selection, planner, destination = feed
+        if plans := selection.survey(planner):
+            destination.add_topics(plans)
+        is_behind = bool(planner.backlog()[0])
+        # A start such as "latest" would move if the first batch failed.
+        if planner.must_commit and not (is_behind and self.source.starts_at_earliest):
+            destination.land(planner.plan({}))
+        selection.mark_started(planner)
+        if is_behind and destination.delay_s:
+            self.stop.wait(destination.delay_s)
+
+    def _land_next(self, feed: _Feed) -> bool:
+        """Commit the next batch of the backlog, and return whether there was one."""
+        selection, planner, destination = feed
+        starts, ends = planner.backlog()
+        if not starts:
+            return False
+        may_fetch = self._may_fetch and destination.takes_fetched
+        try:
+            destination.land(planner.plan(destination.admit(starts, ends), may_fetch=may_fetch))
+        except DataLossError as error:  # since the survey; the next one decides what to do
+            raise InterferenceError(str(error)) from None
+        selection.mark_started(planner)
+        self._may_fetch = True
+        return True
+
+    def _count_lag(self, feeds: Sequence[_Feed]) -> None:
+        backlogs = [feed.planner.backlog() for feed in feeds]
+        self._lag = sum(sum(ends.values()) - sum(starts.values()) for starts, ends in backlogs)
+
+    def _after_step(self, feeds: Sequence[_Feed]) -> None:
+        if self._outage:
+            _LOG.warning("the ingest continues after the outage")
+        self._outage, self._has_connected = "", True
+        if self.interval_s is not None:
+            self._upkeep.run(each for feed in feeds for each in feed.destination.tables())
+        self._report()
+
+    def _report(self) -> None:
+        if self.on_progress:
+            progress = Progress(
+                rows=dict(self.totals.rows),
+                skipped=tuple(self.totals.skipped),
+                batches=self.totals.batches,
+                lag_records=self._lag,
+                caught_up_at=self._caught_up_at,
+                outage=self._outage,
+            )
+            self.on_progress(progress)

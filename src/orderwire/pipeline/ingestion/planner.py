@@ -1,0 +1,243 @@
+"""Plans the batches of many topics for one journal, and checks them against the log."""
+
+import logging
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from orderwire.pipeline.errors import InterferenceError
+from orderwire.pipeline.ingestion.brokers import Brokers, Fetched, Survey
+from orderwire.pipeline.ingestion.journal import Append, Journal
+from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.resume import (
+    Recovery,
+    Resume,
+    after_gaps,
+    check_table,
+    resume_topics,
+)
+from orderwire.pipeline.ingestion.state import IngestCommit, Position, named, replaced_logs
+from orderwire.pipeline.ingestion.topic_probe import RecordDigest
+from orderwire.pipeline.lake import Appended, Lake
+from orderwire.pipeline.source import anchors
+from orderwire.pipeline.source.kafka_client import anchor_of
+from orderwire.pipeline.source.offsets import Bounds, OffsetRange, Offsets, TopicPartition
+
+_LOG = logging.getLogger(__name__)
+DRIVER_ROWS_MAX, DRIVER_BYTES_MAX = 10_000, 8 << 20
+"""The driver reads and decodes a batch of up to this size in less time than a Spark job takes."""
+_BEGINNING = Position(0, 0, 0)
+
+
+@dataclass
+class Batch:
+    """The records of one commit."""
+
+    ranges: list[OffsetRange]
+    states: dict[str, IngestCommit]
+    """The topics that the commit changes, as they are after it."""
+    fetched: Fetched | None = None
+    """The records, if the driver has read them."""
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics that have a range."""
+        return sorted({each.topic for each in self.ranges})
+
+    @property
+    def size(self) -> int:
+        """The number of offsets."""
+        return sum(each.end - each.start for each in self.ranges)
+
+
+class Planner:
+    """Every method raises PipelineError if records would be lost or repeated.
+
+    Attributes:
+        states (dict[str, IngestCommit]): Where each topic that was surveyed continues.
+        unrecorded (set[str]): The topics whose state the next commit must record.
+        must_commit (bool): Whether that commit is needed even without new records.
+        shared (frozenset[str]): The Kafka topics that are keyed by topic names.
+    """
+
+    def __init__(
+        self, lake: Lake, table: str, brokers: Brokers, recovery: Recovery, totals: Totals
+    ) -> None:
+        self.brokers, self.recovery, self.totals = brokers, recovery, totals
+        self.journal = open_journal(lake, table, recovery)
+        self.states: dict[str, IngestCommit] = {}
+        self.unrecorded: set[str] = set()
+        self.must_commit = self.journal.is_restored or bool(self.journal.removals)
+        self.shared: frozenset[str] = frozenset()
+        self.surveyed = Survey({}, {})
+
+    def survey(
+        self, topics: Collection[str], start_of: Callable[[str], str | None]
+    ) -> dict[str, Resume]:
+        """Compare the positions with the log. Return where the topics not seen before continue."""
+        journal = self.journal
+        self.refresh()
+        journal.check_rows()
+        survey = self.surveyed = self.brokers.survey(topics)
+        for topic in survey.bounds.keys() & self.states.keys():
+            self._check_topic(self.states[topic])
+        starts = {topic: start_of(topic) for topic in survey.bounds if topic not in self.states}
+        if not starts:
+            return {}
+        with journal.lake.files_lock(journal.table):
+            self.refresh()
+            plans = resume_topics(journal, self.brokers, survey, starts, self.recovery)
+        for topic, plan in plans.items():
+            self.states[topic] = plan.state
+            self.must_commit |= plan.must_commit
+            if plan.must_commit or topic not in journal.topics:
+                self.unrecorded.add(topic)
+        return plans
+
+    @property
+    def has_unrecorded_offsets(self) -> bool:
+        """Whether a topic continues after offset 0, and no commit says so yet."""
+        states = (self.states[topic] for topic in self.unrecorded)
+        return any(at.end for state in states for at in state.partitions.values())
+
+    def refresh(self) -> None:
+        """Check the fence. Only a built-in table can have further ingests, of other topics."""
+        if self.journal.is_typed:
+            self.journal.check_fence()
+        else:
+            self.journal.refresh(self.states)
+
+    def _check_topic(self, state: IngestCommit) -> None:
+        topic, bounds = state.topic, self.surveyed.bounds[state.topic]
+        if self.surveyed.ids.get(topic) != state.topic_id:
+            raise _recreated(topic)
+        for number, (low, high) in bounds.items():
+            end = self.position(TopicPartition(topic, number)).end
+            if high < end:
+                raise InterferenceError(f"topic {topic} was truncated during the ingest; run again")
+            if end < low:
+                self.states[topic] = after_gaps(self.states[topic], bounds, self.recovery)
+                self.unrecorded.add(topic)
+                self.must_commit = True
+
+    def position(self, where: TopicPartition) -> Position:
+        """Return where a partition continues. One that has appeared since starts at 0."""
+        return self.states[where.topic].partitions.get(where.partition, _BEGINNING)
+
+    def backlog(self) -> tuple[Offsets, Offsets]:
+        """Return the position and the surveyed end of each partition that has new records."""
+        starts, ends = {}, {}
+        for where, marks in named(self.surveyed.bounds).items():
+            if (start := self.position(where).end) < marks.high:
+                starts[where], ends[where] = start, marks.high
+        return starts, ends
+
+    def plan(self, ends: Offsets, *, may_fetch: bool = False) -> Batch:
+        """Return the batch up to these offsets. Its last records are identified before a task runs.
+
+        With `may_fetch` the driver reads a small batch at once, which also verifies it.
+        """
+        bounds = named(self.surveyed.bounds)
+        old = {p: at for p in sorted(ends) if (at := self.position(p)).end != ends[p]}
+        for where, at in old.items():
+            if where not in bounds or not at.end < ends[where] <= bounds[where].high:
+                raise InterferenceError(f"{where} was truncated during the ingest; run again")
+        batch = Batch([OffsetRange(*where, at.end, ends[where]) for where, at in old.items()], {})
+        if may_fetch and 0 < batch.size <= DRIVER_ROWS_MAX:
+            batch.fetched = self._fetch(old, ends, bounds)
+        if batch.fetched is None:
+            floors = {where: max(at.end, bounds[where].low) for where, at in old.items()}
+            found = anchors.find(self.brokers.last_records, floors, {p: ends[p] for p in old})
+        else:
+            found = {p: anchor_of(records[-1]) for p, records in batch.fetched.items() if records}
+        for topic in sorted(self.unrecorded.union(batch.topics)):
+            self.include(batch, topic)
+        for where, at in old.items():
+            new = replace(at, start=at.end, end=ends[where])
+            if anchor := found.get(where):
+                last = RecordDigest(anchor.offset, anchor.sha256)
+                new = replace(new, last=last, epoch=anchor.epoch)
+            batch.states[where.topic].partitions[where.partition] = new
+        return batch
+
+    def include(self, batch: Batch, topic: str, **changes: Any) -> None:
+        """Let a batch record a topic's state, with these fields changed."""
+        if (state := batch.states.get(topic)) is None:
+            state = self.states[topic]
+            unmoved = {n: replace(at, start=at.end) for n, at in state.partitions.items()}
+            state = replace(state, partitions=unmoved)
+        batch.states[topic] = replace(state, **changes)
+
+    def _fetch(
+        self, old: Mapping[TopicPartition, Position], ends: Offsets, bounds: Bounds
+    ) -> Fetched | None:
+        """Read from each partition's last ingested record, to see that the log is the same."""
+        wanted = []
+        for where, at in old.items():
+            start = at.last.offset if at.last and at.last.offset >= bounds[where].low else at.end
+            wanted.append(OffsetRange(*where, start, ends[where]))
+        if (fetched := self.brokers.fetch(wanted, DRIVER_BYTES_MAX)) is None:
+            return None
+        new, doubtful = {}, {}
+        for where, records in fetched.items():
+            at = old[where]
+            new[where] = [each for each in records if each.offset() >= at.end]
+            before = [anchor_of(each) for each in records if each.offset() < at.end]
+            if at.anchor and before != [at.anchor]:
+                doubtful[where] = at
+        self._check_logs(doubtful, bounds)
+        return new
+
+    def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
+        """Commit a batch under a claimed number; see `Journal.commit`."""
+        journal, verify = self.journal, partial(self._verify, batch)
+        appended = journal.commit(append, number, batch.states, verify=verify, **more)
+        for topic, state in batch.states.items():
+            self.states[topic] = replace(journal.topics[topic], skipped=())
+            self.totals.skipped += state.skipped
+            for each in state.skipped:
+                _LOG.warning("skipped %s", each)
+        self.unrecorded, self.must_commit = set(), False
+        if appended.rows:
+            self.totals.rows[journal.table] += appended.rows
+        self.totals.batches += 1
+        return appended
+
+    def _verify(self, batch: Batch) -> None:
+        """Check, after a batch was read, that the logs are still those that it was planned from."""
+        ids = self.brokers.topic_ids(batch.topics)
+        for topic in batch.topics:
+            if ids.get(topic) != self.states[topic].topic_id:
+                raise _recreated(topic)
+        if batch.ranges and batch.fetched is None:
+            bounds = named(self.brokers.bounds(batch.topics))
+            moved = [TopicPartition(each.topic, each.partition) for each in batch.ranges]
+            self._check_logs({where: self.position(where) for where in moved}, bounds)
+            after = {p: batch.states[p.topic].partitions[p.partition] for p in moved}
+            self._check_logs(after, bounds)
+
+    def _check_logs(self, positions: Mapping[TopicPartition, Position], bounds: Bounds) -> None:
+        if changed := replaced_logs(self.brokers.last_records, positions, bounds):
+            where, why = min(changed.items())
+            raise InterferenceError(
+                f"topic {where.topic} was truncated during the ingest: {why}; run again"
+            )
+
+
+def open_journal(lake: Lake, table: str, recovery: Recovery) -> Journal:
+    """Read a table's journal for writing, and check the table. Raises LakeError."""
+    with lake.files_lock(table):
+        journal = Journal(lake, table)
+        check_table(journal, recovery)
+        if journal.is_typed:
+            journal.discard_unfinished()
+        for each in journal.tables:
+            lake.repair(each)
+    return journal
+
+
+def _recreated(topic: str) -> InterferenceError:
+    return InterferenceError(f"topic {topic} was recreated during the ingest; run again")

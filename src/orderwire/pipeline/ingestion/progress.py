@@ -1,0 +1,33 @@
+"""What a running ingest reports."""
+
+from collections import Counter
+
+import msgspec
+
+from orderwire.pipeline.ingestion.state import Skipped
+
+
+class Totals:
+    """What the commits of a run have added and skipped."""
+
+    def __init__(self) -> None:
+        self.rows: Counter[str] = Counter()
+        self.skipped: list[Skipped] = []
+        self.batches = 0
+
+
+class Progress(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of an ingest after a batch, a poll or a failed attempt to connect."""
+
+    rows: dict[str, int]
+    """Rows added in this run, by table, including dead-letter tables."""
+    skipped: tuple[Skipped, ...]
+    """The records that this run has left out on request."""
+    batches: int
+    """Batches committed in this run."""
+    lag_records: int
+    """Offsets that the last poll found and that are not committed yet."""
+    caught_up_at: float
+    """The `time.time()` of the last poll whose records are all committed, or else of the start."""
+    outage: str
+    """Why the ingest is waiting for the brokers or the object store; empty if it is not."""

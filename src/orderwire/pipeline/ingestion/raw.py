@@ -1,0 +1,129 @@
+"""Records as they are, into the table `raw_messages`."""
+
+import hashlib
+import traceback
+from collections.abc import Mapping
+from contextlib import ExitStack
+from functools import partial
+
+from pyspark.errors import StreamingQueryException
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from orderwire.pipeline import lake_files
+from orderwire.pipeline.errors import InterferenceError, PipelineError
+from orderwire.pipeline.ingestion import shares
+from orderwire.pipeline.ingestion.journal import RAW, Append
+from orderwire.pipeline.ingestion.log import IngestLog
+from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
+from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.resume import Resume
+from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source.offsets import Offsets
+from orderwire.pipeline.tables import TABLES
+
+LOCKS_MAX = 16
+"""Topics and patterns that an ingest locks. On S3 each lock is a thread that renews a lease."""
+
+
+def raw_rows(messages: DataFrame) -> DataFrame:
+    """Messages of a topic as rows of `raw_messages`."""
+    exact = "timestampMs" in messages.columns
+    return messages.select(
+        "topic",
+        "partition",
+        "offset",
+        (F.col("timestampMs") if exact else F.unix_millis("timestamp")).alias("timestamp_ms"),
+        F.col("timestampType").alias("timestamp_type"),
+        "key",
+        "value",
+        *(["headers"] if "headers" in messages.columns else []),
+    )
+
+
+class RawMessages(Destination):
+    """Ingests of different topics share the table, and take turns to commit."""
+
+    table = RAW
+    planner: Planner
+
+    def __init__(self, spark: SparkSession, source: TopicSource, lake: Lake) -> None:
+        self.spark, self.source, self.lake = spark, source, lake
+        has_jvm = hasattr(spark, "_jsc")  # not Spark Connect
+        self.takes_fetched = self.table == RAW and has_jvm and source.format == OWN_FORMAT
+        self._cores = spark.sparkContext.defaultParallelism if has_jvm else 1
+
+    def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
+        """See `Destination.lock`."""
+        locks = {}
+        for pattern in selection.patterns:
+            digest = hashlib.sha256(pattern.encode(errors="replace")).hexdigest()
+            locks[f"{self.table}.{digest[:32]}"] = pattern
+        for topic in sorted(selection.named):
+            locks[IngestLog(self.lake, topic, trace=self.table != RAW).name] = topic
+        for name in list(locks)[:LOCKS_MAX]:
+            held.enter_context(self.lake.lock(name, f"ingest of topic {locks[name]}"))
+        return self.lake, self.table
+
+    def open(self, planner: Planner) -> None:
+        """See `Destination.open`."""
+        self.planner = planner
+
+    def add_topics(self, plans: Mapping[str, Resume]) -> None:
+        """A topic needs nothing but its position."""
+
+    def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
+        """See `Destination.admit`."""
+        rows_max = BATCH_ROWS_PER_CORE * self._cores
+        return admit_per_topic(starts, ends, self.source.rows_max, rows_max)
+
+    def tables(self) -> list[tuple[Lake, str]]:
+        """See `Destination.tables`."""
+        return [(self.lake, table) for table in self.planner.journal.tables]
+
+    def land(self, batch: Batch) -> None:
+        """Commit a batch. A failure has the type that it has in a query of `start_ingest`."""
+        try:
+            if not batch.ranges:
+                self.land_frame(batch, None)
+            elif self.takes_fetched:
+                self._copy(batch)
+            else:
+                self.land_frame(batch, self.source.read_ranges(self.spark, batch.ranges))
+        except PipelineError:
+            raise
+        except Exception as error:
+            raise StreamingQueryException(traceback.format_exc()) from error
+
+    def land_frame(self, batch: Batch, messages: DataFrame | None) -> None:
+        """Commit a batch whose records, if it has any, a data source reads."""
+        rows = None if messages is None else raw_rows(messages)
+        with self.lake.files_lock(RAW):
+            self.planner.refresh()
+            self.planner.commit(batch, self.planner.journal.claim(), self.appender(rows))
+
+    def appender(self, rows: DataFrame | None) -> Append:
+        """Return the function that commits these rows, or none."""
+        if rows is not None:
+            return partial(self.lake.append_batch, self.table, rows)
+        return partial(self.lake.append_files, self.table, TABLES[self.table].schema, lambda _: ())
+
+    def _copy(self, batch: Batch) -> None:
+        planner, journal = self.planner, self.planner.journal
+        folder = journal.folder(number := journal.claim())
+        client = tuple(self.source.native_settings().items())
+        parts = shares.divide(client, batch.ranges, batch.fetched, self._cores)
+        task = partial(shares.copy_records, folder)
+        reports = shares.map_tasks(self.spark, task, parts, in_driver=batch.fetched is not None)
+        rows = {name: count for report in reports for name, count in report.items()}
+        with self.lake.files_lock(RAW):
+            planner.refresh()
+            if journal.is_taken(number):
+                number = journal.claim()
+                if not all((folder / name).exists() for name in rows):
+                    raise InterferenceError(f"a vacuum has deleted files in {folder}; run again")
+            files = lake_files.reported_files(folder, rows)
+            append = partial(self.lake.append_files, RAW, TABLES[RAW].schema, lambda _: files)
+            planner.commit(batch, number, append)

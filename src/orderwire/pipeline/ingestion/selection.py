@@ -1,0 +1,125 @@
+"""Which topics an ingest reads, and where those begin that it has not seen before."""
+
+import hashlib
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from orderwire.persistence.names import any_name
+from orderwire.pipeline.errors import OptionError, UnknownTopicError
+from orderwire.pipeline.ingestion.journal import Journal
+from orderwire.pipeline.ingestion.planner import Planner
+from orderwire.pipeline.ingestion.resume import Resume
+from orderwire.pipeline.ingestion.topic_source import TopicSource
+from orderwire.pipeline.source import names
+from orderwire.pipeline.storage.conditional_put import put_if_absent
+from orderwire.trace.locations import Location
+
+_LOG = logging.getLogger(__name__)
+NO_MATCH = (
+    "no topic matches {!r} as a whole; a pattern looks like 'orders-.*', 'shop/*' or 'shop/#'"
+)
+STARTED = "_selected"
+"""A folder in the table's, with an empty file for each selection that an ingest has started."""
+
+
+class Wanted(NamedTuple):
+    """The topics as the user names them."""
+
+    names: Sequence[str]
+    """Names in any notation, or patterns with wildcards."""
+    pattern: str | None = None
+    """A pattern that may also be a regular expression."""
+    may_appear: bool = False
+    """Whether to wait for a named topic, as for those of a pattern."""
+
+
+class Selection:
+    """The Kafka topics of one destination. Without a catalog, names are taken as they are."""
+
+    def __init__(
+        self, source: TopicSource, wanted: Wanted, catalog: names.Catalog | None, *, follows: bool
+    ) -> None:
+        self._source, self._wanted, self._catalog, self._follows = source, wanted, catalog, follows
+        self.named: set[str] = set()
+        self.patterns = [] if wanted.pattern is None else [wanted.pattern]
+        for name in wanted.names:
+            topic = names.resolve(name, catalog.names) if catalog else any_name(name)
+            if catalog is None or topic in catalog.names:
+                self.named.add(topic)
+            elif names.has_wildcard(name):
+                self.patterns.append(name)
+            else:
+                catalog.warn_of_shared(name)
+                self.named.add(topic)
+        self._topics: set[str] | None = None
+        self._has_started = self._is_marked = False
+        self._has_other_topics = self._is_outdated = False
+        self._filled: set[str] = set()
+
+    def survey(self, planner: Planner) -> dict[str, Resume]:
+        """Let the planner survey the topics that are selected now. Raises PipelineError."""
+        catalog, journal = self._catalog, planner.journal
+        if self._topics is None:
+            self._topics = self._select(planner, is_first=True)
+            self._is_marked = self._marker(journal).exists()
+            self._has_started = self._is_marked or any(map(journal.knows, self._topics))
+            has_topics = bool(journal.topics or journal.earlier_ingests)
+            self._has_other_topics = journal.is_typed and has_topics
+        elif catalog and (catalog.refresh() or self._is_outdated):
+            self._topics = self._select(planner, is_first=False)
+        plans = planner.survey(self._topics, self._start_of)
+        self._has_started, self._is_outdated = True, False
+        # A writer registers its alias before its first record, which may be newer than the catalog.
+        filled = {where.topic for where in planner.backlog()[0]}
+        if catalog and not filled <= self._filled:
+            self._is_outdated = catalog.refresh()
+            self._filled |= filled
+        planner.shared = frozenset(catalog.shared if catalog else ())
+        missing = self.named - planner.surveyed.bounds.keys()
+        if missing and not self._wanted.may_appear:
+            raise UnknownTopicError(
+                f"topic {min(missing)} does not exist on {self._source.bootstrap}; create it first"
+            )
+        return plans
+
+    def _select(self, planner: Planner, *, is_first: bool) -> set[str]:
+        def was_read(topic: str) -> bool:
+            return topic in planner.states or planner.journal.knows(topic)
+
+        if (catalog := self._catalog) is None:
+            return self.named
+        topics, unmatched = set(self.named), []
+        if self._wanted.may_appear:
+            topics &= catalog.names.keys()
+            unmatched = sorted(self.named - topics)
+        for pattern in self.patterns:
+            if matched := catalog.matching(pattern, was_read):
+                topics.update(matched)
+            else:
+                unmatched.append(pattern)
+        for name in unmatched if is_first else ():
+            if not self._follows and (not topics or name in self.named):
+                raise OptionError(NO_MATCH.format(name))
+            _LOG.warning("so far, %s", NO_MATCH.format(name))
+        return topics
+
+    def _start_of(self, topic: str) -> str | None:
+        """A topic that joins an existing ingest owes all of its records, from offset 0."""
+        if self._source.starts_at_earliest:
+            return None if self._has_started or self._has_other_topics else "earliest"
+        if self._has_started and (self._wanted.may_appear or topic not in self.named):
+            return None
+        return self._source.start_of(topic)
+
+    def mark_started(self, planner: Planner) -> None:
+        """Remember that the ingest has started, which a table without topics cannot show."""
+        if not self._is_marked and not planner.has_unrecorded_offsets:
+            put_if_absent(self._marker(planner.journal), b"")
+            self._is_marked = True
+
+    def _marker(self, journal: Journal) -> Location:
+        given = msgspec.json.encode([sorted(self._wanted.names), self._wanted.pattern])
+        return journal.lake.path(journal.table) / STARTED / hashlib.sha256(given).hexdigest()[:32]
