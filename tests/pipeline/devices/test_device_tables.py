@@ -65,6 +65,16 @@ def test_csv_and_json_share_a_table(table):
     assert (table.column("a"), table.column("b"), table.reasons()) == ([2, 3], [1.5, None], [])
 
 
+def test_each_line_of_csv_is_a_row_or_a_dead_letter(table):
+    options = {"schema": struct(t=DOUBLE, unit=types.StringType()), "payload_format": "csv"}
+    lines = 'Unit,T\r\n°C,1\r\n"a\nb",2\r\nK,n/a\r\n'.encode("cp1252")
+    assert table.ingest(lines, "4,K\n5", None, charset="cp1252", **options) == (3, 2)
+    table.ingest(bad_fields="null", retry_dead_letters=True, **options)
+    rows = zip(*map(table.column, ("_offset", "t", "unit")), strict=True)
+    assert set(rows) == {(0, 1, "°C"), (0, 2, "a\nb"), (0, None, "K"), (2, None, None)}
+    assert table.lake.read_arrow("t_dead_letters")["value"].to_pylist() == [b"4,K\n5"]
+
+
 def test_large_documents_of_two_tasks_leave_columns(table, caplog):
     for partition, name in enumerate(("info", "definitions")):
         table.publish(json.dumps({name: dict.fromkeys(range(510), 1)}), partition=partition)

@@ -12,6 +12,7 @@ _TOKEN = re.compile(
     | ["'].*                                                 # a string without an end
     | :\s*+(?P<comma>[-+]?\d++,\d++)(?=\s*+[,}])
     | :(?P<member>[^"'{}\[\],:]*+)(?=[,}])                   # a field's value without quotes
+    | (?P<trailing>,)(?=\s*+[}\]])
     | (?P<word>[-+.\w()]++)
     """,
     re.DOTALL | re.VERBOSE,
@@ -31,7 +32,7 @@ class Repaired(NamedTuple):
 
 
 def repaired(text: str, *, comma: bool = False) -> Repaired:
-    """Correct quotes, the spelling of numbers and constants, and a terminator."""
+    """Correct quotes, the spelling of numbers and constants, trailing commas and a terminator."""
     bare = text.rstrip(" \t\r\n\0,;")
     is_container = bare.endswith(("}", "]"))
     unreadable: list[str] = []
@@ -46,6 +47,8 @@ def repaired(text: str, *, comma: bool = False) -> Repaired:
                 return f'"{escaped}"'
             case "comma" if comma:
                 return f":{spellings.parse_number(found['comma'], comma=True)}"
+            case "trailing":
+                return ""
             case "member":
                 if (literal := _literal(found["member"].strip())) is None:
                     unreadable.append(last_string)

@@ -30,9 +30,11 @@ from orderwire.pipeline.typed.kinds import (
     KEY_JSON,
     NAME_COLUMNS,
     Kind,
+    Notation,
     row_schema,
 )
 from orderwire.pipeline.typed.name_columns import header_arrays, name_columns
+from orderwire.pipeline.typed.text_values import csv_payloads
 from orderwire.schemas import Schema
 from orderwire.trace.locations import Location
 
@@ -157,9 +159,12 @@ class DecodeTask:
         grouper, declared, notes = Grouper(self.schemas), False, Counter[str]()
         rows = PartitionWriter(self.folder, () if self.upsert else self.partition_by)
         dead = PartWriter(self.dead_letter_folder)
-        bytes_max = EXPANDED_BYTES if self.expand else BATCH_BYTES
+        notation = self.kind.notation or Notation()
+        bytes_max = EXPANDED_BYTES if self.expand or notation.csv_fields else BATCH_BYTES
         for batch in (part for each in self._read(wanted) for part in sliced(each, bytes_max)):
             records = self._with_tombstones(batch)
+            if notation.csv_fields and not self.upsert:
+                records = _one_per_line(records, notation)
             grouper.topic = records["topic"][0].as_py() or ""
             changed = self.changes(records, grouper, decoder) if self.changes else None
             groups, keys = (
@@ -303,6 +308,18 @@ def _decode(
 
 def _with_values(records: pa.RecordBatch, values: pa.Array) -> pa.RecordBatch:
     return records.set_column(RECORD.get_field_index("value"), "value", values)
+
+
+def _one_per_line(records: pa.RecordBatch, notation: Notation) -> pa.RecordBatch:
+    """Repeat each record without a schema for its lines of CSV."""
+    described = {row for row, _ in _header(records, SCHEMA_HEADER)}
+    payloads = [
+        [value] if row in described else csv_payloads(value, notation)
+        for row, value in enumerate(records["value"].to_pylist())
+    ]
+    lines = pa.array(payloads, pa.list_(pa.binary()))
+    without_values = _with_values(records, pa.nulls(len(records), pa.binary()))
+    return _with_values(without_values.take(lines.value_parent_indices()), lines.flatten())
 
 
 def _raw(records: pa.RecordBatch, expanded: Expanded) -> pa.Array:

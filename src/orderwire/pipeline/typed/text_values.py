@@ -1,13 +1,12 @@
 """Payloads that are text: their character set, a single value such as `ON`, and a line of CSV."""
 
 import codecs
-import csv
-import io
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from orderwire.pipeline.typed import spellings
+from orderwire.pipeline.typed import csv_lines, spellings
 from orderwire.pipeline.typed.kinds import NUMBERS, Kind, Notation
 from orderwire.pipeline.typed.values import CHARSET_ADVICE, UndecodableError, to_json
 
@@ -44,8 +43,22 @@ def normalized(payload: bytes, notation: Notation) -> bytes:
     if notation.charset:
         payload = _as_utf8(payload, notation.charset)
     if notation.csv_fields:
-        payload = to_json(_csv_record(_text_of(payload), notation))
+        payload = to_json(csv_lines.record_of(_text_of(payload), notation))
     return payload
+
+
+def csv_payloads(payload: bytes | None, notation: Notation) -> Sequence[bytes | None]:
+    """Return a payload for each line of CSV. An invalid one stays whole, for its dead letter."""
+    if payload is None or (b"\n" not in payload.rstrip() and b"\r" not in payload.rstrip()):
+        return [payload]
+    charset = notation.charset or "utf-8"
+    try:
+        lines = csv_lines.separated(_text_of(_as_utf8(payload, charset)), notation)
+    except UndecodableError:
+        return [payload]
+    if len(lines) < 2:
+        return [payload]
+    return [line.encode("utf-8" if _is_single_byte(charset) else charset) for line in lines]
 
 
 def _as_utf8(payload: bytes, charset: str) -> bytes:
@@ -64,33 +77,3 @@ def _as_utf8(payload: bytes, charset: str) -> bytes:
 def _is_single_byte(charset: str) -> bool:
     new_decoder = codecs.getincrementaldecoder(charset)
     return all(new_decoder("replace").decode(bytes([byte])) for byte in range(256))
-
-
-def _csv_record(text: str, notation: Notation) -> dict[str, str]:
-    """Read one line, which a header with the declared names in any order may precede."""
-    names, delimiter = list(notation.csv_fields), notation.csv_delimiter
-    reader = csv.reader(
-        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
-    )
-    try:
-        lines = [[cell.strip() for cell in line] for line in reader]
-    except csv.Error as error:
-        raise UndecodableError(f"invalid CSV: {error}") from None
-    lines = [line for line in lines if any(line)]
-    by_lower_case = {name.lower(): name for name in names}
-    header = [cell.lower() for cell in lines[0]] if lines else []
-    if sorted(header[: len(names)]) == sorted(by_lower_case):
-        names = [by_lower_case[cell] for cell in header[: len(names)]]
-        del lines[0]
-    if len(lines) != 1:
-        raise UndecodableError(
-            f"the payload has {len(lines)} lines of CSV other than a header with the declared "
-            "names; expected one. To keep it whole, pass --format text"
-        )
-    (cells,) = lines
-    if len(cells) < len(names) or any(cells[len(names) :]):
-        raise UndecodableError(
-            f"the line has {len(cells)} fields with the delimiter {delimiter!r}, but --schema "
-            f"declares {len(names)}; correct it or --csv-delimiter"
-        )
-    return {name: cell for name, cell in zip(names, cells, strict=False) if cell}

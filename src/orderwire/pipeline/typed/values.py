@@ -29,6 +29,7 @@ from orderwire.pipeline.typed.kinds import (
     JSON,
     NUMBERS,
     SCALARS,
+    TEMPORAL,
     UNKNOWN,
     Kind,
     is_stored,
@@ -394,6 +395,8 @@ def _remedy(value: Any, kind: Kind) -> str:
             return "; with --decimal-comma, this point could also separate thousands"
         if not kind.comma and with_comma and not with_point:
             return "; if it has a decimal comma, pass --decimal-comma"
+    if kind.declared and kind.name in TEMPORAL and not kind.encoding:
+        return "; expected ISO 8601, or a number with --epoch-unit"
     return ""
 
 

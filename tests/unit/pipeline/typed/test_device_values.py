@@ -63,7 +63,7 @@ def test_words_in_strings_stay_as_they_are():
     [("ovf", None), ("", None), (" --.- ", None), ("+04.5", 4.5), ("True", True), ("None", None)],
 )
 def test_a_value_that_is_not_json_leaves_the_other_fields(text, value):
-    payload = f'{{"a":1,"t":{text},"b":2}}'.encode()
+    payload = f'{{"a":1,"t":{text},"b":2,}}'.encode()
     (row,), _ = decode([payload])
     assert (row["a"], row.get("t"), row["b"], row["_raw"]) == (1, value, 2, payload)
 
@@ -156,6 +156,7 @@ def test_a_time_with_only_an_unknown_zone_is_rejected(zone):
     [
         ("007,23.5\r\n", {}, {"id": "007", "t": 23.5}),
         ('\ufeff"a,""b""", 23.5,\0', {}, {"id": 'a,"b"', "t": 23.5}),
+        ("id,note,t,\nt,x,1,", {}, {"id": "t", "t": 1, "note": "x"}),
         ("a,", {}, {"id": "a"}),
         ("T,ID\n23.5,a\n\n", {}, {"id": "a", "t": 23.5}),
         ("a;23,5", {"decimal_comma": True}, {"id": "a", "t": 23.5}),
