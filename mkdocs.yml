@@ -30,6 +30,7 @@ nav:
   - benchmarks.md
   - Guides:
       - guides/install.md
+      - guides/arm.md
       - guides/orders.md
       - guides/total-order.md
       - guides/durability.md
