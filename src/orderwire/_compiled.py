@@ -15,6 +15,7 @@ from types import ModuleType
 
 MODULES = (
     "orderwire.aio.pubsub.segments",
+    "orderwire.bridges.dds.fast_path",
     "orderwire.broker.compaction.offset_map",
     "orderwire.broker.wire.record_scan",
     "orderwire.ordering.bursts",

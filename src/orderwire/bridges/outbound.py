@@ -98,6 +98,7 @@ async def send_log(
     Topics that one of the `earlier` readers also matches are left to it.
     """
     loop = asyncio.get_running_loop()
+    is_committed = True
     while not stop.is_set():
         due, taken = loop.time() + COMMIT_INTERVAL_S, 0
         while (left := due - loop.time()) > 0:
@@ -111,7 +112,15 @@ async def send_log(
             taken += 1
             if taken % _TURN_SAMPLES == 0:
                 await asyncio.sleep(0)
-        if taken:
-            await adapter.flush()
-            with adapter.report.waiting("the position waits for the log"):
-                await reader.commit()
+        if taken or not is_committed:
+            is_committed = await adapter.try_flush()
+            if is_committed:
+                await _commit(reader, adapter)
+    if not is_committed:
+        await adapter.flush()
+        await _commit(reader, adapter)
+
+
+async def _commit(reader: Reader, adapter: Adapter) -> None:
+    with adapter.report.waiting("the position waits for the log"):
+        await reader.commit()

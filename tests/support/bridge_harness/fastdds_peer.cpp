@@ -1,5 +1,7 @@
 // A Fast DDS writer or reader of serialised samples, one hexadecimal line each.
 // Usage: fastdds_peer pub|sub TOPIC TYPE [reliable] [durable] [keyed] [exclusive]
+//                    [localhost] [immortal] [waits]
+// `localhost` is ROS_LOCALHOST_ONLY on Humble. With `waits`, a writer first waits for a reader.
 #include <fastdds/dds/domain/DomainParticipant.hpp>
 #include <fastdds/dds/domain/DomainParticipantFactory.hpp>
 #include <fastdds/dds/publisher/DataWriter.hpp>
@@ -11,6 +13,7 @@
 
 #include <iostream>
 #include <set>
+#include <thread>
 
 using namespace eprosima::fastdds::dds;
 using eprosima::fastrtps::rtps::SerializedPayload_t;
@@ -47,8 +50,11 @@ int main(int argc, char** argv) {
     type->m_isGetKeyDefined = flags.count("keyed");
     DomainParticipantQos udp_only;  // shared memory would leave the network namespace
     udp_only.transport().use_builtin_transports = false;
-    udp_only.transport().user_transports.push_back(
-        std::make_shared<eprosima::fastdds::rtps::UDPv4TransportDescriptor>());
+    auto udp = std::make_shared<eprosima::fastdds::rtps::UDPv4TransportDescriptor>();
+    if (flags.count("localhost")) udp->interfaceWhiteList.push_back("127.0.0.1");
+    udp_only.transport().user_transports.push_back(udp);
+    if (flags.count("immortal"))
+        udp_only.wire_protocol().builtin.discovery_config.leaseDuration = {3600, 0};
     auto* participant = DomainParticipantFactory::get_instance()->create_participant(0, udp_only);
     type.register_type(participant);
     auto* topic = participant->create_topic(argv[2], argv[3], TOPIC_QOS_DEFAULT);
@@ -66,6 +72,10 @@ int main(int argc, char** argv) {
     if (argv[1] == std::string("pub")) {
         auto* writer = participant->create_publisher(PUBLISHER_QOS_DEFAULT)
                            ->create_datawriter(topic, configured(DATAWRITER_QOS_DEFAULT));
+        for (PublicationMatchedStatus status; flags.count("waits") && !status.current_count;) {
+            std::this_thread::sleep_for(std::chrono::milliseconds(100));
+            writer->get_publication_matched_status(status);
+        }
         for (std::string line; std::getline(std::cin, line);) {
             Bytes bytes;
             for (size_t at = 0; at < line.size(); at += 2)

@@ -6,15 +6,18 @@ import logging
 import math
 import os
 import time
+from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from orderwire.bridges.adapter import VIA, Adapter, Selection
 from orderwire.bridges.dds.cyclone import MATCH_S, Node
 from orderwire.bridges.dds.incoming import TIMESTAMP, Incoming
+from orderwire.bridges.dds.known_topics import KnownTopics, default_directory
 from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.origins import SCHEME, Origins
 from orderwire.bridges.dds.outgoing import Outgoing
+from orderwire.bridges.dds.peers import report_peers
 from orderwire.bridges.dds.progress import Progress
 from orderwire.bridges.dds.receiver import Receiver
 from orderwire.bridges.inbound import Inbound
@@ -29,7 +32,10 @@ BATCH_S = 0.002
 """Pause after taking samples, so that a fast topic is read in batches."""
 QUIET_S, CATCH_UP_S = 0.25, 1.0
 """A stopping bridge reads until no sample has come for `QUIET_S`, or for at most `CATCH_UP_S`."""
+HELD_SAMPLES_MAX = 4_096
+"""Samples of other bridges that wait for discovery without delaying other writers."""
 _BUSY_SAMPLES = 1_024
+_POLL_S = 0.01
 
 
 class DdsAdapter(Adapter):
@@ -47,8 +53,12 @@ class DdsAdapter(Adapter):
         from_log: bool,
         position: str | None = None,
         origin: str | None = None,
+        max_age_s: float | None = None,
     ) -> None:
-        """`position`, the name for reading the log, and `origin` serve to prevent loops."""
+        """`position`, the name for reading the log, and `origin` serve to prevent loops.
+
+        Outgoing samples that are older than `max_age_s` are dropped.
+        """
         import cyclonedds  # noqa: F401 (a missing extra fails before joining)
 
         super().__init__(topics_in, topics_out)
@@ -56,10 +66,13 @@ class DdsAdapter(Adapter):
         self._naming = Naming(types, self.report, ros=ros)
         self._incoming: Incoming | None = None
         self._outgoing: Outgoing | None = None
-        self._from_log, self._send_from = from_log, 0.0
+        self._from_log, self._discovered_at = from_log, 0.0
         reads = (position, *topics_out.patterns) if position else ()
         self._origins, self._receiver = Origins(domain_id, origin, reads), Receiver()
         self._progress = Progress(self.report)
+        self._known = KnownTopics(self.report)
+        self._max_age_s = max_age_s
+        self._held: deque[Sample] = deque()
         self._draining: asyncio.Task[None] | None = None
         self._stopping = False
         self._quiet_at = 0.0
@@ -74,14 +87,36 @@ class DdsAdapter(Adapter):
             self._progress.open(
                 spool.directory, lambda dds: (naming.topic(dds) or "") in self.topics_in
             )
+            self._known.open(spool.directory)
+        elif self.topics_in:
+            identity = self._domain_id, sorted(self.topics_in.patterns)
+            if directory := default_directory(identity):
+                self._known.open(directory)
         self._node = node = Node(self._domain_id, member.name, origins, self._receiver)
         self._incoming = Incoming(
-            node, inbound, self.topics_in, naming, report, self._merge_s, origins, self._progress
+            node,
+            inbound,
+            self.topics_in,
+            naming,
+            report,
+            self._merge_s,
+            origins,
+            self._progress,
+            self._known,
         )
-        self._outgoing = Outgoing(node, self.topics_out, naming, report, self._origins)
+        self._outgoing = Outgoing(
+            node,
+            self.topics_out,
+            naming,
+            report,
+            self._origins,
+            max_age_s=self._max_age_s,
+            now_ns=member.now_ns,
+            on_reader=self._incoming.expect,
+        )
         self._joined_ns = member.now_ns()
-        self._send_from = time.monotonic() + DISCOVERY_S
-        report.set_connected("dds", True)
+        self._discovered_at = time.monotonic() + DISCOVERY_S
+        self._holding = asyncio.create_task(self._send_held(self._outgoing))
         _LOG.info("connected to DDS domain %d", self._domain_id)
         waiter = ThreadPoolExecutor(1, "orderwire-dds")
         saving = asyncio.create_task(
@@ -102,7 +137,14 @@ class DdsAdapter(Adapter):
             report.drop("in", "stopped", "samples were still being merged", held)
             if self._stopping:
                 self._progress.stop(self._incoming.writers())
+            self._known.save()
+            self._holding.cancel()
+            self._outgoing.stop()
             self._unacknowledged = self._outgoing.unacknowledged
+            if not (self._stopping or self._from_log):
+                text = "samples were not acknowledged when the bridge had to join again"
+                report.drop("out", "stopped", text, self._unacknowledged)
+                self._unacknowledged = 0
             self._incoming = self._outgoing = None
             report.set_connected("dds", False)
             node.interrupt()
@@ -125,15 +167,15 @@ class DdsAdapter(Adapter):
                 self._quiet_at = now + QUIET_S
             incoming.release(now)
             if now >= check_at:
-                incoming.discover()
-                outgoing.discover()
+                self._discover(node, incoming, outgoing)
+                self._known.save()
                 incoming.check(now, self._merge_s)
                 outgoing.check(now)
                 check_at = now + CHECK_S
             if (draining := self._drain(inbound)) and incoming.can_pause:
                 while not draining.done() and incoming.can_pause:
                     await asyncio.wait([draining], timeout=MATCH_S)
-                    incoming.discover()
+                    self._discover(node, incoming, outgoing)
             elif taken:
                 await asyncio.sleep(0 if taken >= _BUSY_SAMPLES else min(BATCH_S, self._merge_s))
             else:
@@ -152,12 +194,20 @@ class DdsAdapter(Adapter):
             self._draining = asyncio.create_task(inbound.drain())
         return self._draining
 
+    def _discover(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> None:
+        """Follow the domain's changes. The bridge is not ready before it has found a peer."""
+        incoming.discover()
+        outgoing.discover()
+        has_peers, has_topics = bool(node.peers), incoming.has_found or outgoing.has_found
+        if (has_peers and has_topics) or time.monotonic() >= self._discovered_at:
+            report_peers(self.report, self._domain_id, has_peers=has_peers, has_topics=has_topics)
+            self.report.set_connected("dds", True)
+
     def _take(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> int:
         node.receiver.yield_if_busy()
         ready = node.ready(0)
         if not node.discovery.isdisjoint(ready):
-            incoming.discover()
-            outgoing.discover()
+            self._discover(node, incoming, outgoing)
         return incoming.take_ready(ready, time.monotonic())
 
     async def stop_input(self) -> None:
@@ -167,23 +217,36 @@ class DdsAdapter(Adapter):
         self._quiet_at, end = time.monotonic() + QUIET_S, time.monotonic() + CATCH_UP_S
         while self.topics_in and (left_s := min(self._quiet_at, end) - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
+        if self._incoming is not None:  # the next check counts what has arrived now, and expires
+            self._incoming.check(time.monotonic(), math.inf)
+            await asyncio.sleep(_POLL_S)
         self._stopping = True
         if self._incoming is not None and self._outgoing is not None:
             self._take(self._node, self._incoming, self._outgoing)
-            self._incoming.release(math.inf)
             self._incoming.check(time.monotonic(), math.inf)
+            self._incoming.release(math.inf)
 
     async def send(self, sample: Sample) -> None:
         """See `Adapter.send`."""
         outgoing = self._outgoing
         assert outgoing is not None, "`run` is started first"
         bridged = TIMESTAMP in sample.headers and sample.source not in outgoing.bridges
-        if (self._from_log or bridged) and (wait_s := self._send_from - time.monotonic()) > 0:
-            await asyncio.sleep(wait_s)
+        if (self._from_log or bridged) and not self._holding.done():
+            if not self._from_log and len(self._held) < HELD_SAMPLES_MAX:
+                self._held.append(sample)
+                return
+            await asyncio.wait([self._holding])
         if self._from_log and bridged and (event := self._withheld(sample)):
             self.report.events["out", event] += 1
         else:
             await outgoing.send(sample)
+
+    async def _send_held(self, outgoing: Outgoing) -> None:
+        """Send other bridges' samples once discovery has shown which bridges are in this domain."""
+        await asyncio.sleep(DISCOVERY_S)
+        while self._held:
+            await outgoing.send(self._held[0])
+            self._held.popleft()
 
     def _withheld(self, sample: Sample) -> str:
         """Return why a record from some DDS domain is not sent, or "" if it is from another one."""
@@ -202,9 +265,14 @@ class DdsAdapter(Adapter):
     async def flush(self) -> None:
         """See `Adapter.flush`."""
         while self.unacknowledged:
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(_POLL_S)
+
+    async def try_flush(self) -> bool:
+        """See `Adapter.try_flush`."""
+        return self._outgoing is not None and await self._outgoing.try_flush()
 
     @property
     def unacknowledged(self) -> int:
-        """A lower bound: DDS reveals only which writers have such samples."""
-        return self._unacknowledged if self._outgoing is None else self._outgoing.unacknowledged
+        """An estimate: DDS reveals only which writers have such samples."""
+        sent = self._unacknowledged if self._outgoing is None else self._outgoing.unacknowledged
+        return len(self._held) + sent

@@ -7,14 +7,13 @@ is hidden from discovery, which makes DDS match by type name.
 
 import ctypes
 import dataclasses
-import os
 from collections.abc import Iterator
 from typing import Any
-from xml.sax.saxutils import quoteattr
 
 import msgspec
 
-from orderwire.bridges.dds.receiver import OPERATIONS, Receiver
+from orderwire.bridges.dds.receiver import ANY_STATE, CONTEXT, OPERATIONS, TRAILER, Receiver, Taken
+from orderwire.bridges.dds.settings import configuration as configuration
 
 BRIDGE = "orderwirebridge"
 """Key in USER_DATA whose value names the bridge. ROS 2 accepts only letters and digits in keys."""
@@ -26,7 +25,7 @@ TIMEOUT = -10
 MATCH_S = 0.2
 """An endpoint that has not matched this long after its discovery is incompatible."""
 
-_ANY_STATE = 127
+_INFINITE_NS = 2**63 - 1
 _ALIVE = 16
 _CONTAINS_KEY = 1 << 12
 _KEYED_KINDS = (0x02, 0x07)
@@ -77,28 +76,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     """Samples that a writer keeps per instance: -1 for all, and 1 if it does not advertise that."""
     bridge: str
     """The name of the bridge that it belongs to, if any."""
-
-
-def configuration() -> str:
-    """Return Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI."""
-    settings = [
-        # Otherwise a Fast DDS 3 peer reports a match and nothing arrives.
-        "<Compatibility><IgnoreTypeInformation>1.15</IgnoreTypeInformation></Compatibility>",
-        '<Internal><SocketReceiveBufferSize max="16MiB"/></Internal>',
-    ]
-    peers = [each for each in os.environ.get("ROS_STATIC_PEERS", "").split(";") if each]
-    only_local = os.environ.get("ROS_LOCALHOST_ONLY") == "1"
-    if only_local or os.environ.get("ROS_AUTOMATIC_DISCOVERY_RANGE") == "LOCALHOST":
-        loopback = '<Interfaces><NetworkInterface address="127.0.0.1"/></Interfaces>'
-        general = "<AllowMulticast>false</AllowMulticast>" + ("" if peers else loopback)
-        settings.append(f"<General>{general}</General>")
-        peers.append("127.0.0.1")
-    if peers:
-        listed = "".join(f"<Peer address={quoteattr(each)}/>" for each in peers)
-        settings.append(
-            f"<Discovery><ParticipantIndex>auto</ParticipantIndex><Peers>{listed}</Peers></Discovery>"
-        )
-    return ",".join(filter(None, [*settings, os.environ.get("CYCLONEDDS_URI")]))
+    has_lifespan: bool = False
 
 
 class Node:
@@ -119,6 +97,11 @@ class Node:
         self.receiver = receiver or Receiver()
         self._name = name.replace(";", "_")
         self._library = library = load_cyclonedds()
+        self._with_gil = ctypes.PyDLL(library._name, handle=library._handle)
+        self._with_gil.ddsi_serdata_unref.argtypes = [ctypes.c_void_p]
+        self._with_gil.ddsi_serdata_unref.restype = None
+        self.peers: set[int] = set()
+        """The present participants that are not bridges. `participants` updates it."""
         self._take, self.write = _clayer.ddspy_take, _clayer.ddspy_write
         self._domain = library.dds_create_domain(domain_id, configuration().encode())
         if self._domain < 0:
@@ -150,7 +133,7 @@ class Node:
         self._library.dds_delete(self._domain)
 
     def _watch(self, reader: Any) -> int:
-        condition = self._library.dds_create_readcondition(reader._ref, _ANY_STATE)
+        condition = self._library.dds_create_readcondition(reader._ref, ANY_STATE)
         self._library.dds_waitset_attach(self._waitset, condition, ctypes.c_ssize_t(reader._ref))
         return int(reader._ref)
 
@@ -167,16 +150,27 @@ class Node:
         self._library.dds_waitset_set_trigger(self._waitset, True)
 
     def take(self, reader: int, count: int) -> list[tuple[bytes, Any]]:
-        """Return up to `count` serialised samples, each with its info; see `Receiver.label`."""
-        taken = self._take(reader, _ANY_STATE, count)
-        return self.receiver.label(taken) if isinstance(taken, list) else []
+        """Return up to `count` serialised samples, each with its `SampleInfo`."""
+        taken = self._take(reader, ANY_STATE, count)
+        if not isinstance(taken, list):
+            return []
+        return [(data[: -TRAILER.size] if info.valid_data else data, info) for data, info in taken]
+
+    def take_labelled(self, reader: int) -> list[Taken]:
+        """Return a reader's samples with their sequence numbers."""
+        return self.receiver.take(self._with_gil, reader)
 
     def participants(self) -> Iterator[tuple[str, str, list[bytes]]]:
         """Yield the GUID of each participant that has appeared, and a bridge's name and origins."""
         while batch := self._participants.take(64):
             for each in batch:
-                if each.sample_info.valid_data:
+                info = each.sample_info
+                if info.instance_state != _ALIVE:
+                    self.peers.discard(info.instance_handle)
+                if info.valid_data:
                     found = _user_data(each.qos)
+                    if info.instance_state == _ALIVE and BRIDGE not in found:
+                        self.peers.add(info.instance_handle)
                     origins = found.get(ORIGINS, "").encode().split()
                     yield each.key.hex, found.get(BRIDGE, ""), origins
 
@@ -196,6 +190,7 @@ class Node:
         from cyclonedds.sub import DataReader, Subscriber
 
         own = (
+            Policy.History.KeepAll,
             Policy.ResourceLimits(max_samples=samples_max),
             Policy.DataRepresentation(True, True),
         )
@@ -203,14 +198,21 @@ class Node:
         self._watch(reader)
         return reader
 
-    def writer(self, profile: Profile) -> Any:
-        """Return a writer. A durable one keeps its last sample."""
+    def writer(
+        self, profile: Profile, depth: int | None = None, lifespan_s: float | None = None
+    ) -> Any:
+        """Return a writer. A durable one keeps its last sample for late readers.
+
+        With a `depth`, it overwrites unacknowledged samples instead of waiting for its readers.
+        """
         from cyclonedds.pub import DataWriter, Publisher
         from cyclonedds.qos import Policy
 
         own = (
             Policy.DataRepresentation(not profile.xcdr2, profile.xcdr2),
             Policy.WriterDataLifecycle(autodispose=False),
+            Policy.History.KeepAll if depth is None else Policy.History.KeepLast(depth),
+            Policy.Lifespan(_INFINITE_NS if lifespan_s is None else int(lifespan_s * 1e9)),
         )
         return self._create(Publisher, DataWriter, profile, own)
 
@@ -218,9 +220,10 @@ class Node:
         """Delete a reader or writer, with its subscriber or publisher."""
         self._library.dds_delete(self._library.dds_get_parent(endpoint._ref))
 
-    def is_acknowledged(self, writer: Any) -> bool:
-        """Return whether all reliable readers have all of a writer's samples."""
-        return bool(self._library.dds_wait_for_acks(writer._ref, ctypes.c_int64(0)) != TIMEOUT)
+    def is_acknowledged(self, writer: Any, timeout_s: float = 0) -> bool:
+        """Return whether all reliable readers get the samples so far. Any thread may call it."""
+        timeout = ctypes.c_int64(int(timeout_s * 1e9))
+        return bool(self._library.dds_wait_for_acks(writer._ref, timeout) != TIMEOUT)
 
     def _create(self, group: Any, kind: Any, profile: Profile, own: tuple[Any, ...]) -> Any:
         from cyclonedds.core import DDSException
@@ -232,7 +235,6 @@ class Node:
             reliability.Reliable(_BLOCKING_NS) if profile.reliable else reliability.BestEffort,
             Policy.Durability.TransientLocal if profile.durable else Policy.Durability.Volatile,
             Policy.Ownership.Exclusive if profile.exclusive else Policy.Ownership.Shared,
-            Policy.History.KeepAll,
             Policy.IgnoreLocal.Participant,
             Policy.Userdata(f"{user_data}{BRIDGE}={self._name};".encode()),
             *own,
@@ -268,19 +270,19 @@ class Node:
         operations = self._copy_table(sertype.value, _SERTYPE_OPS)
         for index in _TYPE_INFORMATION_OPS:
             operations[index] = None
-        operations = self._copy_table(sertype.value + _SERDATA_OPS_AT, OPERATIONS)
+        operations = self._copy_table(sertype.value + _SERDATA_OPS_AT, OPERATIONS, CONTEXT)
         self._callbacks += self.receiver.install(
             self._library, operations, name, instances=instances, gaps=gaps
         )
         if instances or gaps:
             ctypes.c_uint32.from_address(sertype.value + _FLAGS_AT).value |= _REQUEST_KEY_HASH
 
-    def _copy_table(self, address: int, size: int) -> Any:
+    def _copy_table(self, address: int, size: int, extra: int = 0) -> Any:
         """Make the pointer at this address refer to a copy of its table, and return the copy."""
         pointer = ctypes.c_void_p.from_address(address)
         assert pointer.value
-        table = ctypes.c_void_p * size
-        operations = table.from_buffer_copy(table.from_address(pointer.value))
+        original = (ctypes.c_void_p * size).from_address(pointer.value)
+        operations = (ctypes.c_void_p * (size + extra))(*original)
         self._replaced.append((pointer, pointer.value, operations))
         pointer.value = ctypes.addressof(operations)
         return operations
@@ -322,4 +324,5 @@ def _endpoint(found: Any, *, writes: bool) -> Endpoint:
         profile,
         1 if history is None else getattr(history, "depth", -1),
         user_data.get(BRIDGE, ""),
+        getattr(qos[Policy.Lifespan], "lifespan", _INFINITE_NS) < _INFINITE_NS,
     )

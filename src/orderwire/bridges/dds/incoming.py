@@ -1,65 +1,40 @@
 """From DDS writers to Orderwire."""
 
 import math
-import re
 import time
 from collections.abc import Iterable
 from operator import length_hint
-from typing import Any
+
+from msgspec.structs import replace
 
 from orderwire.bridges.adapter import VIA, Selection
 from orderwire.bridges.dds.backlog import Shares
-from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, policy_name
+from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, policy_name
+from orderwire.bridges.dds.known_topics import KnownTopics
 from orderwire.bridges.dds.merge import Merge
 from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.origins import participant_origin
 from orderwire.bridges.dds.progress import Progress, Writers
+from orderwire.bridges.dds.readers import READER_LARGE_SAMPLES_MAX as READER_LARGE_SAMPLES_MAX
+from orderwire.bridges.dds.readers import READER_SAMPLES_MAX as READER_SAMPLES_MAX
+from orderwire.bridges.dds.readers import Readers
+from orderwire.bridges.dds.receiver import Taken
+from orderwire.bridges.dds.source import Source
 from orderwire.bridges.inbound import Channel, Inbound
 from orderwire.bridges.report import Report
 from orderwire.participant.durability import TransientLocal, Volatile
+from orderwire.schemas import Schema
 
 TIMESTAMP = "dds-timestamp"
 """Header with the source timestamp, in decimal nanoseconds since the Unix epoch."""
-READER_SAMPLES_MAX, READER_LARGE_SAMPLES_MAX = 4_096, 64
-"""Cyclone limits a reader's cache only by count, so types that tend to be large get less."""
 DEPTH_MAX = 1 << 18
 """Samples per key for late readers. The size limit of a history, which warns, applies first."""
 FORGET_S = 5.0
 """How long after a writer has left its samples are still recognised."""
-_LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
-
-
-class _Reader:
-    """Serves the writers with one profile. Others may match it too."""
-
-    def __init__(self, entity: Any, profile: Profile) -> None:
-        self.entity, self.profile = entity, profile
-        self.writers = self.not_owner = self.rejected = 0
-
-
-class _Source:
-    """A DDS writer."""
-
-    def __init__(self, endpoint: Endpoint, reader: _Reader, channel: Channel, via: bytes) -> None:
-        self.endpoint, self.reader, self.channel, self.via = endpoint, reader, channel, via
-        self.waits = endpoint.profile.reliable and endpoint.depth < 1
-        self.reader_id: int = reader.entity._ref
-        self.key = endpoint.guid.encode() if endpoint.profile.durable else None
-        """Gives each writer of a topic such as /tf_static its own last value."""
-        self.instances = False
-        """Whether each of its DDS keys also has its own last value."""
-        self.sequence = 0
-        """Of the last sample that was forwarded."""
-        self.released = 0
-        """The same, once the merge has released it."""
-        self.writer = b""
-        """Its id for the `Receiver`."""
-        self.timestamp = -1
-        """The highest so far. The merge uses it, so that a clock step cannot reorder a writer."""
-        self.plain = self.started = False
-        """`plain`: its samples need none of the checks of `_admit`."""
-        self.check_at = time.monotonic() + MATCH_S
-        self.left_at: float | None = None
+SHORT_LIFE_S = 3.0
+"""A writer that leaves sooner may have published before it had discovered the bridge."""
+EARLY_SAMPLES_MAX = 64
+_CREATED_BY_EVERY_NODE = ("rt/parameter_events", "rt/rosout")
 
 
 class Incoming:
@@ -75,17 +50,36 @@ class Incoming:
         delay_s: float,
         origins: tuple[bytes, ...] = (),
         progress: Progress | None = None,
+        known: KnownTopics | None = None,
     ) -> None:
         """`origins` name the DDS domain in each sample's headers."""
-        self.merge: Merge[tuple[_Source, bytes, bytes | None, int, int]] = Merge(delay_s)
+        self.merge: Merge[tuple[Source, bytes, bytes | None, int, int]] = Merge(delay_s)
         self._progress = progress or Progress(report)
         self._origins, self._shares = origins, Shares()
         self._node, self._inbound, self._topics = node, inbound, topics
         self._naming, self._report = naming, report
-        self._readers: dict[Profile, _Reader] = {}
-        self._by_id: dict[int, _Reader] = {}
-        self._sources: dict[int, _Source] = {}
-        self._channels: dict[tuple[str, str], Channel] = {}
+        known = known or KnownTopics(report)
+        self._readers = Readers(node, known, report)
+        self._sources: dict[int, Source] = {}
+        self._channels: dict[tuple[str, Schema], Channel] = {}
+        self.has_found = False
+        """Whether a selected topic has had a DDS writer or reader."""
+        for profile in known.profiles:
+            if self._selected(profile.topic):
+                self._readers.open_ahead(profile)
+
+    def _selected(self, dds_topic: str) -> str | None:
+        """Return the topic's name in Orderwire, if `--in` selects it."""
+        name = self._naming.topic(dds_topic)
+        return name if name and name in self._topics else None
+
+    def expect(self, subscriber: Endpoint) -> None:
+        """Subscribe to a topic that an application reads, before its first writer appears."""
+        profile = subscriber.profile
+        if not subscriber.bridge and self._selected(profile.topic):
+            self.has_found = True
+            if not self._readers.has_topic(profile.topic):
+                self._readers.open_ahead(replace(profile, xcdr2=False))
 
     def discover(self) -> None:
         """Follow the writers that have appeared or left."""
@@ -94,9 +88,13 @@ class Incoming:
             if endpoint is None:
                 if source is not None:
                     source.left_at = time.monotonic()
-            elif source is not None:  # it is back after a network outage
-                source.left_at = None
-            elif (name := self._naming.topic(endpoint.profile.topic)) and name in self._topics:
+            elif source is not None:  # it is back after a network outage, or has changed its QoS
+                source.left_at, source.is_accounted = None, False
+                if endpoint.has_lifespan and not source.endpoint.has_lifespan:
+                    source.endpoint, source.waits, source.plain = endpoint, False, False
+                    if writer := self._node.receiver.writer(source.writer):
+                        writer.accounted = writer.arrived
+            elif name := self._selected(endpoint.profile.topic):
                 try:
                     self._add(name, endpoint)
                 except OSError as error:
@@ -109,32 +107,25 @@ class Incoming:
         if self._is_own_bridge(endpoint):
             return
         profile = endpoint.profile
-        schema = self._naming.schema(profile.type_name)
-        known = profile.type_hash and self._naming.type_hash(profile.type_name)
-        if known and known != profile.type_hash:
-            self._report.warn(
-                f"the writer of {profile.topic!r} has another definition of {schema.name}, so "
-                "its samples may not decode; give its .msg file with --types"
-            )
-        if profile not in self._readers:
-            large = _LARGE_TYPES.search(profile.type_name)
-            limit = READER_LARGE_SAMPLES_MAX if large else READER_SAMPLES_MAX
-            if not profile.reliable:  # it also receives what the topic's reliable reader holds
-                limit *= 2
-            entity = self._node.reader(profile, limit)
-            self._readers[profile] = self._by_id[entity._ref] = _Reader(entity, profile)
-            self._report.events["in", "lost"] += 0
-        if has_history := profile.durable and not self._inbound.persistent:
-            depth = DEPTH_MAX if endpoint.depth < 1 else min(endpoint.depth, DEPTH_MAX)
-            channel = self._inbound.channel(name, TransientLocal(depth), schema)
-        else:
-            shared = self._inbound.channel(name, Volatile(), schema)
-            channel = self._channels.setdefault((name, profile.type_name), shared)
-        self._readers[profile].writers += 1
+        reader = self._readers.acquire(profile)
+        self.has_found = True
+        definition = self._naming.writer_type(profile.topic, profile.type_name, profile.type_hash)
+        channel = self._channel(name, endpoint, definition.schema)
         via = b" ".join([*self._origins, participant_origin(endpoint.guid)])
-        source = _Source(endpoint, self._readers[profile], channel, via)
-        source.instances = has_history and profile.keyed
+        source = Source(name, endpoint, reader, definition, channel, via)
+        source.instances = profile.keyed and profile.durable and not self._inbound.persistent
         self._sources[endpoint.handle] = source
+
+    def _channel(self, name: str, endpoint: Endpoint, schema: Schema) -> Channel:
+        if endpoint.profile.durable and not self._inbound.persistent:
+            depth = DEPTH_MAX if endpoint.depth < 1 else min(endpoint.depth, DEPTH_MAX)
+            return self._inbound.channel(name, TransientLocal(depth), schema)
+        shared = self._inbound.channel(name, Volatile(), schema)
+        return self._channels.setdefault((name, schema), shared)
+
+    def _close_history(self, source: Source) -> None:
+        if source.key and not self._inbound.persistent:
+            self._inbound.close(source.channel)
 
     @property
     def can_pause(self) -> bool:
@@ -146,74 +137,102 @@ class Incoming:
 
     def take_ready(self, ready: Iterable[int], now_s: float) -> int:
         """Take from these readers, oldest first: a new one may lack a writer's first samples."""
-        ids = set(ready)
-        return sum(self.take(each, now_s) for each in [*filter(ids.__contains__, self._by_id)])
+        in_order = [*filter(set(ready).__contains__, self._readers.by_id)]
+        return sum(self.take(each, now_s) for each in in_order)
 
     def take(self, reader_id: int, now_s: float) -> int:
         """Move a reader's samples to the merge, and return how many there were."""
-        sources, add, profile = self._sources, self.merge.add, self._by_id[reader_id].profile
-        samples = self._node.take(reader_id, 2 * READER_SAMPLES_MAX)
+        profile = self._readers.by_id[reader_id].profile
+        samples = self._node.take_labelled(reader_id)
         if profile.keyed and profile.exclusive:
             samples = self._in_write_order(samples, profile.topic)
-        for data, info in samples:
-            if not info.valid_data:
-                continue
-            source = sources.get(info.publication_handle)
+        self._accept(samples, reader_id, now_s)
+        return len(samples)
+
+    def _accept(self, samples: list[Taken], reader_id: int, now_s: float) -> None:
+        sources, add = self._sources, self.merge.add
+        for sample in samples:
+            data, handle, timestamp, (_, key_hash, sequence, _, missing) = sample
+            source = sources.get(handle)
             if (
                 source is None
                 or not source.plain
                 or source.reader_id != reader_id
-                or source.sequence == info.sequence
-                or info.lost
-            ) and (source := self._admit(reader_id, info)) is None:
+                or source.sequence == sequence
+                or source.missing != missing
+            ) and (source := self._admit(reader_id, sample)) is None:
                 continue
-            if not (source.sequence or profile.exclusive):  # which also skips for another owner
-                guid, durable = source.endpoint.guid, source.endpoint.profile.durable
-                self._progress.first_sample(guid, info.sequence, has_history=durable)
-            source.sequence, timestamp, key = info.sequence, info.source_timestamp, source.key
+            source.sequence, key = sequence, source.key
             if source.instances:  # without a key hash, no sample may replace another
-                key = b"%s/%s" % (key, info.key_hash.hex().encode() or b"%d" % info.sequence)
+                key = b"%s/%s" % (key, key_hash.hex().encode() or b"%d" % sequence)
             if timestamp > source.timestamp:
                 source.timestamp = timestamp
-            add(source.timestamp, len(data), (source, data, key, timestamp, info.sequence), now_s)
-        return len(samples)
+            add(source.timestamp, len(data), (source, data, key, timestamp, sequence), now_s)
 
-    def _in_write_order(
-        self, samples: list[tuple[bytes, Any]], topic: str
-    ) -> list[tuple[bytes, Any]]:
+    def _in_write_order(self, samples: list[Taken], topic: str) -> list[Taken]:
         """Cyclone returns them instance by instance."""
-        valid = [each for each in samples if each[1].valid_data]
-        if not all(info.key_hash for _, info in valid):
+        if not all(key_hash for *_, (_, key_hash, *_) in samples):
             self._report.mismatch(
                 f"a writer of {topic!r} sends no key hashes, so exclusive ownership is not "
                 "applied to it; its samples are forwarded even if a stronger writer owns their key"
             )
-        return sorted(valid, key=lambda each: each[1].sequence)
+        return sorted(samples, key=_sequence)
 
-    def _admit(self, reader_id: int, info: Any) -> _Source | None:
+    def _admit(self, reader_id: int, sample: Taken) -> Source | None:
         """Return the sample's writer, unless the sample is a duplicate or a bridge's."""
-        if info.publication_handle not in self._sources:
+        data, handle, _, (_, _, sequence, _, _) = sample
+        if handle not in self._sources:
             self.discover()
-        source = self._sources.get(info.publication_handle)
+        source = self._sources.get(handle)
         if source is None or self._is_own_bridge(source.endpoint):
             return None
-        source.writer = info.writer
-        if info.lost:
+        is_new = sequence > source.sequence
+        if source.reader_id == reader_id:
+            source.started |= is_new
+            source.early = []
+            # While one reader is full, Cyclone repeats a sample to the writer's other readers.
+            if not source.started or sequence == source.sequence:
+                return None
+        elif source.started or not is_new:
+            return None
+        elif source.key:  # another reader has matched first, and its own will get the history
+            is_copy = source.early and sequence <= _sequence(source.early[-1])
+            if len(source.early) < EARLY_SAMPLES_MAX and not is_copy:
+                source.early.append(sample)
+            return None
+        self._count_skipped(source, sample)
+        endpoint, definition = source.endpoint, source.definition
+        if not definition.is_settled and definition.check(data):
+            self._close_history(source)
+            source.channel = self._channel(source.name, endpoint, definition.schema)
+        needs_checks = endpoint.bridge or endpoint.has_lifespan or not definition.is_settled
+        source.plain = source.started and not needs_checks
+        return source
+
+    def _count_skipped(self, source: Source, sample: Taken) -> None:
+        """Account for the writer's samples between the last one that was forwarded and this one."""
+        _, _, timestamp, (source.writer, _, sequence, arrived, source.missing) = sample
+        endpoint, writer = source.endpoint, self._node.receiver.writer(source.writer)
+        if writer is None:
+            return
+        if lost := writer.newly_lost(source.missing, timestamp):
             why = (
                 "the network lost them, or their writer overwrote them; raise the writer's history "
                 "depth, or net.core.rmem_max on this host"
             )
-            self._count_lost(source, info.lost, why)
-        # Another reader of the topic can match a new writer before its own reader exists.
-        is_new = info.sequence > source.sequence
-        if source.reader_id != reader_id:
-            return source if is_new and not (source.started or source.key) else None
-        source.started |= is_new
-        source.plain = source.started and not source.endpoint.bridge
-        # While one reader is full, Cyclone repeats a sample to the writer's other readers.
-        return source if source.started and info.sequence != source.sequence else None
+            self._count_lost(source, lost, why)
+        not_taken = max(0, min(arrived - writer.accounted, sequence - source.sequence) - 1)
+        writer.accounted = max(writer.accounted, arrived)
+        if endpoint.has_lifespan:
+            source.reader.not_taken += not_taken
+        if not source.sequence:
+            profile = endpoint.profile
+            first = sequence - not_taken
+            self._progress.first_sample(
+                endpoint.guid, first, has_history=profile.durable, is_exact=not profile.exclusive
+            )
 
-    def _count_lost(self, source: _Source, count: int, why: str) -> None:
+    def _count_lost(self, source: Source, count: int, why: str) -> None:
         self._report.events["in", "lost"] += count
         text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
         self._report.drop("in", "lost", text, count)
@@ -255,20 +274,12 @@ class Incoming:
 
     def check(self, now_s: float, linger_s: float) -> None:
         """Count losses, report writers that do not match, and forget those that have left."""
-        for reader in self._readers.values():
-            if reader.profile.exclusive:  # Cyclone's "lost" are the samples that it has filtered
-                not_owner = reader.entity.get_sample_lost_status().total_count
-                self._report.events["in", "not_owner"] += not_owner - reader.not_owner
-                reader.not_owner = not_owner
-            if not reader.profile.reliable:  # a reliable sample is offered again
-                rejected = reader.entity.get_sample_rejected_status().total_count
-                text = f"dropping best-effort samples of {reader.profile.topic!r}: too many wait"
-                self._report.drop("in", "overflow", text, rejected - reader.rejected)
-                reader.rejected = rejected
         for handle, source in list(self._sources.items()):
+            if source.endpoint.has_lifespan and not self._is_own_bridge(source.endpoint):
+                self._count_expired(source, now_s)
             if source.left_at is not None:
-                if now_s > source.left_at + MATCH_S and not source.endpoint.profile.exclusive:
-                    self._count_discarded(source)
+                if now_s > source.left_at + MATCH_S and not source.is_accounted:
+                    self._account_for_end(source, source.left_at - source.found_at, now_s)
                 if now_s > source.left_at + FORGET_S + linger_s:
                     self._forget(handle, source)
             elif source.check_at < now_s:
@@ -279,20 +290,54 @@ class Incoming:
                         f"incompatible QoS: cannot read a writer of "
                         f"{source.reader.profile.topic!r} because of its {policy}"
                     )
+        for reader in self._readers.by_id.values():
+            reader.count_losses(self._report)
+        topics = {each.reader.profile.topic for each in self._sources.values()}
+        waiting = {each.reader.profile.topic for each in self._sources.values() if not each.started}
+        self._readers.trim(topics - waiting)
 
-    def _count_discarded(self, source: _Source) -> None:
-        """Cyclone discards what a full reader has refused when its writer leaves."""
-        last = self._node.receiver.last_sequence(source.writer)
-        if source.waits and last > source.sequence:
-            why = "their writer left while it was blocked, so more may be missing than are counted"
-            self._count_lost(source, last - source.sequence, why)
-            source.sequence = last
+    def _count_expired(self, source: Source, now_s: float) -> None:
+        """Count the expired samples that no later sample has revealed."""
+        writer = self._node.receiver.writer(source.writer)
+        if writer is None:
+            return
+        if source.arrived > writer.accounted:
+            self.take(source.reader_id, now_s)
+        if source.arrived > writer.accounted and not source.early:
+            source.reader.not_taken += source.arrived - writer.accounted
+            writer.accounted = source.arrived
+        source.arrived = writer.arrived
 
-    def _forget(self, handle: int, source: _Source) -> None:
+    def _account_for_end(self, source: Source, life_s: float, now_s: float) -> None:
+        """Forward or report the last samples of a writer that has left."""
+        source.is_accounted, profile = True, source.endpoint.profile
+        if source.endpoint.bridge and not source.sequence:
+            return
+        self.take(source.reader_id, now_s)
+        never_matched = bool(source.early)
+        self._accept(source.early, source.reader_id, now_s)
+        writer = self._node.receiver.writer(source.writer)
+        if writer is None:
+            if life_s < SHORT_LIFE_S and profile.topic not in _CREATED_BY_EVERY_NODE:
+                self._report.gap(
+                    f"a writer of {profile.topic!r} left after {life_s:.1f} s, and no sample of it "
+                    "reached the bridge; if it published any, let it wait for all its subscribers"
+                )
+        elif (source.waits or never_matched) and not profile.exclusive:
+            # Cyclone discards what a full reader has refused when its writer leaves.
+            discarded = writer.with_data - source.sequence
+            if discarded > 0:
+                when = "before it had matched" if never_matched else "while it was blocked"
+                why = f"their writer left {when}, so more may be missing than are counted"
+                self._count_lost(source, discarded, why)
+                source.sequence, writer.accounted = writer.with_data, writer.arrived
+
+    def _forget(self, handle: int, source: Source) -> None:
         del self._sources[handle]
-        if source.key and not self._inbound.persistent:
-            self._inbound.close(source.channel)
-        source.reader.writers -= 1
-        if not source.reader.writers:
-            del self._by_id[source.reader_id]
-            self._node.delete(self._readers.pop(source.reader.profile).entity)
+        self._close_history(source)
+        self._readers.release(source.reader)
+
+
+def _sequence(sample: Taken) -> int:
+    _, _, _, (_, _, sequence, _, _) = sample
+    return sequence

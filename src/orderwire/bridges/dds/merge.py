@@ -22,38 +22,44 @@ class Merge(Generic[_T]):
         self.late = 0
         """Samples released after one with a later timestamp."""
         self._delay_s = delay_s
-        self._held: list[tuple[int, int, int, _T]] = []
-        self._due: deque[tuple[float, int]] = deque()
-        """When to release up to which timestamp; both ascend."""
+        self._ordered: deque[tuple[float, int, int, _T]] = deque()
+        """Due time, timestamp, size and item of the samples that arrived in timestamp order."""
+        self._overtaken: list[tuple[int, int, int, _T]] = []
+        """A heap of the others. Each is earlier than the last of `_ordered`."""
         self._count = self._bytes = 0
         self._released = -1
 
     def add(self, timestamp: int, size: int, item: _T, now_s: float) -> None:
         """Hold a sample. Equal timestamps keep their order of arrival."""
-        self._count += 1
         self._bytes += size
-        heapq.heappush(self._held, (timestamp, self._count, size, item))
-        if not self._due or timestamp > self._due[-1][1]:
-            self._due.append((now_s + self._delay_s, timestamp))
+        ordered = self._ordered
+        if not ordered or timestamp >= ordered[-1][1]:
+            ordered.append((now_s + self._delay_s, timestamp, size, item))
+        else:
+            self._count += 1
+            heapq.heappush(self._overtaken, (timestamp, self._count, size, item))
 
     @property
     def due_s(self) -> float | None:
         """When `release` next has something to return."""
-        return self._due[0][0] if self._due else None
+        return self._ordered[0][0] if self._ordered else None
 
     def release(self, now_s: float) -> list[_T]:
         """Return the samples that are due, in order."""
-        held, due, items = self._held, self._due, []
-        while due and (
-            due[0][0] <= now_s or len(held) > HELD_SAMPLES_MAX or self._bytes > HELD_BYTES_MAX
+        ordered, overtaken, items = self._ordered, self._overtaken, []
+        while ordered and (
+            ordered[0][0] <= now_s
+            or len(ordered) + len(overtaken) > HELD_SAMPLES_MAX
+            or self._bytes > HELD_BYTES_MAX
         ):
-            limit = due.popleft()[1]
-            while held and held[0][0] <= limit:
-                timestamp, _, size, item = heapq.heappop(held)
-                self._bytes -= size
-                items.append(item)
-                if timestamp < self._released:
-                    self.late += 1
-                else:
-                    self._released = timestamp
+            if overtaken and overtaken[0][0] < ordered[0][1]:
+                timestamp, _, size, item = heapq.heappop(overtaken)
+            else:
+                _, timestamp, size, item = ordered.popleft()
+            self._bytes -= size
+            items.append(item)
+            if timestamp < self._released:
+                self.late += 1
+            else:
+                self._released = timestamp
         return items

@@ -2,20 +2,24 @@
 
 import asyncio
 import time
-from typing import Any
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from orderwire.bridges.adapter import Selection, is_last_value
-from orderwire.bridges.dds.cyclone import MATCH_S, TIMEOUT, Endpoint, Node, Profile, policy_name
+from orderwire.bridges.adapter import Selection, is_last_value, is_transient_local
+from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, policy_name
+from orderwire.bridges.dds.freshness import Freshness
 from orderwire.bridges.dds.naming import Naming, schema_name
 from orderwire.bridges.dds.origins import Origins, participant_origin
+from orderwire.bridges.dds.sending import RETRY_S, LosslessSender, Sender, TimelySender
 from orderwire.bridges.report import Report
 from orderwire.participant import Sample
 
 LAST_VALUES_MAX = 64
 """Keys per topic whose last value is offered to late DDS readers."""
-RETRY_S = 0.001
+WAITING_THREADS_MAX = 1_024
+"""Writers that can wait for acknowledgements at once. Threads start on demand."""
 _ENCAPSULATIONS = b"\0\x01", b"\0\x03", b"\0\x07", b"\0\x09", b"\0\x0b"
 """Of little-endian XCDR1 and XCDR2."""
 
@@ -30,7 +34,10 @@ class _Target:
     def __init__(self, profile: Profile) -> None:
         self.profile = profile
         self.schema_name = schema_name(profile.type_name)
-        self.writers: dict[bytes | None, Any] = {}
+        self.writers: dict[bytes | None, Sender] = {}
+        self.readers = 0
+        self.is_deserted = False
+        """Whether it has had readers, and all of them have left or are out of reach."""
 
 
 class Outgoing:
@@ -43,8 +50,21 @@ class Outgoing:
         naming: Naming,
         report: Report,
         origins: Origins | None = None,
+        *,
+        max_age_s: float | None = None,
+        now_ns: Callable[[], int] = time.time_ns,
+        on_reader: Callable[[Endpoint], None] | None = None,
     ) -> None:
-        """`origins` learns the names of the participants that are discovered."""
+        """`origins` learns the participants that are discovered, and `on_reader` gets the readers.
+
+        Without `max_age_s`, each sample is sent however late. `now_ns` returns the group time.
+        """
+        self._max_age_s, self._on_reader = max_age_s, on_reader
+        self._freshness = Freshness(max_age_s, now_ns, report, self._offer) if max_age_s else None
+        self._threads = ThreadPoolExecutor(WAITING_THREADS_MAX, "orderwire-dds-acks")
+        self._readers: dict[int, _Target] = {}
+        self.has_found = False
+        """Whether a selected topic has had a DDS reader."""
         self._origins = origins
         self._node, self._topics, self._naming, self._report = node, topics, naming, report
         self._targets: dict[str, dict[str, _Target]] = {}
@@ -64,7 +84,12 @@ class Outgoing:
         for handle, endpoint in self._node.discovered(writers=False):
             if endpoint is None:
                 self._unchecked.pop(handle, None)
+                if target := self._readers.pop(handle, None):
+                    target.readers -= 1
+                    target.is_deserted = not target.readers
                 continue
+            if self._on_reader is not None:
+                self._on_reader(endpoint)
             if endpoint.bridge:  # release 0.3.0 names itself only in its endpoints
                 self.bridges.add(endpoint.bridge)
             if (name := self._naming.topic(endpoint.profile.topic)) and name in self._topics:
@@ -87,6 +112,11 @@ class Outgoing:
         )
         if target is None or profile != old:
             target = self._open(name, profile)
+        if reader.handle not in self._readers:
+            self._readers[reader.handle] = target
+            target.readers += 1
+            target.is_deserted = False
+            self.has_found = True
         if target.writers:
             self._unchecked[reader.handle] = target, time.monotonic() + MATCH_S
 
@@ -94,50 +124,94 @@ class Outgoing:
         """Create a topic's writers, or replace them."""
         target = self._targets.setdefault(name, {}).setdefault(profile.type_name, _Target(profile))
         target.profile = profile
+        waiting: dict[bytes | None, list[bytes]] = {}
         while target.writers:
-            self._node.delete(target.writers.popitem()[1])
+            key, old = target.writers.popitem()
+            old.stop()
+            self._node.delete(old.entity)
+            if old.waiting:
+                waiting[key] = list(old.waiting)
         try:
-            target.writers[None] = self._node.writer(profile)
+            self._sender(target, None)
         except OSError as error:
             self._report.mismatch(str(error))
-        else:
-            for sample in self._last.get(name, {}).values() if profile.durable else ():
-                if self._fits(sample, target):
-                    self._write(sample, target, kept=True)
+            self._report.drop("out", "invalid", str(error), sum(map(len, waiting.values())))
+            return target
+        for key, samples in waiting.items():
+            for data in samples:
+                self._sender(target, key).write(data)
+        for sample in self._last.get(name, {}).values() if profile.durable else ():
+            if sample.key not in waiting and self._fits(sample, target):
+                self._write(sample, target, kept=True)
         return target
 
+    def _sender(self, target: _Target, key: bytes | None) -> Sender:
+        if key not in target.writers:
+            common = self._node, target.profile, self._report, self._threads
+            if self._max_age_s:
+                target.writers[key] = TimelySender(*common, self._max_age_s)
+            else:
+                target.writers[key] = LosslessSender(*common)
+        return target.writers[key]
+
     async def send(self, sample: Sample) -> None:
-        """Write a sample, waiting while reliable readers are behind."""
-        events, name = self._report.events, sample.topic
+        """Write a sample. Only without a maximum age, this waits for a slow reader."""
         if sample.source in self.bridges:
-            events["out", "looped"] += 1
-            return
-        kept = is_last_value(sample)
+            self._report.events["out", "looped"] += 1
+        elif self._freshness is None:
+            while any(each.is_full for each in self._senders(sample.topic)):
+                await asyncio.sleep(RETRY_S)
+            self._publish(sample)
+        elif self._freshness.admit(sample):
+            self._publish(sample)
+
+    def _offer(self, sample: Sample) -> bool:
+        """Send an old last value if its writer or a reader treats the topic as state."""
+        if is_transient_local(sample) or self._is_durable(sample.topic):
+            self._publish(sample)
+            return True
+        self._remember(sample)
+        return False
+
+    def _is_durable(self, name: str) -> bool:
+        return any(each.profile.durable for each in self._targets.get(name, {}).values())
+
+    def _publish(self, sample: Sample) -> None:
+        name, kept = sample.topic, is_last_value(sample)
         if name not in self._targets and (names := self._naming.dds_names(name, sample.schema)):
-            type_hash = self._naming.type_hash(names[1])
-            self._open(
-                name, Profile(topic=names[0], type_name=names[1], durable=kept, type_hash=type_hash)
+            topic, type_name = names
+            profile = Profile(
+                topic=topic,
+                type_name=type_name,
+                durable=is_transient_local(sample) if self._max_age_s else kept,
+                type_hash=self._naming.type_hash(type_name),
             )
-        sent = False
-        for target in list(self._targets.get(name, {}).values()):
-            if self._fits(sample, target):
-                while (status := self._write(sample, target, kept=kept)) == TIMEOUT:
-                    await asyncio.sleep(RETRY_S)
-                sent |= status >= 0
-        if kept and _is_cdr(sample.data):
-            last = self._last.setdefault(name, {})
-            if sample.key in last or len(last) < LAST_VALUES_MAX:
-                last[sample.key] = sample
-            elif any(each.profile.durable for each in self._targets.get(name, {}).values()):
-                self._report.warn(
-                    f"{name!r} has more than {LAST_VALUES_MAX} keys; late DDS readers miss the "
-                    "last values of the others"
-                )
-        if sent or name not in self._targets:
-            events["out", "forwarded" if sent else "unread"] += 1
+            self._open(name, profile)
+        is_sent = is_read = False
+        for target in self._targets.get(name, {}).values():
+            if self._fits(sample, target) and self._write(sample, target, kept=kept):
+                is_sent = True
+                is_read |= not target.is_deserted
+        if kept:
+            self._remember(sample)
+        if is_sent or name not in self._targets:
+            self._report.events["out", "forwarded" if is_read else "unread"] += 1
         else:
             text = f"dropping samples of {name!r} that are not little-endian CDR of its DDS type"
             self._report.drop("out", "invalid", text)
+
+    def _remember(self, sample: Sample) -> None:
+        """Keep a last value for transient-local readers that appear later."""
+        if not _is_cdr(sample.data):
+            return
+        last = self._last.setdefault(sample.topic, {})
+        if sample.key in last or len(last) < LAST_VALUES_MAX:
+            last[sample.key] = sample
+        elif self._is_durable(sample.topic):
+            self._report.warn(
+                f"{sample.topic!r} has more than {LAST_VALUES_MAX} keys; late DDS readers miss the "
+                "last values of the others"
+            )
 
     def _fits(self, sample: Sample, target: _Target) -> bool:
         schema, profile = sample.schema, target.profile
@@ -149,7 +223,7 @@ class Outgoing:
             return False
         return bool(target.writers) and _is_cdr(sample.data)
 
-    def _write(self, sample: Sample, target: _Target, *, kept: bool) -> int:
+    def _write(self, sample: Sample, target: _Target, *, kept: bool) -> bool:
         writers, profile, key = target.writers, target.profile, None
         if profile.durable and not kept:
             self._report.mismatch(
@@ -158,16 +232,14 @@ class Outgoing:
             )
         elif profile.durable and (sample.key in writers or len(writers) <= LAST_VALUES_MAX):
             key = sample.key
-            if key not in writers:
-                writers[key] = self._node.writer(profile)
         padded = sample.data + bytes(-len(sample.data) % 4)
-        return int(self._node.write(writers[key]._ref, padded))
+        return self._sender(target, key).write(padded)
 
     def check(self, now_s: float) -> None:
         """Report the new readers that do not match."""
         for handle in [each for each, (_, at) in self._unchecked.items() if at < now_s]:
             target, _ = self._unchecked.pop(handle)
-            writer = target.writers.get(None)
+            writer = target.writers[None].entity if target.writers else None
             if writer is not None and writer.get_matched_subscription_data(handle) is None:
                 policy = policy_name(writer.get_offered_incompatible_qos_status())
                 self._report.mismatch(
@@ -175,12 +247,28 @@ class Outgoing:
                     "that the bridge does not offer, and receives nothing"
                 )
 
+    def _senders(self, *names: str) -> Iterator[Sender]:
+        for name in names:
+            for target in self._targets.get(name, {}).values():
+                yield from target.writers.values()
+
     @property
     def unacknowledged(self) -> int:
-        """Number of writers whose last sample some reliable reader lacks."""
-        targets = (target for types in self._targets.values() for target in types.values())
-        return sum(
-            not self._node.is_acknowledged(writer)
-            for target in targets
-            for writer in target.writers.values()
-        )
+        """An estimate of the samples that some reliable reader lacks."""
+        held = self._freshness.held if self._freshness else 0
+        return held + sum(each.unacknowledged for each in self._senders(*self._targets))
+
+    async def try_flush(self) -> bool:
+        """Return whether the samples so far get acknowledged, without waiting for dead readers."""
+        if self._freshness is not None:
+            self._freshness.release_all()
+        flushes = [each.try_flush() for each in self._senders(*self._targets)]
+        return all(await asyncio.gather(*flushes))
+
+    def stop(self) -> None:
+        """End the background work, before the node is closed."""
+        if self._freshness is not None:
+            self._freshness.release_all()
+        for each in self._senders(*self._targets):
+            each.stop()
+        self._threads.shutdown(wait=False)  # closing the node ends their waits

@@ -11,11 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal, TypeAlias
 
-import msgspec
-
 from orderwire.bridges.dds.receiver import WRITERS_MAX
+from orderwire.bridges.dds.state_files import Checked, read_state, write_state
 from orderwire.bridges.report import Report
-from orderwire.kernel.files import write_atomically
 from orderwire.kernel.parsing import UNREADABLE
 
 FILE = "dds-writers.json"
@@ -27,7 +25,7 @@ Writers: TypeAlias = dict[str, tuple[str, int]]
 """GUID → DDS topic and sequence number."""
 
 
-class Saved(msgspec.Struct, frozen=True):
+class Saved(Checked, frozen=True):
     """The content of the file."""
 
     version: Literal[1]
@@ -58,7 +56,7 @@ class Progress:
             return
         self._path, self._gone_at = directory / FILE, time.monotonic() + GONE_S
         try:
-            saved = msgspec.json.decode(self._path.read_bytes(), type=Saved)
+            saved = read_state(self._path, Saved)
         except FileNotFoundError:
             return
         except (OSError, *UNREADABLE) as error:
@@ -70,8 +68,13 @@ class Progress:
             text = f"the previous run was killed after it had dropped {saved.dropped} samples"
             self._report.drop("in", "before_kill", text, saved.dropped)
 
-    def first_sample(self, guid: str, sequence: int, *, has_history: bool) -> None:
-        """Account for a writer's samples before the first one that this process has received."""
+    def first_sample(
+        self, guid: str, sequence: int, *, has_history: bool, is_exact: bool = True
+    ) -> None:
+        """Account for a writer's samples before the first one that this process has received.
+
+        The count is not exact under exclusive ownership, where another writer may have been owner.
+        """
         if guid in self._seen:  # the receiver counts across a rejoin
             return
         self._seen[guid] = None
@@ -80,13 +83,17 @@ class Progress:
         self._inherited.discard(guid)
         topic, last = self._stored.get(guid, ("", 0))
         if (missed := sequence - last - 1) > 0 and last:
-            text = f"{'up to ' * self._was_killed}{missed} samples of {topic!r} were published "
+            bound = "" if is_exact and not self._was_killed else "up to "
+            text = f"{bound}{missed} samples of {topic!r} were published "
             self._report.drop("in", "restart", f"{text}while the bridge was down", missed)
         elif missed > 0 and not has_history:
             self._report.events["in", "earlier"] += missed
 
     async def keep_saving(
-        self, writers: Callable[[], Writers], flush: Callable[[], Awaitable[None]]
+        self,
+        writers: Callable[[], Writers],
+        flush: Callable[[], Awaitable[None]],
+        interval_s: float = SAVE_S,
     ) -> None:
         """Save the released samples' numbers once `flush` has stored them, until cancelled."""
         while self._path is not None:
@@ -97,7 +104,7 @@ class Progress:
                 self._inherited &= present.keys()
             saved = self._update(present, stopped=False)
             await asyncio.wrap_future(self._disk.submit(self._write, saved))
-            await asyncio.sleep(SAVE_S)
+            await asyncio.sleep(interval_s)
 
     def stop(self, present: Writers) -> None:
         """Record that this run ends in order."""
@@ -125,7 +132,7 @@ class Progress:
         assert self._path is not None
         if saved != self._saved:
             try:  # the first sync shows a later run that there was a power cut
-                write_atomically(self._path, msgspec.json.encode(saved), sync=self._saved is None)
+                write_state(self._path, saved, sync=self._saved is None)
             except OSError as error:
                 self._report.warn(f"a restart may count too many lost samples: {error}")
             self._saved = saved

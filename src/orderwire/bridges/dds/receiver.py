@@ -1,8 +1,8 @@
 """Recovers what Cyclone DDS does not tell a reader: sequence numbers, byte order and key hashes.
 
 They are only in the RTPS packet. Cyclone passes that packet to a type's `from_ser` operation, in
-its receive thread. The replacement here appends a trailer to the sample, which `label` removes.
-The layouts are those of `VERSION` on 64-bit little-endian systems.
+its receive thread. The replacement here appends a trailer to the sample, which `take` removes.
+The layouts are those of `VERSION` on 64-bit little-endian systems; `fast_path.pxd` repeats them.
 
 That thread holds the remote writer's lock while it waits for the GIL. A function of the package's
 `_clayer` keeps the GIL, so one that needs this lock must not be called.
@@ -16,8 +16,10 @@ import threading
 import time
 import zlib
 from collections import OrderedDict
-from ctypes import c_int, c_size_t, c_void_p
-from typing import Any
+from ctypes import c_int, c_int64, c_size_t, c_void_p
+from typing import Any, TypeAlias
+
+from orderwire.bridges.dds import fast_path
 
 VERSION = "11.0.1"
 """Of the cyclonedds package, whose wheels contain the same version of Cyclone DDS."""
@@ -29,6 +31,18 @@ BUSY_S, YIELD_S = 0.002, 0.00005
 """The CPU time after which the event loop yields, also its longest yield; and one step of that."""
 OPERATIONS = 17
 """Pointers in `struct ddsi_serdata_ops`."""
+CONTEXT = 4
+"""Further pointers in a copy of it, for the fast path."""
+TAKE_MAX = 8_192
+"""Samples per call of `take`."""
+ANY_STATE = 127
+TRAILER = struct.Struct("=16s24pqqq")
+
+Label: TypeAlias = tuple[bytes, bytes, int, int, int]
+"""A trailer: the writer's id, the key hash if any, the sequence number, and the writer's `arrived`
+and `missing` at that time."""
+Taken: TypeAlias = tuple[bytes, int, int, Label]
+"""A sample's data, its writer's handle, its source timestamp and its label."""
 
 _FROM_SER, _FROM_SER_IOV, _FROM_KEYHASH = 2, 3, 4
 _KEY_ONLY = 1
@@ -44,17 +58,50 @@ _BUFFER, _HASH = struct.Struct("PN"), struct.Struct("I")
 _HASH_AT, _DATA_AT, _KEY_AT = 8, 64, 80
 """Offsets in `struct ddspy_serdata`."""
 _KEY_BYTES = 16
-_TRAILER = struct.Struct("=16s17pqq")
-"""The writer, the key hash if any, the sequence number, and the writer's missing samples so far."""
+_INFO = struct.Struct("=12x?3xq8xQ24x")
+"""`dds_sample_info_t`: valid_data, source_timestamp and publication_handle."""
+_GUID = struct.Struct("=4I")
+_SLOTS = 4_093
+"""Size of the table in which the fast path finds a writer."""
 _DESERIALISE = c_void_p, c_void_p, c_int, c_void_p, c_size_t
 _EMPTY_KEY = ctypes.create_string_buffer(b"\0\1\0\0", 8)
 
 
-class _Writer:
-    def __init__(self, sequence: int, history_s: float) -> None:
-        self.sequence = self.with_data = sequence
-        self.missing = self.reported = self.disposals = 0
-        self.first_ns, self.history_until_s = time.time_ns(), time.monotonic() + history_s
+class RemoteWriter(ctypes.Structure):
+    """What has arrived from a DDS writer. The receive thread updates the fields."""
+
+    _fields_ = (
+        ("guid", ctypes.c_uint32 * 4),
+        ("sequence", c_int64),  # the highest so far
+        ("with_data", c_int64),  # the same, without disposals
+        ("arrived", c_int64),  # samples with data
+        ("missing", c_int64),
+        ("disposals", c_int64),  # those of its topic, at `sequence`
+    )
+
+    def start(self, guid: bytes, sequence: int, history_s: float) -> None:
+        """Prepare for the first sample, which has this number."""
+        first, second, third, entity = self.guid = _GUID.unpack(guid)
+        self.slot = (first ^ second ^ third ^ entity) % _SLOTS
+        self.sequence = self.with_data = sequence - 1
+        self.arrived = self.missing = self.disposals = 0
+        self.accounted = 0
+        """How many of `arrived` have been taken or have expired."""
+        self._reported = 0
+        self._first_ns, self._history_until_s = time.time_ns(), time.monotonic() + history_s
+
+    def newly_lost(self, missing: int, timestamp: int) -> int:
+        """Return how many of a sample's `missing` no other sample has reported."""
+        if missing <= self._reported:
+            return 0
+        lost, self._reported = missing - self._reported, missing
+        is_history = timestamp <= self._first_ns and time.monotonic() < self._history_until_s
+        return 0 if is_history else lost
+
+
+def writer_id(guid: str) -> bytes:
+    """Return a GUID as Cyclone leaves it in a packet: as words in the host's byte order."""
+    return _GUID.pack(*struct.unpack(">4I", bytes.fromhex(guid)))
 
 
 class Receiver:
@@ -69,8 +116,12 @@ class Receiver:
             )
         if (ctypes.sizeof(c_void_p), sys.byteorder) != (8, "little"):
             raise OSError("the DDS bridge needs a 64-bit little-endian system")
-        self._writers: OrderedDict[bytes, _Writer] = OrderedDict()
-        self._disposals: dict[str, int] = {}
+        self._writers: OrderedDict[bytes, RemoteWriter] = OrderedDict()
+        self._slots = (c_void_p * _SLOTS)()
+        self._serdata = (c_void_p * TAKE_MAX)()
+        self._infos = ctypes.create_string_buffer(_INFO.size * TAKE_MAX)
+        self._has_other_layout = False
+        self._disposals: dict[str, c_int64] = {}
         """By topic: those with only a key hash, whose writer and number Cyclone does not pass."""
         self._memory = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
         """The address space. `struct` reads it several times faster than ctypes."""
@@ -86,9 +137,10 @@ class Receiver:
         `gaps`, a writer's history lacks the samples that later ones with their key have replaced.
         """
         memory, thread = self._memory, self._thread
-        writers, disposals = self._writers, self._disposals
-        disposals.setdefault(topic, 0)
-        copy = ctypes.PYFUNCTYPE(*_DESERIALISE)(operations[_FROM_SER])
+        writers, slots = self._writers, self._slots
+        disposals = self._disposals.setdefault(topic, c_int64())
+        original = operations[_FROM_SER]
+        copy = ctypes.PYFUNCTYPE(*_DESERIALISE)(original)
         copy_vector = ctypes.PYFUNCTYPE(c_void_p, c_void_p, c_int, c_size_t, c_void_p, c_size_t)(
             operations[_FROM_SER_IOV]
         )
@@ -104,11 +156,12 @@ class Receiver:
             if not thread.__dict__:  # otherwise every call creates and deletes a thread state
                 thread.state = ctypes.pythonapi.PyGILState_Ensure()
             self._arrived = True
-            serdata: int | None = copy(sertype, kind, fragment, size + _TRAILER.size)
+            serdata: int | None = copy(sertype, kind, fragment, size + TRAILER.size)
             if serdata is None:
                 return None
             data, length = _BUFFER.unpack_from(memory, serdata + _DATA_AT)
-            if length != size + _TRAILER.size:  # another layout, which `label` reports
+            if length != size + TRAILER.size:
+                self._has_other_layout = True
                 return serdata
             packet, submessage, payload, key_at = _FRAGMENT.unpack_from(memory, fragment)
             packet += _PACKET_AT
@@ -116,23 +169,24 @@ class Receiver:
             entity, high, low = _SUBMESSAGE.unpack_from(memory, packet + submessage)
             guid, sequence = _PREFIX.unpack_from(memory, packet)[0] + entity, high << 32 | low
             if (writer := writers.get(guid)) is None:
-                writer = writers[guid] = _Writer(sequence, HISTORY_S if gaps else 0)
-                if len(writers) > WRITERS_MAX:
-                    writers.popitem(last=False)
+                writer = self._add_writer(guid, sequence, HISTORY_S if gaps else 0)
+            slots[writer.slot] = ctypes.addressof(writer)
             if sequence >= writer.sequence:
                 if (skipped := sequence - writer.sequence - 1) > 0:
-                    writer.missing += max(0, skipped - (disposals[topic] - writer.disposals))
-                writer.sequence, writer.disposals = sequence, disposals[topic]
-                if kind != _KEY_ONLY:
+                    writer.missing += max(0, skipped - (disposals.value - writer.disposals))
+                writer.sequence, writer.disposals = sequence, disposals.value
+                if kind != _KEY_ONLY and sequence > writer.with_data:
                     writer.with_data = sequence
+                    writer.arrived += 1
             key = bytes(memory[packet + key_at : packet + key_at + _KEY_BYTES]) if key_at else b""
-            _TRAILER.pack_into(memory, data + size, guid, key, sequence, writer.missing)
+            label = guid, key, sequence, writer.arrived, writer.missing
+            TRAILER.pack_into(memory, data + size, *label)
             if instances:
                 set_key(serdata, key or guid)
             return serdata
 
         def from_keyhash(sertype: int, key_at: int) -> int | None:
-            disposals[topic] += 1
+            disposals.value += 1
             size = len(_EMPTY_KEY)
             vector = _BUFFER.pack(ctypes.addressof(_EMPTY_KEY), size)
             serdata: int | None = copy_vector(sertype, _KEY_ONLY, 1, vector, size)
@@ -146,7 +200,24 @@ class Receiver:
         }
         for index, callback in callbacks.items():
             operations[index] = ctypes.cast(callback, c_void_p)
+        if not instances and (compiled := fast_path.address()):
+            tables = ctypes.addressof(slots), ctypes.addressof(disposals)
+            operations[OPERATIONS:] = original, operations[_FROM_SER], *tables
+            operations[_FROM_SER] = compiled
         return tuple(callbacks.values())
+
+    def _add_writer(self, guid: bytes, sequence: int, history_s: float) -> RemoteWriter:
+        if len(self._writers) < WRITERS_MAX:
+            writer = RemoteWriter()
+        else:  # reused, not freed, because a slot may point to it
+            _, writer = self._writers.popitem(last=False)
+        writer.start(guid, sequence, history_s)
+        self._writers[guid] = writer
+        return writer
+
+    def writer(self, guid: bytes) -> RemoteWriter | None:
+        """Return the writer with this id, if anything has arrived from it."""
+        return self._writers.get(guid)
 
     def yield_if_busy(self) -> None:
         """Let the receive thread catch up: a busy thread passes on the GIL only every 5 ms."""
@@ -157,34 +228,27 @@ class Receiver:
                 self._arrived = False
                 time.sleep(YIELD_S)
 
-    def label(self, samples: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
-        """Remove the trailers, and add attributes to the `SampleInfo` of each valid sample.
+    def take(self, library: Any, reader: int) -> list[Taken]:
+        """Remove a reader's samples, and return those with data. Raises OSError.
 
-        They are `writer`, `sequence`, `key_hash`, which may be empty, and `lost`: the writer's
-        earlier samples that are missing and that no other sample has reported. Raises OSError.
+        `library` is a `ctypes.PyDLL`, because releasing the GIL for each sample is slow.
         """
-        labelled, end, unpack = [], -_TRAILER.size, _TRAILER.unpack_from
-        for data, info in samples:
-            if info.valid_data:
-                info.writer, info.key_hash, info.sequence, missing = unpack(data, end)
-                if not info.sequence:
-                    raise OSError(
-                        f"cyclonedds was not built with Cyclone DDS {VERSION}; use its wheel"
-                    )
-                info.lost = missing and self._newly_lost(info, missing)
-                data = data[:end]
-            labelled.append((data, info))
-        return labelled
-
-    def last_sequence(self, writer: bytes) -> int:
-        """Return the number of the last sample that has arrived from a `SampleInfo.writer`."""
-        found = self._writers.get(writer)
-        return found.with_data if found else 0
-
-    def _newly_lost(self, info: Any, missing: int) -> int:
-        writer, timestamp = self._writers.get(info.writer), info.source_timestamp
-        if writer is None or missing <= writer.reported:
-            return 0
-        lost, writer.reported = missing - writer.reported, missing
-        is_history = timestamp <= writer.first_ns and time.monotonic() < writer.history_until_s
-        return 0 if is_history else lost
+        count = max(0, library.dds_takecdr(reader, self._serdata, TAKE_MAX, self._infos, ANY_STATE))
+        if self._has_other_layout:
+            raise OSError(
+                f"cyclonedds has an unknown memory layout; install cyclonedds {VERSION} from its "
+                f"wheel, or build it against Cyclone DDS {VERSION} as docs/guides/arm.md describes"
+            )
+        memory, free = self._memory, library.ddsi_serdata_unref
+        read_buffer, read_label, label_size = _BUFFER.unpack_from, TRAILER.unpack_from, TRAILER.size
+        pointers: list[Any] = self._serdata[:count]
+        infos = _INFO.iter_unpack(self._infos)
+        taken: list[Taken] = []
+        for serdata, (has_data, timestamp, handle) in zip(pointers, infos, strict=False):
+            if has_data:
+                start, size = read_buffer(memory, serdata + _DATA_AT)
+                end = start + size - label_size
+                data = memory[start:end].tobytes()
+                taken.append((data, handle, timestamp, read_label(memory, end)))
+            free(serdata)
+        return taken

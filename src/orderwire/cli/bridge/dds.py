@@ -6,10 +6,11 @@ from pathlib import Path
 import click
 
 from orderwire.bridges.dds.adapter import DdsAdapter
+from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
-from orderwire.cli.shell.help import SectionedCommand
 
+MAX_AGE_MS = 1_000
 _COMMON_HELP = """Payloads stay CDR and get the schema of their type. Incoming topics are merged by
 source timestamp. Runs until Ctrl-C, and exits with status 1 if it dropped samples."""
 
@@ -19,7 +20,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
 
     @click.command(
         name,
-        cls=SectionedCommand,
+        cls=BridgeCommand,
         help=f"{summary}\n\n{_COMMON_HELP}",
         epilog=f"Example:  orderwire bridge {name} {example}",
     )
@@ -35,8 +36,8 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         "--types",
         multiple=True,
         type=click.Path(exists=True, path_type=Path),
-        help="A .msg or .idl file, or a folder of them, for types that are not among ROS 2's "
-        "standard ones or differ from them. Repeatable.",
+        help="A .msg, .srv, .action or .idl file, or a folder of them, for types that are not "
+        "among ROS 2's standard messages or differ from them. Repeatable.",
     )
     @click.option(
         "--merge-ms",
@@ -44,6 +45,12 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         default=20.0,
         show_default=True,
         help="How long a sample waits for those with an earlier source timestamp.",
+    )
+    @click.option(
+        "--max-age-ms",
+        type=click.IntRange(0, 86_400_000),
+        help="Drop --out samples that are older than this, so that the robot gets no backlog of "
+        f"commands after a stall. 0 is no limit. Default: {MAX_AGE_MS}, or 0 with --position.",
     )
     @click.option(
         "--origin",
@@ -59,9 +66,14 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         types: tuple[Path, ...],
         merge_ms: float,
         origin: str | None = None,
+        max_age_ms: int | None = None,
     ) -> None:
         if math.isnan(merge_ms):
             raise click.BadParameter("nan is not a number", param_hint="--merge-ms")
+        if max_age_ms is None:
+            max_age_ms = 0 if flow.position else MAX_AGE_MS
+        elif not flow.patterns_out:
+            raise click.UsageError("--max-age-ms has no effect without --out")
 
         def create() -> DdsAdapter:
             selections = flow.selections(lambda text: text.removeprefix("/") if ros else text)
@@ -74,6 +86,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
                 from_log=bool(flow.position),
                 position=flow.position,
                 origin=origin,
+                max_age_s=max_age_ms / 1_000 or None,
             )
 
         run_bridge(joining, flow, create)

@@ -59,3 +59,12 @@ def test_only_stored_samples_are_saved(tmp_path):
     progress, report = start(tmp_path)
     progress.first_sample("a", 12, has_history=False)
     assert report.dropped == {("in", "restart"): 6}
+
+
+def test_a_changed_digit_is_a_gap_and_not_a_wrong_count(tmp_path):
+    start(tmp_path)[0].stop({"a": ("rt/a", 30)})
+    (tmp_path / FILE).write_text((tmp_path / FILE).read_text().replace("30]", "10]"))
+    progress, report = start(tmp_path)
+    progress.first_sample("a", 31, has_history=False)
+    assert not report.dropped
+    assert report.summary().endswith("1 gaps of unknown size")

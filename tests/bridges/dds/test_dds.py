@@ -1,18 +1,14 @@
 """`bridge ros2` and `bridge dds` with Cyclone DDS and Fast DDS, in a network namespace."""
 
 import itertools
-import re
 import signal
 import struct
-import subprocess
-from pathlib import Path
 from select import select
-from types import SimpleNamespace
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, program
+from bridge_harness.dds import BACKPRESSURE, STRING, cdr, matched, string_topic, take, texts, total
+from bridge_harness.processes import WAIT_S
 from bridge_harness.rtps import RtpsWriter
-from namespaces import network
 from view_cluster import until
 
 from orderwire import Fifo, Persistent, Schema, Topic, TransientLocal
@@ -20,99 +16,6 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.extended
-STRING = "std_msgs::msg::dds_::String_"
-BACKPRESSURE = """
-import pathlib
-from orderwire import BufferFullError
-from orderwire.participant import Writer
-
-def write(*arguments, write=Writer.write, **options):
-    if pathlib.Path(__file__).with_name("full").exists():
-        raise BufferFullError("full")
-    return write(*arguments, **options)
-
-Writer.write = write
-from orderwire.bridges.dds import backlog
-backlog.BACKLOG_BYTES_MAX = 400_000
-"""
-"""A `sitecustomize` module: all writers are full while the file `full` exists beside it."""
-
-
-def cdr(text, order="<"):
-    body = struct.pack(f"{order}I", len(text) + 1) + text.encode() + b"\0"
-    return bytes([0, order == "<", 0, 0]) + body + bytes(-len(body) % 4)
-
-
-def texts(reader, count):
-    samples = [reader.take(WAIT_S) for _ in range(count)]
-    return [sample.schema.decode(sample.data)["data"] for sample in samples]
-
-
-def string_topic(name, **options):
-    return Topic(name, Fifo(), schema=Schema.from_ros2("std_msgs/msg/String"), **options)
-
-
-@pytest.fixture
-def host(stack, monkeypatch):
-    """All sockets, threads and processes that the test starts belong to this host."""
-    for name in "CYCLONEDDS_URI", "ROS_DOMAIN_ID", "ROS_STATIC_PEERS":
-        monkeypatch.delenv(name, raising=False)
-    [only] = stack.enter_context(network(1))
-    return stack.enter_context(only.entered())
-
-
-@pytest.fixture
-def ana(stack, host):
-    return stack.enter_context(Participant("ana"))
-
-
-@pytest.fixture
-def bridge(stack, tmp_path, host):
-    return lambda *options, **more: Bridge(stack, tmp_path, *options, **more).wait_for("connected")
-
-
-@pytest.fixture
-def dds(stack, host):
-    """A Cyclone DDS application with typed topics."""
-    from bridge_harness import ros_types
-    from cyclonedds import domain, pub, qos, sub, topic
-
-    stack.callback(domain.Domain(0).__del__)
-    participant, policy = domain.DomainParticipant(0), qos.Policy
-    reliable = policy.Reliability.Reliable(WAIT_S * 10**9), policy.History.KeepAll
-
-    def create(group, kind, name, data_type, policies, partition):
-        parent = group(participant, qos.Qos(policy.Partition([partition])))
-        chosen = qos.Qos(*policies, base=qos.Qos(*reliable))
-        return kind(parent, topic.Topic(participant, name, data_type), chosen)
-
-    def writer(name, *policies, data_type=ros_types.String, partition=""):
-        return create(pub.Publisher, pub.DataWriter, name, data_type, policies, partition)
-
-    def reader(name, *policies, data_type=ros_types.String, partition=""):
-        return create(sub.Subscriber, sub.DataReader, name, data_type, policies, partition)
-
-    return SimpleNamespace(writer=writer, reader=reader, policy=policy, types=ros_types)
-
-
-def matched(writer, count=1):
-    until(lambda: len(writer.get_matched_subscriptions()) >= count)
-    return writer
-
-
-def total(stopped, what):
-    return int(re.search(rf"stopped: .*?(\d+) {what}", stopped.log)[1])
-
-
-def take(reader, count):
-    taken = []
-
-    def enough():
-        taken.extend(each for each in reader.take(count + 1) if each.sample_info.valid_data)
-        return len(taken) >= count
-
-    until(enough)
-    return taken
 
 
 def test_writers_of_any_qos_arrive_once_with_their_schema(dds, bridge, ana):
@@ -238,38 +141,35 @@ def test_keyed_xcdr2_topics_in_a_partition_pass_both_ways(dds, bridge, ana):
     assert "plant::Valve passes as bytes" in running.log
 
 
-def test_fast_dds_in_both_directions_and_after_a_restart(host, bridge, ana, tmp_path):
-    source = Path(__file__).parents[1] / "support/bridge_harness/fastdds_peer.cpp"
-    peer = tmp_path / "peer"
-    subprocess.run([program("c++"), source, "-o", peer, "-lfastrtps", "-lfastcdr"], check=True)
+def test_fast_dds_in_both_directions_and_after_a_restart(host, bridge, ana, fast_dds):
     reader = ana.reader("in/*", order=Fifo())
     running = bridge("ros2", "--in=in/*", "--out=out/*")
     large = "x" * 1_000_000
     for flags, order in (("reliable", "<"), ("reliable", ">"), ("reliable keyed", "<")):
-        talker = host.start(peer, "pub", "rt/in/a", STRING, "durable", *flags.split())
+        talker = host.start(fast_dds, "pub", "rt/in/a", STRING, "durable", *flags.split())
         print(cdr("one", order).hex(), cdr(large, order).hex(), sep="\n", file=talker.stdin)
         talker.stdin.flush()
         assert sorted(texts(reader, 2)) == ["one", large]
         talker.stdin.close()
 
     owners = [
-        host.start(peer, "pub", "rt/in/c", STRING, "reliable", "durable", "keyed", "exclusive")
+        host.start(fast_dds, "pub", "rt/in/c", STRING, "reliable", "durable", "keyed", "exclusive")
         for _ in "ab"
     ]
     for text in "a", "bb", "a", "bb":  # the key is the length
         print(cdr(text).hex(), file=owners[len(text) - 1].stdin, flush=True)
         assert texts(reader, 1) == [text]
 
-    sensor = host.start(peer, "pub", "rt/in/b", STRING)
+    sensor = host.start(fast_dds, "pub", "rt/in/b", STRING)
     until(lambda: print(cdr("b").hex(), file=sensor.stdin, flush=True) or reader.pending)
     assert texts(reader, 1) == ["b"]
 
     ana.writer(string_topic("out/a", durability=TransientLocal())).write(cdr(large))
-    listener = host.start(peer, "sub", "rt/out/a", STRING, "reliable", "durable")
+    listener = host.start(fast_dds, "sub", "rt/out/a", STRING, "reliable", "durable")
     assert listener.stdout.readline() == cdr(large).hex() + "\n"
     writer = ana.writer(Topic("out/b", Fifo()))
     for flags in (), ("reliable",):
-        listener = host.start(peer, "sub", "rt/out/b", STRING, *flags)
+        listener = host.start(fast_dds, "sub", "rt/out/b", STRING, *flags)
         until(lambda: writer.write(cdr("b")) and select([listener.stdout], [], [], 0)[0])  # noqa: B023
         assert listener.stdout.readline() == cdr("b").hex() + "\n"
     assert running.stop() == 0

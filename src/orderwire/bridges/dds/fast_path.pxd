@@ -1,0 +1,84 @@
+# The structures mirror the layouts in receiver.py.
+from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t
+from libc.string cimport memcmp, memcpy, memset
+
+cdef enum:
+    DATA = 2  # SDK_DATA
+    PACKET_AT = 48
+    PREFIX_AT = 8
+    ENTITY_AT = 12
+    SLOTS = 4093
+
+cdef struct Fragment:
+    uint8_t *message
+    uint8_t unused[16]
+    uint16_t submessage_at, payload_at, key_at
+
+cdef struct Serdata:
+    uint8_t unused[64]
+    uint8_t *data
+    size_t size
+
+cdef struct Numbering:
+    uint32_t entity, high, low
+
+cdef struct Writer:
+    uint32_t guid[4]
+    int64_t sequence, with_data, arrived, missing, disposals
+
+cdef struct Trailer:
+    uint32_t guid[4]
+    uint8_t key_hash[24]
+    int64_t sequence, arrived, missing
+
+ctypedef Serdata *(*FromSer)(void *, int, Fragment *, size_t) noexcept nogil
+
+cdef struct Operations:
+    void *standard[17]
+    FromSer copy, callback
+    Writer **slots
+    int64_t *disposals
+
+cdef struct Sertype:
+    void *unused
+    Operations *operations
+
+cdef inline Serdata *_from_ser(
+    Sertype *sertype, int kind, Fragment *fragment, size_t size
+) noexcept nogil:
+    cdef Operations *operations = sertype.operations
+    cdef uint8_t *packet = fragment.message + <size_t>PACKET_AT
+    cdef Numbering numbering
+    cdef Trailer trailer
+
+    memcpy(&numbering, packet + fragment.submessage_at + <size_t>ENTITY_AT, sizeof(Numbering))
+    memset(&trailer, 0, sizeof(Trailer))
+    memcpy(trailer.guid, packet + <size_t>PREFIX_AT, 3 * sizeof(uint32_t))
+    trailer.guid[3] = numbering.entity
+    trailer.sequence = <int64_t>numbering.high << 32 | numbering.low
+
+    cdef uint32_t mixed = trailer.guid[0] ^ trailer.guid[1] ^ trailer.guid[2] ^ trailer.guid[3]
+    cdef Writer *writer = operations.slots[mixed % <uint32_t>SLOTS]
+    if (
+        kind != DATA
+        or fragment.key_at
+        or writer == NULL
+        or memcmp(writer.guid, trailer.guid, sizeof(trailer.guid))
+        or trailer.sequence != writer.sequence + 1
+    ):
+        return operations.callback(sertype, kind, fragment, size)
+
+    cdef Serdata *serdata = operations.copy(sertype, kind, fragment, size + sizeof(Trailer))
+    if serdata == NULL:
+        return NULL
+    serdata.data[1] = packet[fragment.payload_at + 1]  # the byte order
+    writer.sequence = writer.with_data = trailer.sequence
+    writer.disposals = operations.disposals[0]
+    writer.arrived += 1
+    trailer.arrived = writer.arrived
+    trailer.missing = writer.missing
+    memcpy(serdata.data + size, &trailer, sizeof(Trailer))
+    return serdata
+
+cdef inline size_t _from_ser_address() noexcept:
+    return <size_t>&_from_ser

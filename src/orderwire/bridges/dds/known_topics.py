@@ -1,0 +1,99 @@
+"""Remembers the topics that have had writers, so that a restarted bridge subscribes ahead."""
+
+import contextlib
+import hashlib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from orderwire.bridges.dds.cyclone import Profile
+from orderwire.bridges.dds.state_files import Checked, read_state, write_state
+from orderwire.bridges.report import Report
+from orderwire.bridges.state import state_directories
+from orderwire.kernel.parsing import UNREADABLE
+
+FILE = "dds-topics.json"
+TOPICS_MAX = 1_024
+"""Topics that are remembered, and readers that are kept without a writer."""
+
+
+class Saved(Checked, frozen=True):
+    """The content of the file."""
+
+    version: Literal[1]
+    topics: list[Profile]
+
+
+def default_directory(identity: object) -> Path | None:
+    """Return a directory for a bridge without a spool, if it can have one."""
+    name = hashlib.sha256(repr(identity).encode()).hexdigest()[:10]
+    directory = state_directories()[0] / "dds" / name
+    if directory.is_absolute():
+        with contextlib.suppress(OSError):
+            directory.mkdir(parents=True, exist_ok=True)
+            return directory
+    return None
+
+
+class KnownTopics:
+    """Lives as long as the process. When it is full, it forgets the least recently seen topic."""
+
+    def __init__(self, report: Report) -> None:
+        self._report = report
+        self._profiles: dict[Profile, Profile] = {}
+        """The key lacks the type hash, so that a changed definition replaces the old one."""
+        self._path: Path | None = None
+        self._changed = False
+        self._disk = ThreadPoolExecutor(1, "orderwire-dds-topics")
+
+    @property
+    def profiles(self) -> list[Profile]:
+        """The topics with their writers' QoS, oldest first."""
+        return list(self._profiles.values())
+
+    def __contains__(self, profile: Profile) -> bool:
+        return self._profiles.get(_key(profile)) == profile
+
+    def add(self, profile: Profile) -> None:
+        """Record that a writer has appeared."""
+        key = _key(profile)
+        self._changed |= self._profiles.pop(key, None) != profile
+        self._profiles[key] = profile
+        if len(self._profiles) > TOPICS_MAX:
+            del self._profiles[next(iter(self._profiles))]
+
+    def open(self, directory: Path) -> None:
+        """Load the topics of earlier runs with this directory, once."""
+        if self._path is not None:
+            return
+        self._path = directory / FILE
+        try:
+            saved = read_state(self._path, Saved)
+        except FileNotFoundError:
+            return
+        except (OSError, *UNREADABLE) as error:
+            self._report.warn(f"cannot subscribe ahead to earlier topics: {self._path}: {error}")
+            self._changed = True
+            return
+        for profile in saved.topics:
+            self.add(profile)
+        self._changed = False
+
+    def save(self) -> None:
+        """Write the file in a worker thread, if the topics have changed."""
+        if self._path is not None and self._changed:
+            self._changed = False
+            self._disk.submit(self._write, self._path, Saved(1, self.profiles))
+
+    def _write(self, path: Path, saved: Saved) -> None:
+        try:
+            write_state(path, saved, sync=True)
+        except OSError as error:
+            self._changed = True
+            self._report.warn(f"a restart cannot subscribe ahead: {error}")
+
+
+def _key(profile: Profile) -> Profile:
+    return msgspec.structs.replace(profile, type_hash="")

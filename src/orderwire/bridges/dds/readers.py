@@ -1,0 +1,110 @@
+"""The bridge's DDS readers, which outlast their writers so that the next one matches at once."""
+
+import re
+from typing import Any
+
+from orderwire.bridges.dds.cyclone import Node, Profile
+from orderwire.bridges.dds.known_topics import TOPICS_MAX, KnownTopics
+from orderwire.bridges.report import Report
+
+READER_SAMPLES_MAX, READER_LARGE_SAMPLES_MAX = 4_096, 64
+"""Cyclone limits a reader's cache only by count, so types that tend to be large get less."""
+_LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
+
+
+class Reader:
+    """Serves the writers with one profile. Others may match it too."""
+
+    def __init__(self, entity: Any, profile: Profile) -> None:
+        self.entity, self.profile = entity, profile
+        self.id: int = entity._ref
+        self.writers = 0
+        self.not_taken = 0
+        """Samples with a lifespan that have arrived and were never taken."""
+        self._not_owner = self._rejected = self._expired = 0
+
+    def count_losses(self, report: Report) -> None:
+        """Report the samples that Cyclone has received, and has not kept until they were taken."""
+        topic = self.profile.topic
+        if self.profile.exclusive:  # Cyclone's "lost" are the samples that it has filtered
+            not_owner = self.entity.get_sample_lost_status().total_count
+            report.events["in", "not_owner"] += not_owner - self._not_owner
+            self._not_owner = not_owner
+        if not self.profile.reliable:  # a reliable sample is offered again
+            rejected = self.entity.get_sample_rejected_status().total_count
+            if self.writers:  # otherwise they were copies of another reader's samples
+                text = f"dropping best-effort samples of {topic!r}: too many wait"
+                report.drop("in", "overflow", text, rejected - self._rejected)
+            self._rejected = rejected
+        expired = self.not_taken - self._not_owner - self._rejected
+        if expired > self._expired:
+            text = f"samples of {topic!r} expired while the bridge was busy; raise their lifespan"
+            report.drop("in", "expired", text, expired - self._expired)
+            self._expired = expired
+
+
+class Readers:
+    """Has one reader per profile."""
+
+    def __init__(self, node: Node, known: KnownTopics, report: Report) -> None:
+        self._node, self._known, self._report = node, known, report
+        self.by_id: dict[int, Reader] = {}
+        """Oldest first."""
+        self._by_topic: dict[str, dict[Profile, Reader]] = {}
+        self._idle: dict[Reader, None] = {}
+        """Those without a writer, longest first."""
+
+    def acquire(self, profile: Profile) -> Reader:
+        """Return the reader for a new writer. Raises OSError."""
+        reader = self._open(profile)
+        reader.writers += 1
+        self._idle.pop(reader, None)
+        self._known.add(profile)
+        return reader
+
+    def release(self, reader: Reader) -> None:
+        """Record that a writer has left."""
+        reader.writers -= 1
+        if not reader.writers:
+            self._idle[reader] = None
+
+    def has_topic(self, dds_topic: str) -> bool:
+        """Return whether it has any reader."""
+        return dds_topic in self._by_topic
+
+    def open_ahead(self, profile: Profile) -> None:
+        """Subscribe before a writer appears, unless too many readers are idle."""
+        if len(self._idle) < TOPICS_MAX:
+            try:
+                self._open(profile)
+            except OSError as error:
+                self._report.mismatch(str(error))
+
+    def trim(self, served: set[str]) -> None:
+        """Delete the idle readers beyond the limit, and those that no writer is known to need.
+
+        `served` are the DDS topics whose writers all deliver to their own readers.
+        """
+        for reader in list(self._idle):
+            profile = reader.profile
+            is_superseded = profile.topic in served and profile not in self._known
+            if is_superseded or len(self._idle) > TOPICS_MAX:
+                del self._idle[reader], self.by_id[reader.id]
+                del self._by_topic[profile.topic][profile]
+                if not self._by_topic[profile.topic]:
+                    del self._by_topic[profile.topic]
+                self._node.delete(reader.entity)
+
+    def _open(self, profile: Profile) -> Reader:
+        if reader := self._by_topic.get(profile.topic, {}).get(profile):
+            return reader
+        is_large = _LARGE_TYPES.search(profile.type_name)
+        limit = READER_LARGE_SAMPLES_MAX if is_large else READER_SAMPLES_MAX
+        if not profile.reliable:  # it also receives what the topic's reliable reader holds
+            limit *= 2
+        reader = Reader(self._node.reader(profile, limit), profile)
+        self._by_topic.setdefault(profile.topic, {})[profile] = reader
+        self.by_id[reader.id] = reader
+        self._idle[reader] = None
+        self._report.events["in", "lost"] += 0
+        return reader

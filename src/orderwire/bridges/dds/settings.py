@@ -1,0 +1,77 @@
+"""Cyclone's configuration, from the environment of a robot."""
+
+import logging
+import os
+import re
+from pathlib import Path
+from xml.sax.saxutils import quoteattr
+
+_LOG = logging.getLogger(__name__)
+
+_LOCALHOST = "127.0.0.1"
+_WITHOUT_STATIC_PEERS = ("foxy", "galactic", "humble")
+"""Releases whose nodes ignore ROS_STATIC_PEERS."""
+_COMMENT = re.compile(r"<!--.*?-->|<\?.*?\?>", re.DOTALL)
+_SHARED_MEMORY = re.compile(
+    r"<(SharedMemory|PubSubMessageExchange)\b(?:[^<>]*/>|.*?</\1\s*>)", re.DOTALL | re.IGNORECASE
+)
+_LOOPBACK = re.compile(
+    r"""<NetworkInterface\b[^<>]*["'](lo|127\.0\.0\.1)["']|"""
+    r"<NetworkInterfaceAddress>\s*(lo|localhost|127\.0\.0\.1)\s*<",
+    re.IGNORECASE,
+)
+
+
+def configuration() -> str:
+    """Return Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI."""
+    given = os.environ.get("CYCLONEDDS_URI", "")
+    # Cyclone also accepts XML fragments that are not well-formed, so no XML parser is used.
+    expanded = _COMMENT.sub("", ",".join(map(_file_content, given.split(","))))
+    if _SHARED_MEMORY.search(expanded):  # the package has no iceoryx plugin
+        _LOG.info("ignoring the shared-memory settings of CYCLONEDDS_URI; the bridge uses UDP")
+        given = _SHARED_MEMORY.sub("", expanded)
+    settings = [
+        # Otherwise a Fast DDS 3 peer reports a match and nothing arrives.
+        "<Compatibility><IgnoreTypeInformation>1.15</IgnoreTypeInformation></Compatibility>",
+        '<Internal><SocketReceiveBufferSize max="16MiB"/></Internal>',
+        # Replacing a writer blocks all topics for this long if one of its readers is dead.
+        "<Internal><WriterLingerDuration>200ms</WriterLingerDuration></Internal>",
+        # Every write requests an acknowledgement. Otherwise a busy keep-last writer gets none.
+        '<Internal><HeartbeatInterval minsched="50ms">1us</HeartbeatInterval></Internal>',
+        *_discovery(has_loopback=bool(_LOOPBACK.search(expanded))),
+        given,
+    ]
+    return ",".join(filter(None, settings))
+
+
+def _file_content(source: str) -> str:
+    """Return the text of a file. Anything else is left for Cyclone to parse or to report."""
+    try:
+        return Path(source.strip().removeprefix("file://")).read_text("utf-8-sig", "replace")
+    except OSError:
+        return source
+
+
+def _discovery(*, has_loopback: bool) -> list[str]:
+    """`has_loopback`: the user selects that interface, which Cyclone does not allow twice."""
+    settings = []
+    peers = [each for each in os.environ.get("ROS_STATIC_PEERS", "").split(";") if each]
+    only_local = os.environ.get("ROS_LOCALHOST_ONLY") == "1"
+    if only_local and os.environ.get("ROS_DISTRO") in _WITHOUT_STATIC_PEERS:
+        peers = []
+    if only_local or os.environ.get("ROS_AUTOMATIC_DISCOVERY_RANGE") == "LOCALHOST":
+        # Humble's nodes announce themselves by multicast on the loopback interface, and Jazzy's
+        # by unicast. Fast DDS does so even if the interface lacks the multicast flag.
+        multicast = "spdp" if only_local and not peers else "false"
+        general = f"<AllowMulticast>{multicast}</AllowMulticast>"
+        if not (peers or has_loopback):
+            interface = f'<NetworkInterface address="{_LOCALHOST}" multicast="true"/>'
+            general += f"<Interfaces>{interface}</Interfaces>"
+        settings.append(f"<General>{general}</General>")
+        peers.append(_LOCALHOST)
+    if peers:  # by default, Cyclone stops contacting an unresponsive peer after 30 s
+        listed = "".join(f'<Peer address={quoteattr(each)} PruneDelay="inf"/>' for each in peers)
+        settings.append(
+            f"<Discovery><ParticipantIndex>auto</ParticipantIndex><Peers>{listed}</Peers></Discovery>"
+        )
+    return settings

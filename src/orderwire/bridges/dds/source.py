@@ -1,0 +1,52 @@
+"""What the bridge knows about a DDS writer that it reads."""
+
+import time
+
+from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint
+from orderwire.bridges.dds.naming import WriterType
+from orderwire.bridges.dds.readers import Reader
+from orderwire.bridges.dds.receiver import Taken, writer_id
+from orderwire.bridges.inbound import Channel
+
+
+class Source:
+    """A DDS writer."""
+
+    def __init__(
+        self,
+        name: str,
+        endpoint: Endpoint,
+        reader: Reader,
+        definition: WriterType,
+        channel: Channel,
+        via: bytes,
+    ) -> None:
+        self.name, self.definition = name, definition
+        self.endpoint, self.reader, self.channel, self.via = endpoint, reader, channel, via
+        self.waits = endpoint.profile.reliable and endpoint.depth < 1 and not endpoint.has_lifespan
+        self.reader_id = reader.id
+        self.key = endpoint.guid.encode() if endpoint.profile.durable else None
+        """Gives each writer of a topic such as /tf_static its own last value."""
+        self.instances = False
+        """Whether each of its DDS keys also has its own last value."""
+        self.sequence = 0
+        """Of the last sample that was forwarded."""
+        self.released = 0
+        """The same, once the merge has released it."""
+        self.writer = writer_id(endpoint.guid)
+        """Its id for the `Receiver`."""
+        self.missing = 0
+        """From the label of its last sample."""
+        self.arrived = 0
+        """Its samples that had reached Cyclone at the previous check."""
+        self.early: list[Taken] = []
+        """A durable writer's samples from a volatile reader, in case it never matches its own."""
+        self.timestamp = -1
+        """The highest so far. The merge uses it, so that a clock step cannot reorder a writer."""
+        self.plain = self.started = False
+        """`plain`: its samples need none of the checks of `Incoming._admit`."""
+        self.found_at = time.monotonic()
+        self.check_at = self.found_at + MATCH_S
+        self.is_accounted = False
+        """Whether it has left, and its last samples have been forwarded or reported."""
+        self.left_at: float | None = None
