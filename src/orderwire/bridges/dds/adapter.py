@@ -18,7 +18,7 @@ from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.origins import SCHEME, Origins
 from orderwire.bridges.dds.outgoing import Outgoing
 from orderwire.bridges.dds.peers import report_peers
-from orderwire.bridges.dds.progress import Progress
+from orderwire.bridges.dds.progress import SAVE_S, Progress
 from orderwire.bridges.dds.receiver import Receiver
 from orderwire.bridges.inbound import Inbound
 from orderwire.participant import Sample
@@ -119,8 +119,9 @@ class DdsAdapter(Adapter):
         self._holding = asyncio.create_task(self._send_held(self._outgoing))
         _LOG.info("connected to DDS domain %d", self._domain_id)
         waiter = ThreadPoolExecutor(1, "orderwire-dds")
+        save_s = SAVE_S if spool is None else max(SAVE_S, spool.sync_ms / 1_000)
         saving = asyncio.create_task(
-            self._progress.keep_saving(self._incoming.writers, inbound.flush)
+            self._progress.keep_saving(self._incoming.writers, inbound.flush, save_s)
         )
         try:
             await self._serve(node, inbound, self._incoming, self._outgoing, waiter)
