@@ -16,9 +16,9 @@ from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import OVERWRITE, check_output
-from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
+from orderwire.cli.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.shell.decoding import Decoder
-from orderwire.persistence.names import any_name, kafka_name
+from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.schemas import json_text
 
@@ -234,6 +234,64 @@ def delete(topic: str, servers: Servers, as_json: bool) -> None:
         emit_json({"deleted": topic})
     else:
         emit(f"{topic}: deleted")
+
+
+@command.command(epilog="Example:  orderwire topic aliases --remove '** in robots'")
+@click.option(
+    "--remove",
+    "removed",
+    metavar="ALIAS",
+    multiple=True,
+    help="Remove this alias, as the list prints it. No message is deleted. Repeatable.",
+)
+@_servers
+@_json
+def aliases(removed: tuple[str, ...], servers: Servers, as_json: bool) -> None:
+    """List or remove the names that writers have registered for Kafka topics.
+
+    An ingest's patterns find a shared Kafka topic by its aliases. A writer registers its alias
+    again when it restarts, so correct a wrong prefix first.
+    """
+    found = _aliases(servers)
+    if unknown := [name for name in removed if name not in found]:
+        raise click.ClickException(
+            f"{servers.bootstrap} has no alias {unknown[0]!r}; list them without --remove"
+        )
+    if removed:
+        _remove_aliases(servers, removed)
+    rows = [{"alias": name, "topic": found[name]} for name in sorted(found.keys() - set(removed))]
+    if as_json:
+        emit_json({"aliases": rows, "removed": removed})
+    elif removed:
+        for name in removed:
+            emit(f"{name!r}: removed")
+    else:
+        for row in rows:
+            emit(f"{row['alias']!r}: {escape_controls(row['topic'])}")
+
+
+def _aliases(servers: Servers) -> dict[str, str]:
+    found = {}
+    if ALIASES_TOPIC in _topics(_admin(servers), servers):
+        for message in _messages(servers, ALIASES_TOPIC, [0], follow=False):
+            name = (message.key() or b"").decode(errors="replace")
+            found[name] = (message.value() or b"").decode(errors="replace")
+    return {name: topic for name, topic in found.items() if topic}
+
+
+def _remove_aliases(servers: Servers, names: tuple[str, ...]) -> None:
+    """Write tombstones into the partition that writers use."""
+    from confluent_kafka import Producer
+
+    results: list[Any] = []
+    producer = servers.client(Producer)
+    for name in names:
+        producer.produce(ALIASES_TOPIC, None, name, 0, lambda error, _: results.append(error))
+    unsent = producer.flush(DELIVERY_SECONDS)
+    failures = [error.str() for error in results if error is not None]
+    if failures or unsent:
+        reason = failures[0] if failures else f"no response within {DELIVERY_SECONDS} s"
+        raise click.ClickException(f"cannot write to {ALIASES_TOPIC}: {reason}")
 
 
 @command.command(epilog="Example:  orderwire topic write book --file alice29.txt")
