@@ -3,6 +3,7 @@
 import hashlib
 import logging
 import re
+import uuid
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -83,8 +84,9 @@ def ingest_files(
     paths, folders = _find([files] if isinstance(files, str | PathLike) else files)
     known = find_types(types)
     prepare_executors(spark, "lz4", "mcap", "zstandard")
-    staging = lake.root / "_staging" / "bags"
+    staging = lake.root / "_staging" / "bags" / uuid.uuid4().hex
     with lake.lock("bags", "ingest of files"):
+        remove_folder(staging.parent)
         run = _Run(spark, lake, Ledger(lake), folders, known)
         try:
             for shares in run.rounds(paths, staging):
@@ -225,9 +227,10 @@ class _Run:
                 each for key, listed in tables[table].items() if key in digests for each in listed
             ]
             parts, schemas = _parts(found, context.defaultParallelism), {f.schema for f in found}
+            verify = partial(self.ledger.check_fence, table)
             try:
                 rows, dead = append_stored(
-                    self.spark, self.lake, table, parts, schemas, application, FILE_COLUMNS
+                    self.spark, self.lake, table, parts, schemas, application, FILE_COLUMNS, verify
                 )
             except PipelineError as error:  # the plan stays open, so the next run repeats it
                 self.refused[table] = f"table {table} did not take its messages: {error}"

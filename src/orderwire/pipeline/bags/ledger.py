@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from orderwire.kernel import parsed
-from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.errors import FencedError, LakeError
 from orderwire.pipeline.lake import Lake
 from orderwire.trace.locations import files_under, put
 
@@ -40,15 +40,16 @@ class Ledger:
         self._held: dict[str, set[str]] = defaultdict(set)
         self._open: dict[str, dict[str, set[str]]] = defaultdict(dict)
         """Table → application → the blocks of a plan that it has not committed."""
+        self._taken: dict[str, set[str]] = defaultdict(set)
+        """Table → the plans that this ledger has yielded."""
         planned: dict[str, dict[str, set[str]]] = defaultdict(dict)
-        for file in files_under(lake.root / FOLDER):
-            if file.suffix == ".json":
-                decode = msgspec.json.Decoder(Plan).decode
-                plan = parsed(decode, file.read_bytes(), f"cannot read {file}", LakeError)
-                for identity, offset in plan.cuts.items():
-                    self.cuts[identity].add(offset)
-                for table, indexes in plan.tables.items():
-                    planned[table][file.stem] = {plan.blocks[at] for at in indexes}
+        self._known: set[str] = set()
+        for application, plan in self._unknown_plans():
+            self._known.add(application)
+            for identity, offset in plan.cuts.items():
+                self.cuts[identity].add(offset)
+            for table, indexes in plan.tables.items():
+                planned[table][application] = {plan.blocks[at] for at in indexes}
         for table, plans in planned.items():
             lake.declare(table)
             delta = None if lake.version(table) is None else lake.delta(table)
@@ -57,6 +58,19 @@ class Ledger:
                     self._held[table] |= blocks
                 else:
                     self._open[table][application] = blocks
+
+    def _unknown_plans(self) -> Iterator[tuple[str, Plan]]:
+        decode = msgspec.json.Decoder(Plan).decode
+        for file in files_under(self._lake.root / FOLDER):
+            if file.suffix == ".json" and file.stem not in self._known:
+                yield file.stem, parsed(decode, file.read_bytes(), f"cannot read {file}", LakeError)
+
+    def check_fence(self, table: str) -> None:
+        """Raise FencedError if another ingest has committed a plan since the ledger was read."""
+        others = [name for name, plan in self._unknown_plans() if table in plan.tables]
+        for application in {*others, *self._open[table]} - self._taken[table]:
+            if self._lake.recorded(table, application) is not None:
+                raise FencedError(f"another ingest of files has committed to {table}; run again")
 
     def planned(self) -> set[str]:
         """Return the blocks that a table holds or was meant to take."""
@@ -93,7 +107,9 @@ class Ledger:
             content = msgspec.json.encode(Plan(1, digests, tables, dict(cuts)))
             application = f"bag-{hashlib.sha256(content).hexdigest()[:32]}"
             put(self._lake.root / FOLDER / f"{application}.json", content, sync=True)
+            self._known.add(application)
             commits += [(table, application, blocks) for table, blocks in new.items()]
         for table, application, blocks in commits:
+            self._taken[table].add(application)
             yield table, application, blocks
             self._held[table] |= blocks

@@ -54,7 +54,6 @@ def append_stored(
     schemas: Iterable[Schema],
     application: str,
     extra: tuple[pa.Field, ...] = (),
-    *,
     verify: Callable[[], None] = lambda: None,
 ) -> tuple[int, int]:
     """Decode stored records into a typed table, in one commit per application id.
