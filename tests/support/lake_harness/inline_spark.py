@@ -4,11 +4,22 @@ import pickle
 from types import SimpleNamespace
 
 
+class _Broadcast:
+    def __init__(self, value):
+        self.value = value
+
+    def destroy(self):
+        self.value = None
+
+
 class _Context:
     master, defaultParallelism = "local[2]", 2
 
     def __init__(self):
         self.environment = {}
+
+    def broadcast(self, value):
+        return _Broadcast(value)
 
     def parallelize(self, items, _slices):
         def run(task):

@@ -29,10 +29,11 @@ from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
 from orderwire.pipeline.ingestion.state import named
 from orderwire.pipeline.ingestion.topic_source import TopicSource
-from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.lake_files import sync_files
 from orderwire.pipeline.source import offsets
 from orderwire.pipeline.source.offsets import Offsets
+from orderwire.pipeline.storage.upkeep import Upkeep
 from orderwire.pipeline.typed import dead_letters
 from orderwire.pipeline.typed.dead_letters import SUFFIX
 from orderwire.pipeline.typed.encodings.framing import Reference
@@ -65,7 +66,7 @@ class Fleet(Destination):
     def __post_init__(self) -> None:
         self._home = Lake(self.lake.root / FOLDER)
         self._home.declare(POSITION)
-        self._rows_max = FIRST_ROWS
+        self._rows_max, self._upkeep = FIRST_ROWS, Upkeep()
         self._tables: dict[str, FleetTable] = {}
 
     def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
@@ -103,8 +104,7 @@ class Fleet(Destination):
 
     def tables(self) -> list[tuple[Lake, str]]:
         """See `Destination.tables`."""
-        own = [(self.lake, name + suffix) for name in self._tables for suffix in ("", SUFFIX)]
-        return [(self._home, POSITION), *own]
+        return [(self.lake, name + suffix) for name in self._tables for suffix in ("", SUFFIX)]
 
     def land(self, batch: Batch, done: Collection[str] = ()) -> None:
         """Commit a batch. The tables that are `done` have its records already."""
@@ -119,8 +119,12 @@ class Fleet(Destination):
         held = {name: at for name, table in self._tables.items() if (at := table.held) is not None}
         fleet = FleetBatch(self.per, held, staged)
         append = partial(self._home.append_files, POSITION, _NO_ROWS, lambda _: ())
-        self.planner.commit(batch, number, append, fleet=fleet)
+        version = self.planner.commit(batch, number, append, fleet=fleet).version
         self._distribute(number, fleet, in_driver=batch.fetched is not None)
+        if (
+            version % CHECKPOINT_COMMITS == 0
+        ):  # also without --follow, as it is not the user's table
+            self._upkeep.run([(self._home, POSITION)])
 
     def _staging(self, number: int) -> Location:
         return self._home.root / STAGED / str(number)

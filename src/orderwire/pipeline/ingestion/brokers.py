@@ -31,10 +31,8 @@ class Survey(NamedTuple):
 
     def is_recreated(self, state: IngestCommit) -> bool:
         """Return whether a state belongs to an earlier topic of that name."""
-        return state.topic_id is not None and self.ids.get(state.topic) not in (
-            None,
-            state.topic_id,
-        )
+        current = self.ids.get(state.topic)
+        return bool(state.topic_id and current and state.topic_id != current)
 
 
 class Brokers:
@@ -52,9 +50,18 @@ class Brokers:
             self._probes[topic] = self._connect(topic)
         return self._probes[topic]
 
-    def survey(self, topics: Collection[str]) -> Survey:
-        """Read the ids first: if they still hold later, the watermarks are of the same logs."""
-        return Survey(self.topic_ids(topics), self.bounds(topics))
+    def survey(self, topics: Collection[str], earlier: Survey | None = None) -> Survey:
+        """Survey topics. Those whose watermarks are as they were `earlier` keep their ids."""
+        known = earlier or Survey({}, {})
+        # First the ids of new topics: if they still hold later, the watermarks are of those logs.
+        ids = self.topic_ids([topic for topic in topics if topic not in known.bounds])
+        bounds, changed = self.bounds(topics), []
+        for topic in bounds.keys() & known.bounds.keys():
+            if bounds[topic] != known.bounds[topic]:
+                changed.append(topic)
+            elif topic in known.ids:
+                ids[topic] = known.ids[topic]
+        return Survey(ids | self.topic_ids(changed), bounds)
 
     def topic_ids(self, topics: Collection[str]) -> dict[str, str]:
         """Return the ids of the topics that have one."""

@@ -26,6 +26,8 @@ def effective_record(records: Records, version: int) -> tuple[Record | None, lis
     if batch is not None:
         return records.require(batch), removals
     batch = records.newest()
+    if batch is None and lake.rows(table) and _shows_commits(records):
+        raise records.lost()  # the table lets transaction versions expire
     while batch is not None:
         record = records.require(batch)
         if record.read_version < version:
@@ -64,6 +66,12 @@ def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]
             "folder _ingest from a backup, or ingest into a new table"
         )
     return None, []
+
+
+def _shows_commits(records: Records) -> bool:
+    live = {file.rpartition("/")[2] for file in records.lake.files(records.table)}
+    stored = (records.require(int(file.stem)) for file in records.folder.glob("[0-9]*.json"))
+    return any(each.previous is not None or live & each.files.keys() for each in stored)
 
 
 def _search(

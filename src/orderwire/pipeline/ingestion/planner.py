@@ -1,6 +1,7 @@
 """Plans the batches of many topics for one journal, and checks them against the log."""
 
 import logging
+import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -29,6 +30,8 @@ from orderwire.pipeline.source.offsets import Bounds, OffsetRange, Offsets, Topi
 _LOG = logging.getLogger(__name__)
 DRIVER_ROWS_MAX, DRIVER_BYTES_MAX = 10_000, 8 << 20
 """The driver reads and decodes a batch of up to this size in less time than a Spark job takes."""
+IDLE_ID_SECONDS = 10.0
+"""How often the ids of idle topics are compared. A recreated one may have the same watermarks."""
 _BEGINNING = Position(0, 0, 0)
 
 
@@ -41,6 +44,8 @@ class Batch:
     """The topics that the commit changes, as they are after it."""
     fetched: Fetched | None = None
     """The records, if the driver has read them."""
+    is_verified: bool = False
+    """Whether they came directly after each partition's last ingested record."""
 
     @property
     def topics(self) -> list[str]:
@@ -73,6 +78,7 @@ class Planner:
         self.must_commit = self.journal.is_restored or bool(self.journal.removals)
         self.shared: frozenset[str] = frozenset()
         self.surveyed = Survey({}, {})
+        self._all_ids_at = 0.0
 
     def survey(
         self, topics: Collection[str], start_of: Callable[[str], str | None]
@@ -81,7 +87,7 @@ class Planner:
         journal = self.journal
         self.refresh()
         journal.check_rows()
-        survey = self.surveyed = self.brokers.survey(topics)
+        survey = self.surveyed = self.brokers.survey(topics, self._earlier_survey())
         for topic in survey.bounds.keys() & self.states.keys():
             self._check_topic(self.states[topic])
         starts = {topic: start_of(topic) for topic in survey.bounds if topic not in self.states}
@@ -96,6 +102,12 @@ class Planner:
             if plan.must_commit or topic not in journal.topics:
                 self.unrecorded.add(topic)
         return plans
+
+    def _earlier_survey(self) -> Survey | None:
+        if time.monotonic() < self._all_ids_at:
+            return self.surveyed
+        self._all_ids_at = time.monotonic() + IDLE_ID_SECONDS
+        return None
 
     @property
     def has_unrecorded_offsets(self) -> bool:
@@ -147,7 +159,7 @@ class Planner:
                 raise InterferenceError(f"{where} was truncated during the ingest; run again")
         batch = Batch([OffsetRange(*where, at.end, ends[where]) for where, at in old.items()], {})
         if may_fetch and 0 < batch.size <= DRIVER_ROWS_MAX:
-            batch.fetched = self._fetch(old, ends, bounds)
+            self._fetch(batch, old, ends, bounds)
         if batch.fetched is None:
             floors = {where: max(at.end, bounds[where].low) for where, at in old.items()}
             found = anchors.find(self.brokers.last_records, floors, {p: ends[p] for p in old})
@@ -172,24 +184,24 @@ class Planner:
         batch.states[topic] = replace(state, **changes)
 
     def _fetch(
-        self, old: Mapping[TopicPartition, Position], ends: Offsets, bounds: Bounds
-    ) -> Fetched | None:
+        self, batch: Batch, old: Mapping[TopicPartition, Position], ends: Offsets, bounds: Bounds
+    ) -> None:
         """Read from each partition's last ingested record, to see that the log is the same."""
         wanted = []
         for where, at in old.items():
             start = at.last.offset if at.last and at.last.offset >= bounds[where].low else at.end
             wanted.append(OffsetRange(*where, start, ends[where]))
         if (fetched := self.brokers.fetch(wanted, DRIVER_BYTES_MAX)) is None:
-            return None
+            return
         new, doubtful = {}, {}
         for where, records in fetched.items():
             at = old[where]
             new[where] = [each for each in records if each.offset() >= at.end]
             before = [anchor_of(each) for each in records if each.offset() < at.end]
-            if at.anchor and before != [at.anchor]:
+            if before != [at.anchor]:
                 doubtful[where] = at
         self._check_logs(doubtful, bounds)
-        return new
+        batch.fetched, batch.is_verified = new, not doubtful
 
     def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
         """Commit a batch under a claimed number; see `Journal.commit`."""
@@ -208,6 +220,8 @@ class Planner:
 
     def _verify(self, batch: Batch) -> None:
         """Check, after a batch was read, that the logs are still those that it was planned from."""
+        if batch.is_verified:
+            return
         ids = self.brokers.topic_ids(batch.topics)
         for topic in batch.topics:
             if ids.get(topic) != self.states[topic].topic_id:

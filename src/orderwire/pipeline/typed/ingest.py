@@ -118,7 +118,7 @@ def ingest_table(
         payload_format: `text` stores each payload as it is in the field `value`, or as the type
             that `schema` declares for it. `sparkplug` stores a row per metric of Sparkplug B.
             `debezium`, with `upsert`, mirrors the source table of Debezium's change events.
-            `csv` reads each payload as one line with the fields of `schema`.
+            `csv` stores a row per line, with the fields of `schema`.
         types: `.msg` and `.idl` files, or folders of them. They define the ROS 2 types that were
             logged without a definition, and take precedence over a logged one.
         decimal_comma: Read text such as `23,5` and `1.234,5` in the numbers of `schema`.

@@ -1,0 +1,62 @@
+"""Takeovers and outages on a real object store."""
+
+from contextlib import closing
+
+import pytest
+from lake_harness.ingest_model import Model
+from lake_harness.plant import KINDS, Plant, Polls
+from loopback import free_members
+
+from orderwire.pipeline import Lake
+from orderwire.pipeline.failures import FAILURES
+from orderwire.pipeline.ingestion.failures import outage_of
+from orderwire.pipeline.storage.conditional_put import put_if_absent
+
+pytestmark = pytest.mark.release
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", range(2))
+def test_takeovers(servers, bucket, kind, seed):
+    with closing(Plant(servers, bucket / f"model-{kind}-{seed}", kind)) as plant:
+        Model(plant, seed).run(3, ["takeover"])
+
+
+@pytest.fixture
+def closed_port():
+    return f"http://{free_members('store')['store']}"
+
+
+def test_following_waits_for_the_store(servers, bucket, closed_port, monkeypatch):
+    def polls():
+        plant.write(where, 2)
+        with monkeypatch.context() as patch:
+            patch.setenv("AWS_ENDPOINT_URL", closed_port)
+            yield
+            yield
+        yield
+
+    monkeypatch.setattr("orderwire.pipeline.storage.lease.LEASE_SECONDS", 3)
+    reports = []
+    with closing(Plant(servers, bucket / "outage", "fleet")) as plant:
+        plant.write(where := plant.add_topic())
+        plant.ingest(Polls(polls()), on_progress=reports.append)
+    assert plant.stored() == [0, 1, 2]
+    assert [bool(each.outage) for each in reports] == [False, True, True, False]
+
+
+@pytest.mark.parametrize("is_outage", [True, False])
+def test_each_client_distinguishes_an_outage_from_a_refusal(
+    bucket, closed_port, monkeypatch, is_outage
+):
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    if is_outage:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", closed_port)
+    for request in (
+        (bucket / "file").read_bytes,
+        lambda: put_if_absent(bucket / "file", b""),
+        lambda: Lake(bucket).delta("events"),
+    ):
+        with pytest.raises(FAILURES) as failure:
+            request()
+        assert bool(outage_of(failure.value, has_connected=True)) == is_outage, failure.value
