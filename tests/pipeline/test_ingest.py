@@ -28,6 +28,7 @@ from orderwire.pipeline.ingest import (
     Recovery,
     TopicSource,
     application_of,
+    follow_ingest,
     ingest,
     land_trace,
     start_ingest,
@@ -379,3 +380,16 @@ def test_a_new_checkpoint_is_not_taken_for_an_old_one(tmp_path: Path) -> None:
     assert application_of(checkpoint) == first
     shutil.rmtree(checkpoint)
     assert application_of(checkpoint) != first
+
+
+@pytest.mark.extended
+def test_following_ends_when_its_query_stops(
+    spark: SparkSession, lake: Lake, traces: Traces
+) -> None:
+    def stop_queries(_: object) -> None:
+        for query in spark.streams.active:
+            query.stop()
+
+    traces.junk(b"a")
+    done = follow_ingest(spark, traces.source, lake, topics=[traces.name], on_progress=stop_queries)
+    assert done == Ingested(1, 0, 0)

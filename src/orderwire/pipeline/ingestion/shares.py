@@ -54,6 +54,8 @@ class Share:
         client, limits = CLIENTS.borrow(self.client), ReadLimits()
         short = []
         try:
+            # Otherwise librdkafka looks for the leaders of a new topic only once a second.
+            client.partitions(sorted({each.topic for each in self.ranges}))
             with fewer_collections(limits):
                 for each in self.ranges:
                     if each.end - each.start < SHORT_RANGE_ROWS and len(self.ranges) > 1:
