@@ -18,7 +18,11 @@ from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers
 from orderwire.participant.persistent.kafka_topics import REFUSALS, KafkaTopics
 from orderwire.participant.persistent.log_clock import LogClock
 from orderwire.participant.persistent.stream import STEP_RECORDS_MAX, Buffer, Stream
-from orderwire.participant.persistent.timestamps import NO_TIMESTAMP, Timestamps
+from orderwire.participant.persistent.timestamps import (
+    NO_TIMESTAMP,
+    Timestamps,
+    may_concern_timestamps,
+)
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION, Cause
@@ -139,7 +143,7 @@ def _is_deleted(stream: Stream, error: Any) -> bool:
 
 def _retries_timestamps(stream: Stream) -> bool:
     """Whether the stream's errors come from a refused timestamp, and it will send another."""
-    if stream.timestamps is None or all(e.name() != "INVALID_TIMESTAMP" for e in stream.errors):
+    if stream.timestamps is None or not may_concern_timestamps(stream.errors):
         return False
     return stream.timestamps.retries(stream.acknowledged + 1)
 

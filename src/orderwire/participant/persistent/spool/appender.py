@@ -26,11 +26,10 @@ from orderwire.participant.persistent.earlier_boots import end_ns, move_out_of_f
 from orderwire.participant.persistent.kafka_topics import RETENTION_FROM
 from orderwire.participant.persistent.spool.backlog import Backlog, Losses
 from orderwire.participant.persistent.spool.disk import Disk
-from orderwire.participant.persistent.spool.searches import Searches
+from orderwire.participant.persistent.spool.searches import Searches, skip_idle_ranges
 from orderwire.participant.persistent.spool.uplink import WATCH_S, SizeClass, Uplink
 from orderwire.participant.persistent.spool.watch import PROBE_S, LogWatch
 from orderwire.participant.persistent.stream import Buffer, Stream
-from orderwire.participant.topics import Pattern
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import Cause
@@ -144,7 +143,7 @@ class SpoolAppender(Appender):
         key = source.topic, source.durability.kafka_topic or ""
         earlier = [self._newest[key]] if key in self._newest else []
         if parse_shared(source.topic):
-            earlier += [each for each in self._newest.values() if _covers(each.source, source)]
+            earlier += [each for each in self._newest.values() if each.covers(source)]
         backlog.previous = {each: each.source.ordered for each in earlier}
         self._backlogs[source] = self._newest[key] = backlog
         self._spawn(self._upload(backlog))
@@ -608,14 +607,9 @@ class SpoolAppender(Appender):
     def _narrow_searches(self) -> None:
         """Keep the range of offsets and time current in which a successor has to search."""
         running = [each for each in self._backlogs.values() if each.upload is not None]
-        reached: dict[tuple[str, str], dict[int, int]] = {}
-        for backlog in running:
-            offsets = reached.setdefault((backlog.source.kafka_topic, backlog.topic_id), {})
-            for partition, offset in (backlog.offsets or {}).items():
-                offsets[partition] = max(offset, offsets.get(partition, 0))
+        skip_idle_ranges(running)
         limit_ms = self._arrival_limit_ms()
         for backlog in running:
-            backlog.skip_to(reached[backlog.source.kafka_topic, backlog.topic_id])
             if backlog.is_on_disk and backlog.arrival_limit_ms != limit_ms:
                 self._disk.to_update[backlog] = None
             backlog.arrival_limit_ms = limit_ms
@@ -679,14 +673,3 @@ class SpoolAppender(Appender):
             producer.poll()
         self._stored_schemas.clear()
         self._has_claims = None
-
-
-def _covers(wide: Stream, narrow: Stream) -> bool:
-    """Return whether a writer of a pattern may have written the topic of a writer of `topic/**`."""
-    if wide.kafka_topic != narrow.kafka_topic or wide.schema != narrow.schema:
-        return False
-    outer, inner = parse_shared(wide.topic), parse_shared(narrow.topic)
-    if outer is None or inner is None:
-        return False
-    topic = inner[0].removesuffix("/**")
-    return "*" not in topic and Pattern(outer[0]).matches(topic)

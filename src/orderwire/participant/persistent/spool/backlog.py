@@ -14,7 +14,9 @@ from orderwire.participant.persistent.spool.samples import CHUNK_BYTES_MAX, CHUN
 from orderwire.participant.persistent.spool.state import Chunk, Found, StreamState
 from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.participant.persistent.timeline import Timeline
+from orderwire.participant.topics import Pattern
 from orderwire.participant.wall_time import WallTime
+from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.routing import Route, RouterState
 from orderwire.trace.log_progress import LogProgress
@@ -119,6 +121,16 @@ class Backlog:
     def is_finished(self) -> bool:
         """Whether the log has all samples, and there will be no more."""
         return (self.is_inherited or bool(self.source.failure)) and self.acknowledged >= self.end
+
+    def covers(self, other: Stream) -> bool:
+        """Return whether this stream's pattern includes the topic of a writer of `topic/**`."""
+        if self.source.kafka_topic != other.kafka_topic or self.source.schema != other.schema:
+            return False
+        outer, inner = parse_shared(self.source.topic), parse_shared(other.topic)
+        if outer is None or inner is None:
+            return False
+        topic = inner[0].removesuffix("/**")
+        return "*" not in topic and Pattern(outer[0]).matches(topic)
 
     def is_next(self) -> bool:
         """Return whether the log has what earlier streams wrote to the topic before this one."""

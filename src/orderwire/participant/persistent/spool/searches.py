@@ -100,3 +100,14 @@ class Searches:
                 name,
             )
         return {}
+
+
+def skip_idle_ranges(backlogs: Sequence[Backlog]) -> None:
+    """Let the search for a rarely written stream start at the other streams' latest records."""
+    reached: dict[tuple[str, str], dict[int, int]] = {}
+    for backlog in backlogs:
+        offsets = reached.setdefault((backlog.source.kafka_topic, backlog.topic_id), {})
+        for partition, offset in (backlog.offsets or {}).items():
+            offsets[partition] = max(offset, offsets.get(partition, 0))
+    for backlog in backlogs:
+        backlog.skip_to(reached[backlog.source.kafka_topic, backlog.topic_id])
