@@ -483,6 +483,20 @@ async def test_a_spool_of_version_1_is_uploaded(broker, spool):
 
 
 @asynchronous
+async def test_a_spool_of_version_2_is_uploaded(broker, spool):
+    """It has the sealed segment of one process, and the open one of another that was killed."""
+    shutil.unpack_archive(Path(__file__).parent / "spool-2.zip", spool)
+    async with Participant("ben", brokers=broker.address, spool=spool) as ben:
+        await ben.flush(WAIT_S)
+        samples = await take(ben.reader("second/*", order=Fifo(), start="earliest"), 3)
+    assert [(each.topic, each.data, each.key, dict(each.headers)) for each in samples] == [
+        ("second/text", b"open", b"k", {"unit": b"bar"}),
+        ("second/spread", bytes(5_000), None, {}),
+        ("second/text", b"shut", None, {}),
+    ]
+
+
+@asynchronous
 async def test_unusable_spools_are_refused_and_left_unchanged(nowhere, spool):
     for options in (
         {"spool": ""},
