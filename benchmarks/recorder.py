@@ -24,6 +24,7 @@ from paho.mqtt.client import CallbackAPIVersion, Client
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.chaos.namespaces import Namespace, Switch, program
+from orderwire.participant.persistent.spool.store import waiting_samples
 
 LOG = "10.77.0.1:9092"
 WAIT_S = 400
@@ -122,12 +123,16 @@ def flash(site: Site, seconds: int, *options: str) -> dict[str, float]:
         began = time.monotonic()
         for number in range(count):
             time.sleep(max(0, began + number / 200 - time.monotonic()))
-            site.device.publish(f"cell0/sensor{number % 20}/value", os.urandom(100), qos=1)
+            site.device.publish(f"cell0/sensor{number % 20}/value", last := os.urandom(100), qos=1)
+        until(lambda: last in (site.spool / "spool.db").read_bytes())
 
     publish(400)
     before = written()
     publish(200 * seconds)
     by_device, by_process = (now - then for now, then in zip(written(), before, strict=True))
+    bridge.terminate()
+    bridge.wait()
+    assert waiting_samples(site.spool) == 400 + 200 * seconds, "the bridge did not keep up"
     payload = 100 * 200 * seconds
     return {"device": round(by_device / payload, 1), "process": round(by_process / payload, 1)}
 
