@@ -61,6 +61,8 @@ class DatabaseSegment(Segment):
     def recover(self) -> States:
         """See `Segment.recover`."""
         self.is_accounted = _repair_wal(_wal_of(self.path))
+        if not self.is_accounted:  # logged here, because closing the database removes the evidence
+            _LOG.error("%s ends with unreadable samples, which are lost", _wal_of(self.path))
         self._database = sqlite3.connect(self.path, isolation_level=None)
         self._query("PRAGMA locking_mode = EXCLUSIVE")  # needs no shared memory
         self._query("PRAGMA writable_schema = ON")  # or SQLite refuses a truncated file
