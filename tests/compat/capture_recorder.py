@@ -11,15 +11,15 @@ import time
 from unittest import mock
 
 import released
-import released_robots as robots
+from bridge_harness import released_robots as robots
+from bridge_harness.released_robots import start_broker
 from broker_harness.corruption import flip
 from broker_harness.persistent_topics import answer_requests, consume
 from confluent_kafka import Producer
-from local_hosts import ADDRESS, LocalHosts
 from namespaces import network
+from process_harness.local_hosts import ADDRESS, LocalHosts
 from public_interface import json_keys
 from released import TIMEOUT_S, digest, run
-from released_robots import start_broker
 from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Position, sync

@@ -9,8 +9,8 @@ from decimal import Decimal
 
 import pytest
 import released
-import released_robots as robots
 from bag_harness import TEXT, text, write_mcap
+from bridge_harness import released_robots as robots
 from confluent_kafka import Producer
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization

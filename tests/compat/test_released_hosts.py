@@ -4,8 +4,8 @@ import json
 
 import pytest
 import released
-from local_hosts import ADDRESS, LocalHosts
 from namespaces import network
+from process_harness.local_hosts import ADDRESS, LocalHosts
 from public_interface import json_keys
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]

@@ -5,12 +5,12 @@ import json
 
 import pytest
 import released
-import released_robots as robots
 from bag_harness import text
+from bridge_harness import released_robots as robots
+from bridge_harness.released_robots import start_broker
 from loopback import free_members
 from namespaces import network
 from released import TIMEOUT_S, expected, unpack
-from released_robots import start_broker
 
 from orderwire import DeltaCausal, Fifo, Position, sync
 

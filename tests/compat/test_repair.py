@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import released
+from bridge_harness.released_robots import start_broker
 from broker_harness.cluster_client import Acked, make, read_all, until
 from broker_harness.corruption import flip
 from broker_harness.monitoring import free_address
@@ -15,7 +16,6 @@ from click.testing import CliRunner
 from confluent_kafka import Consumer, ElectionType, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from public_interface import json_keys
-from released_robots import start_broker
 
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.storage.files import read_record

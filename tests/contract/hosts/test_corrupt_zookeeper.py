@@ -6,8 +6,8 @@ import subprocess
 import pytest
 import released
 from broker_harness.corruption import flip
-from local_hosts import ADDRESS, LocalHosts
 from namespaces import network
+from process_harness.local_hosts import ADDRESS, LocalHosts
 
 from orderwire.aio.zookeeper.ensemble import EnsembleMember
 from orderwire.aio.zookeeper.server import (

@@ -7,8 +7,8 @@ import time
 
 import pytest
 import released
-from local_hosts import ADDRESS, LocalHosts
 from namespaces import network
+from process_harness.local_hosts import ADDRESS, LocalHosts
 
 pytestmark = [pytest.mark.network, pytest.mark.release, pytest.mark.serial]
 
