@@ -104,11 +104,14 @@ async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, 
         latest = ana.reader(topic)
         span = write(writer, numbers(3, 6))
         await writer.flush(WAIT_S)
-        assert await data(latest, 3) == numbers(3, 6)
+        live = await take(latest, 3)
+        assert [each.data for each in live] == numbers(3, 6)
         assert abs(ana.now_ns() - time.time_ns() - ERRORS[error]) < HOUR  # lifetimes do not jump
         assert_times(consume(orderwire_broker, name)[3:], 3, span)
         replayed = await take(ana.reader(topic, start=moment(span.start)), 3)
         assert [each.data for each in replayed if each.stamp in span] == numbers(3, 6)
+        for sample in live[0], replayed[0]:
+            assert ana._clocks.wall_time.group_stamp(sample) - ERRORS[error] in span
         assert await data(ana.reader(topic, start="earliest"), 6) == numbers(6)
 
 

@@ -44,7 +44,10 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     number: int
     """Sequence number per source and ordering domain, starting at 0."""
     stamp: Instant
-    """Write timestamp in group time. `(source, stamp)` identifies the message."""
+    """Write timestamp in group time. `(source, stamp)` identifies the message.
+
+    A sample read from the log has its record time, which differs after a clock correction.
+    """
     arrived: Instant
     """Arrival time. With `SelectiveTotal` it equals `delivered`."""
     delivered: Instant

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from orderwire.aio.net.clock import STEP_MIN_NS, GroupClock
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.time import UNSET_BEFORE_NS
+from orderwire.participant.samples import Sample
 
 _LOG = logging.getLogger(__name__)
 
@@ -65,6 +66,11 @@ class WallTime:
     def correction_ns(self) -> int:
         """Return what turns the present group time into UTC."""
         return correction_ns(self.group_origin_ns, self.origin_ns())
+
+    def group_stamp(self, sample: Sample) -> int:
+        """Return a persistent sample's timestamp in group time, from which its age follows."""
+        is_record = sample.replayed and (sample.meta is None or sample.tombstone)
+        return sample.stamp - self.correction_ns() if is_record else sample.stamp
 
     def is_set(self, origin_ns: int) -> bool:
         """Return whether a clock with this origin can be right at all."""
