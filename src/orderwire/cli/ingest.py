@@ -1,10 +1,7 @@
 """`orderwire ingest`: land topics in the lake, exactly once."""
 
-import re
-from collections.abc import Callable
-from datetime import UTC, datetime
+from collections.abc import Callable, Mapping
 from functools import partial
-from threading import Event
 from typing import Any, Literal
 
 import click
@@ -12,10 +9,13 @@ import msgspec
 from click.core import ParameterSource
 from rich.table import Table
 
+from orderwire.cli.ingesting import values
+from orderwire.cli.ingesting.service import serving
 from orderwire.cli.options.address import address_option, require_address
 from orderwire.cli.options.client_config import CLIENT_CONFIG, read_properties
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.protection import FILE
+from orderwire.cli.options.server import server_command
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.output import (
     EXIT_FAILED,
@@ -25,6 +25,7 @@ from orderwire.cli.output import (
     plain_console,
     progress,
 )
+from orderwire.cli.running import END_WITH_INPUT
 
 FOLLOW_SECONDS = 1
 _SKIP = "Pass --skip-bad-records to save such records in LAKE/_rejected and continue"
@@ -32,6 +33,7 @@ _ADVICE = {"TraceError": _SKIP, "TraceVersionError": _SKIP}
 _TYPED_OPTIONS = (
     *("declared_only", "epoch_unit", "base64_decimals", "dead_letters_max"),
     *("retry_dead_letters", "partition_by", "upsert"),
+    *("decimal_comma", "charset", "time_zone", "bad_fields", "csv_delimiter"),
     *(
         "schema_registry",
         "schema_file",
@@ -41,62 +43,25 @@ _TYPED_OPTIONS = (
         "decode_keys",
     ),
 )
-_DECODED = ("json", "avro", "protobuf", "text", "sparkplug", "debezium")
-_UNITS_MS = {
-    "ms|milliseconds?": 1,
-    "|s|seconds?": 1_000,
-    "m|min|minutes?": 60_000,
-    "h|hours?": 3_600_000,
-}
-_FILE_OPTIONS = "files", "types", "lake_path", "master", "memory_mib", "as_json"
+_PAYLOAD_FORMATS = ("text", "csv", "sparkplug", "debezium")
+_DECODED = ("json", "avro", "protobuf", *_PAYLOAD_FORMATS)
+_FILE_OPTIONS = (
+    "files",
+    "types",
+    "lake_path",
+    "master",
+    "memory_mib",
+    "as_json",
+    "config",
+    "log_level",
+)
+_FLEET_OPTIONS = ("charset", "retry_dead_letters")
+"""The typed options that --table-per takes too."""
 _ONE_TABLE_OPTIONS = (
-    *_TYPED_OPTIONS,
+    *(name for name in _TYPED_OPTIONS if name not in _FLEET_OPTIONS),
     *("table", "schema", "source_format", "registry_config", "trace_topics", "skip_bad_records"),
 )
-
-
-def _interval_ms(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
-    if text is None:
-        return None
-    for unit, scale in _UNITS_MS.items():
-        found = re.fullmatch(rf"(\d{{1,6}}(?:\.\d+)?) *(?:{unit})", text.strip().lower())
-        if found and (interval := round(float(found[1]) * scale)):
-            return interval
-    raise click.BadParameter(f"{text!r} is not a positive interval, such as 500ms, 30s, 5m or 1h")
-
-
-def _time_ms(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
-    if text is None:
-        return None
-    try:
-        if re.fullmatch(r"\d{12,15}|0", text):
-            return int(text)
-        if re.fullmatch(r"\d{4}-\d\d-\d\d([T ].+)?", text):
-            moment = datetime.fromisoformat(text)
-            return max(0, round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000))
-    except ValueError:
-        pass
-    raise click.BadParameter(
-        f"{text!r} is neither a time such as 2024-03-09T10:00:00Z nor milliseconds since 1970"
-    )
-
-
-def _units(
-    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
-) -> dict[str, str]:
-    return {field: unit for field, _, unit in (each.rpartition("=") for each in given)}
-
-
-def _schema_files(
-    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
-) -> dict[int | None, str]:
-    files: dict[int | None, str] = {}
-    for each in given:
-        found = re.fullmatch(r"(\d{1,10})=(.+)", each)
-        if (key := int(found[1]) if found else None) in files:
-            raise click.BadParameter("give each schema id one file, as ID=FILE")
-        files[key] = found[2] if found else each
-    return files
+_MAINTENANCE_OPTIONS = ("retain_hours", "target_mib")
 
 
 def _required_without_files(
@@ -105,12 +70,60 @@ def _required_without_files(
     return address if context.params.get("files") else require_address(context, option, address)
 
 
-def _refuse_options(mode: str, is_refused: Callable[[str], bool]) -> None:
-    context = click.get_current_context()
+def _refuse(context: click.Context, reason: str, is_refused: Callable[[str], bool]) -> None:
     for option in context.command.params:
-        given = context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
-        if given and is_refused(option.name or ""):
-            raise click.UsageError(f"{option.opts[0]} does not apply to {mode}")
+        name = option.name or ""
+        source = context.get_parameter_source(name)
+        is_general = name == "bootstrap" and source is ParameterSource.ENVIRONMENT
+        if source is ParameterSource.DEFAULT or is_general or context.params.get(name) is False:
+            continue
+        if is_refused(name):
+            raise click.UsageError(f"{option.opts[0]} {reason}")
+
+
+def _has_schemas(given: Mapping[str, Any]) -> bool:
+    return any(given[name] for name in ("schema_registry", "registry_config", "schema_file"))
+
+
+def _table_name(given: Mapping[str, Any]) -> str | None:
+    """Return --table, or the name that a single decoded topic implies."""
+    table: str | None = given["table"]
+    is_decoded = given["source_format"] in _DECODED or _has_schemas(given)
+    if table is None and is_decoded and len(given["topics"]) == 1:
+        table = given["topics"][0].removeprefix("/").replace("/", ".")
+    return table
+
+
+def check_options(context: click.Context) -> None:
+    """Raise click.UsageError if the options contradict each other. Needs no Spark."""
+    given = context.params
+    if given["files"]:
+        _refuse(context, "does not apply to --file", lambda name: name not in _FILE_OPTIONS)
+        return
+    table, source_format = _table_name(given), given["source_format"]
+    if given["table_per"]:
+        _refuse(context, "does not apply to --table-per", _ONE_TABLE_OPTIONS.__contains__)
+    elif given["types"] and table is None:
+        raise click.UsageError("--types needs --table, --table-per or --file")
+    if not given["topics"] and not given["trace_topics"] and given["topic_pattern"] is None:
+        raise click.UsageError("name at least one topic, with --topic or --trace-topic")
+    if given["starting_offsets"] is not None and given["starting_ms"] is not None:
+        raise click.UsageError("give --starting-offsets or --starting-time, not both")
+    if source_format == "avro" and not _has_schemas(given):
+        raise click.UsageError("--format avro needs --schema-registry or --schema-file")
+    if table is None and (source_format in _DECODED or given["schema"] is not None):
+        named = source_format if source_format in _DECODED else "json"
+        raise click.UsageError(f"--format {named} and --schema need --table NAME")
+    if table is None and not given["table_per"]:
+        _refuse(context, "needs --table NAME", (*_TYPED_OPTIONS, "registry_config").__contains__)
+    if table is not None and source_format not in (*_DECODED, "orderwire"):
+        raise click.UsageError(f"--table needs --format json, not {source_format!r}")
+    if table is not None and given["trace_topics"]:
+        raise click.UsageError("--table does not apply to --trace-topic; run a separate ingest")
+    if not given["follow"]:
+        _refuse(context, "needs --follow", ("trigger_ms", *_MAINTENANCE_OPTIONS).__contains__)
+    if given["no_maintenance"]:
+        _refuse(context, "does not apply to --no-maintenance", _MAINTENANCE_OPTIONS.__contains__)
 
 
 def _ingest_files(
@@ -120,7 +133,6 @@ def _ingest_files(
     from orderwire.pipeline.errors import OptionError
     from orderwire.pipeline.lake import Lake
 
-    _refuse_options("--file", lambda name: name not in _FILE_OPTIONS)
     try:
         find_files(files)  # before Spark starts
         find_types(types)
@@ -145,13 +157,14 @@ def _ingest_files(
         click.get_current_context().exit(EXIT_FAILED)
 
 
-@click.command()
+@server_command("ingest")
 @click.option(
     "--file",
     "files",
     metavar="PATH",
     multiple=True,
     is_eager=True,
+    callback=values.paths,
     help="Read MCAP files, ROS 2 bags or ROS 1 bags instead of topics, into one table per topic: a "
     "file, a folder or an s3:// URL. Repeatable.",
 )
@@ -159,8 +172,10 @@ def _ingest_files(
     "--types",
     metavar="PATH",
     multiple=True,
-    help="With --file: a .msg or .idl file, or a folder of them, for the ROS 2 types that a bag "
-    "does not define. Repeatable.",
+    callback=values.paths,
+    help="A .msg or .idl file, or a folder of them, for ROS 2 types that were logged without a "
+    "definition or with a wrong one. With --file, for those that a bag does not define. "
+    "Repeatable.",
 )
 @address_option("--bootstrap", callback=_required_without_files)
 @click.option(
@@ -183,7 +198,7 @@ def _ingest_files(
     "--topic-pattern",
     metavar="PATTERN",
     help="Also every topic whose whole name matches: a regular expression, or a pattern such as "
-    "'shop/*' or 'shop/#'. With --follow and --table or --table-per, new ones too.",
+    "'shop/*' or 'shop/#'. With --follow, new ones too.",
 )
 @click.option(
     "--starting-offsets",
@@ -195,7 +210,7 @@ def _ingest_files(
     "--starting-time",
     "starting_ms",
     metavar="TIME",
-    callback=_time_ms,
+    callback=values.time_ms,
     help="Begin such a topic at this time: ISO 8601 (UTC by default) or milliseconds since 1970.",
 )
 @click.option(
@@ -230,18 +245,20 @@ def _ingest_files(
     "--schema-file",
     metavar="[ID=]FILE",
     multiple=True,
-    callback=_schema_files,
-    help="The writers' schema, for one schema id or all: .avsc, .proto, a descriptor set or a JSON "
-    "Schema. Repeatable.",
+    callback=values.schema_files,
+    help="The writers' schema, for one schema id or all: .avsc, .proto, .msg, .idl, a "
+    "descriptor set or a JSON Schema. Repeatable.",
 )
 @click.option(
     "--key-schema-file",
     metavar="[ID=]FILE",
     multiple=True,
-    callback=_schema_files,
+    callback=values.schema_files,
     help="Like --schema-file, for keys. Implies --decode-keys.",
 )
-@click.option("--message-type", metavar="NAME", help="The message in a Protobuf --schema-file.")
+@click.option(
+    "--message-type", metavar="NAME", help="The message in a Protobuf or IDL --schema-file."
+)
 @click.option(
     "--unframed", is_flag=True, help="Records are bare payloads, without Confluent's schema id."
 )
@@ -251,12 +268,38 @@ def _ingest_files(
     "--epoch-unit",
     metavar="[FIELD=]UNIT",
     multiple=True,
-    callback=_units,
+    callback=values.units,
     help="Read numbers in declared timestamps and dates as d, s, ms, us or ns since 1970. "
     "Repeatable.",
 )
 @click.option(
     "--base64-decimals", is_flag=True, help="Read declared decimals as Kafka Connect encodes them."
+)
+@click.option(
+    "--decimal-comma",
+    is_flag=True,
+    help="Read text such as 23,5 and 1.234,5 in the numbers of --schema.",
+)
+@click.option(
+    "--charset",
+    metavar="NAME",
+    help="Character set of JSON, CSV and text payloads, such as cp1252. Default: UTF-8.",
+)
+@click.option(
+    "--time-zone",
+    metavar="ZONE",
+    help="Zone of the times without an offset in --schema, such as Europe/Berlin. Default: UTC.",
+)
+@click.option(
+    "--bad-fields",
+    type=click.Choice(["reject", "null"]),
+    help="A value that does not fit its declared type makes the record a dead letter (reject, the "
+    "default), or becomes null, with the record in _raw.",
+)
+@click.option(
+    "--csv-delimiter",
+    metavar="CHARACTER",
+    help="For --format csv. Default: a comma, or a semicolon with --decimal-comma.",
 )
 @click.option(
     "--dead-letters-max",
@@ -281,13 +324,35 @@ def _ingest_files(
     multiple=True,
     help="Decode this trace topic into tables events and dests. Repeatable.",
 )
-@click.option("--follow", is_flag=True, help="Keep ingesting new records until Ctrl-C.")
+@click.option(
+    "--follow",
+    is_flag=True,
+    help="Keep ingesting new records until Ctrl-C or SIGTERM, and maintain the tables.",
+)
 @click.option(
     "--trigger",
     "trigger_ms",
     metavar="INTERVAL",
-    callback=_interval_ms,
+    callback=values.interval_ms,
     help="Time between batches with --follow, such as 500ms, 30s or '5 minutes'. Default: 1s.",
+)
+@click.option(
+    "--retain-hours",
+    type=click.FloatRange(0, 1_000_000),
+    help="With --follow: how long a superseded version of a table stays readable. Make it longer "
+    "than your longest query. Default: 1, and a week for the last 1,000 versions.",
+)
+@click.option(
+    "--target-mib",
+    type=click.IntRange(1, 1 << 20),
+    default=128,
+    show_default=True,
+    help="With --follow: the largest size of a merged file.",
+)
+@click.option(
+    "--no-maintenance",
+    is_flag=True,
+    help="With --follow: leave merging files and deleting old versions to `orderwire lake`.",
 )
 @click.option(
     "--rows-max", type=click.IntRange(1), help="Maximum records per topic and micro-batch."
@@ -297,8 +362,8 @@ def _ingest_files(
     "source_format",
     default="orderwire",
     show_default=True,
-    help="json, avro, protobuf, text or sparkplug decodes records into --table, and debezium with "
-    "--upsert mirrors a source table there. Otherwise the "
+    help="json, avro, protobuf, text, csv or sparkplug decodes records into --table, and "
+    "debezium with --upsert mirrors a source table there. Otherwise the "
     "Spark data source: orderwire, or kafka if Spark's Kafka connector is installed.",
 )
 @click.option(
@@ -324,6 +389,7 @@ def _ingest_files(
 @CLIENT_CONFIG
 @MASTER
 @JSON
+@END_WITH_INPUT
 def command(
     bootstrap: str,
     lake_path: str,
@@ -345,6 +411,10 @@ def command(
     files: tuple[str, ...] = (),
     types: tuple[str, ...] = (),
     table_per: Literal["topic", "type"] | None = None,
+    retain_hours: float | None = None,
+    target_mib: int = 128,
+    no_maintenance: bool = False,
+    tied: bool = False,
     **allowed: Any,
 ) -> None:
     """Copy topics or MCAP files into a lake of Delta tables, every record exactly once.
@@ -360,44 +430,24 @@ def command(
              orderwire ingest --bootstrap localhost:9092 --topic '**' --table-per topic --follow
              orderwire ingest --file run.mcap --lake lake
     """
+    context = click.get_current_context()
+    check_options(context)
     if files:
         _ingest_files(files, types, lake_path, master, as_json)
         return
-    if types:
-        raise click.UsageError("--types needs --file")
-    if table_per:
-        _refuse_options("--table-per", _ONE_TABLE_OPTIONS.__contains__)
-    typed_options = {name: allowed.pop(name) for name in _TYPED_OPTIONS if name in allowed}
-    if not topics and not trace_topics and topic_pattern is None:
-        raise click.UsageError("name at least one topic, with --topic or --trace-topic")
-    if starting_offsets is not None and starting_ms is not None:
-        raise click.UsageError("give --starting-offsets or --starting-time, not both")
+    table = _table_name(context.params)
+    typed_options = {name: allowed.pop(name, None) for name in _TYPED_OPTIONS}
+    typed_options = {name: value for name, value in typed_options.items() if value is not None}
     if registry_config:
-        url = typed_options["schema_registry"]
+        url = typed_options.get("schema_registry")
         typed_options["schema_registry"] = registry_config | ({"url": url} if url else {})
-    described = typed_options.get("schema_registry") or typed_options.get("schema_file")
-    if source_format == "avro" and not described:
-        raise click.UsageError("--format avro needs --schema-registry or --schema-file")
-    if (source_format in _DECODED or described) and table is None and len(topics) == 1:
-        table = topics[0].removeprefix("/").replace("/", ".")
-    if table is None and (source_format in _DECODED or schema is not None):
-        named = source_format if source_format in _DECODED else "json"
-        raise click.UsageError(f"--format {named} and --schema need --table NAME")
-    for name, value in typed_options.items():
-        if table is None and (value or type(value) is int):
-            raise click.UsageError(f"--{name.replace('_', '-')} needs --table NAME")
-    if table is not None and source_format not in (*_DECODED, "orderwire"):
-        raise click.UsageError(f"--table needs --format json, not {source_format!r}")
-    if table is not None and trace_topics:
-        raise click.UsageError("--table does not apply to --trace-topic; run a separate ingest")
-    if source_format in ("text", "sparkplug", "debezium"):
+    if source_format in _PAYLOAD_FORMATS:
         typed_options["payload_format"] = source_format
-    if trigger_ms is not None and not follow:
-        raise click.UsageError("--trigger needs --follow")
     trigger_ms = trigger_ms or FOLLOW_SECONDS * 1_000
-    with session("ingest", master, _ADVICE) as spark:
+    with serving(follow=follow, tied=tied) as service, session("ingest", master, _ADVICE) as spark:
         from orderwire.pipeline.ingest import Recovery, TopicSource, follow_ingest, ingest
         from orderwire.pipeline.lake import Lake
+        from orderwire.pipeline.storage.upkeep import Maintenance
         from orderwire.pipeline.typed.dead_letters import SUFFIX
         from orderwire.pipeline.typed.ingest import ingest_table
 
@@ -408,33 +458,39 @@ def command(
             starting=starting_offsets or "earliest",
             starting_ms=starting_ms,
         )
-        lake, recovery = Lake(lake_path), Recovery(**allowed)
+        lake = Lake(lake_path)
+        common: dict[str, Any] = {
+            "topics": topics,
+            "topic_pattern": topic_pattern,
+            "recovery": Recovery(**allowed),
+            "on_progress": service.report,
+        }
         if follow:
+            common["stop"] = service.stop
+            common["maintenance"] = Maintenance(
+                enabled=not no_maintenance, retain_hours=retain_hours, target_mib=target_mib
+            )
             followed = filter(None, (*topics, topic_pattern, *trace_topics))
             progress(f"following {', '.join(followed)}; press Ctrl-C to stop")
         interval_s = trigger_ms / 1_000 if follow else None
         if table_per:
             from orderwire.pipeline.fleet.ingest import ingest_fleet
 
+            common |= {name: typed_options[name] for name in _FLEET_OPTIONS & typed_options.keys()}
             fleet = ingest_fleet(
-                *(spark, source, lake),
-                topics=topics,
+                spark,
+                source,
+                lake,
                 table_per=table_per,
-                topic_pattern=topic_pattern,
+                types=types,
                 interval_s=interval_s,
-                recovery=recovery,
+                **common,
             )
             added, skipped = fleet.rows, fleet.skipped
         elif table is None:
             source = msgspec.structs.replace(source, format=source_format)
-            following = partial(follow_ingest, every=f"{trigger_ms} milliseconds", stop=Event())
-            raw = (following if follow else ingest)(
-                *(spark, source, lake),
-                topics=topics,
-                trace_topics=trace_topics,
-                topic_pattern=topic_pattern,
-                recovery=recovery,
-            )
+            run = partial(follow_ingest, every=f"{trigger_ms} milliseconds") if follow else ingest
+            raw = run(spark, source, lake, trace_topics=trace_topics, **common)
             added, skipped = msgspec.structs.asdict(raw), raw.skipped
             del added["skipped"]
         else:
@@ -442,12 +498,11 @@ def command(
                 spark,
                 source,
                 lake,
-                topics=topics,
                 table=table,
                 schema=schema,
+                types=types,
                 interval_s=interval_s,
-                recovery=recovery,
-                topic_pattern=topic_pattern,
+                **common,
                 **typed_options,
             )
             added, skipped = {table: typed.rows, table + SUFFIX: typed.dead_letters}, typed.skipped

@@ -21,6 +21,7 @@ from orderwire.aio.net.addresses import (
 from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
+from orderwire.cli.ingesting.supervised import checked_ingests
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
@@ -84,6 +85,14 @@ from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_
     metavar="--OPTION=VALUE",
     help="Pass this option to `orderwire web`. Repeatable.",
 )
+@click.option(
+    "--ingest",
+    "ingest_files",
+    multiple=True,
+    type=FILE,
+    help="Also run `orderwire ingest --follow` on these brokers, with this file as its --config. "
+    "Repeatable. With --hosts, give it on one host.",
+)
 @END_WITH_INPUT
 @click.option("--json", "as_json", is_flag=True, help="Print the addresses as JSON once ready.")
 def command(
@@ -102,6 +111,7 @@ def command(
     web_options: tuple[str, ...] = (),
     tied: bool = False,
     hosts: str | None = None,
+    ingest_files: tuple[Path, ...] = (),
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -113,6 +123,7 @@ def command(
     chosen = None if source is ParameterSource.DEFAULT else listen
     if users is not None:
         broker_options = ("--sasl=SCRAM-SHA-256", f"--users={users}", *broker_options)
+    ingests = checked_ingests(ingest_files, secured=users is not None or tls_cert is not None)
 
     async def work(stop: asyncio.Event) -> int:
         if tied:
@@ -152,6 +163,8 @@ def command(
             found, url = Deployment.at(settings.local_host, ports), None
             if not no_web:
                 url = await start_console(supervisor, settings, found, web, users, web_options)
+            for ingest in ingests:
+                await ingest.start(supervisor, address if listed else found.brokers)
             http = monitor(supervisor.source(), stop)
             if as_json:
                 emit_json(

@@ -111,7 +111,8 @@ class Service:
                 self.listening = msgspec.json.decode(await process.stdout.readline())
         except (TimeoutError, ValueError):
             raise OSError(launch.failure(self.name)) from None
-        _LOG.info("%s listens on %s (pid %d)", self.name, self.listening["listen"], process.pid)
+        state = f"listens on {self.listening['listen']}" if "listen" in self.listening else "runs"
+        _LOG.info("%s %s (pid %d)", self.name, state, process.pid)
 
     async def _keep_running(self) -> None:
         backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)

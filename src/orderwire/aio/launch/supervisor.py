@@ -153,6 +153,13 @@ class Supervisor:
         await self._start_all([service])
         return service.listening
 
+    async def require(self, name: str, command: str, *options: str, has_http: bool) -> None:
+        """Internal: start a service that counts for readiness. Raises OSError.
+
+        One that `has_http` in its own configuration keeps that address.
+        """
+        await self._start_all([self._service(name, command, *options, has_http=has_http)])
+
     @property
     def _is_private(self) -> bool:
         """Whether participants may share the ZooKeeper that holds the brokers' metadata."""
@@ -239,8 +246,9 @@ class Supervisor:
             held.close()
         return port
 
-    def _service(self, name: str, command: str, *options: str) -> Service:
-        arguments = [command, *[CHILD_OPTION] * self._settings.monitored, *options]
+    def _service(self, name: str, command: str, *options: str, has_http: bool = False) -> Service:
+        needs_http = self._settings.monitored and not has_http
+        arguments = [command, *[CHILD_OPTION] * needs_http, *options]
         self._services[name] = Service(name, arguments, self._data, self._lock)
         return self._services[name]
 

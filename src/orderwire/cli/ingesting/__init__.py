@@ -1,0 +1,1 @@
+"""Parts of `orderwire ingest`: the values of its options, and running it as a service."""

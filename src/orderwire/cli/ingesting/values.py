@@ -1,0 +1,76 @@
+"""Callbacks that convert the values of options."""
+
+import re
+from datetime import UTC, datetime
+
+import click
+from click.core import ParameterSource
+
+from orderwire.cli.options.config_file import CONFIG_PATH, text_of
+
+_UNITS_MS = {
+    "ms|milliseconds?": 1,
+    "|s|seconds?": 1_000,
+    "m|min|minutes?": 60_000,
+    "h|hours?": 3_600_000,
+}
+
+
+def interval_ms(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+    """Read an interval such as `30s`."""
+    if text is None:
+        return None
+    for unit, scale in _UNITS_MS.items():
+        found = re.fullmatch(rf"(\d{{1,6}}(?:\.\d+)?) *(?:{unit})", text.strip().lower())
+        if found and (interval := round(float(found[1]) * scale)):
+            return interval
+    raise click.BadParameter(f"{text!r} is not a positive interval, such as 500ms, 30s, 5m or 1h")
+
+
+def time_ms(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+    """Read a time as milliseconds since 1970."""
+    if text is None:
+        return None
+    try:
+        if re.fullmatch(r"\d{12,15}|0", text):
+            return int(text)
+        if re.fullmatch(r"\d{4}-\d\d-\d\d([T ].+)?", text):
+            moment = datetime.fromisoformat(text)
+            return max(0, round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000))
+    except ValueError:
+        pass
+    raise click.BadParameter(
+        f"{text!r} is neither a time such as 2024-03-09T10:00:00Z nor milliseconds since 1970"
+    )
+
+
+def units(
+    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
+) -> dict[str, str]:
+    """Read each `[FIELD=]UNIT`."""
+    return {field: unit for field, _, unit in (each.rpartition("=") for each in given)}
+
+
+def schema_files(
+    context: click.Context, option: click.Parameter, given: tuple[str, ...]
+) -> dict[int | None, str]:
+    """Read each `[ID=]FILE`."""
+    files: dict[int | None, str] = {}
+    for each in given:
+        found = re.fullmatch(r"(\d{1,10})=(.+)", each)
+        if (key := int(found[1]) if found else None) in files:
+            raise click.BadParameter("give each schema id one file, as ID=FILE")
+        files[key] = found[2] if found else each
+    return dict(zip(files, paths(context, option, tuple(files.values())), strict=True))
+
+
+def paths(
+    context: click.Context, option: click.Parameter, given: tuple[str, ...]
+) -> tuple[str, ...]:
+    """Start the relative paths of a configuration file at its directory."""
+    if context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT_MAP:
+        return given
+    try:
+        return tuple(text_of(each, context.meta[CONFIG_PATH].parent) for each in given)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
