@@ -1,18 +1,21 @@
 """`orderwire lake`: inspect, compact, repair and vacuum the tables of a lake."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import click
 import msgspec
 from deltalake.exceptions import DeltaError
+from pyarrow import ArrowException
 from rich.table import Table
 
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON
-from orderwire.cli.output import emit, emit_json, plain_console
+from orderwire.cli.output import emit, emit_json, escape_controls, plain_console
 from orderwire.kernel import OrderwireError
+from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage import maintenance
 
@@ -31,7 +34,7 @@ _TABLES = click.option(
 
 @click.group()
 def command() -> None:
-    """Inspect, compact, repair or vacuum a lake, also while an ingest runs. Needs no Java."""
+    """Inspect, compact, repair or vacuum a lake, or erase a device from it. Needs no Java."""
 
 
 @command.command()
@@ -103,6 +106,121 @@ def repair(location: str, tables: tuple[str, ...], as_json: bool) -> None:
     _report(location, tables, as_json, maintenance.repair, "statistics rewritten")
 
 
+def _fields(
+    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
+) -> list[tuple[str, str]]:
+    for each in given:
+        if "=" not in each:
+            raise click.BadParameter(f"{each!r} is not COLUMN=VALUE")
+    return [(column, value) for column, _, value in (each.partition("=") for each in given)]
+
+
+@command.command()
+@_LAKE
+@_TABLES
+@click.option(
+    "--key",
+    "keys",
+    multiple=True,
+    help="The records with this key, as in the column _key or _key_json. Repeatable.",
+)
+@click.option(
+    "--topic",
+    "topics",
+    multiple=True,
+    help="The records of this topic, or of a pattern such as 'fleet/r7/#'. Repeatable.",
+)
+@click.option(
+    "--match",
+    "fields",
+    metavar="COLUMN=VALUE",
+    multiple=True,
+    callback=_fields,
+    help="The rows with this value, and undecoded JSON records with such a field. Repeatable.",
+)
+@click.option(
+    "--forget-offsets",
+    is_flag=True,
+    help="Also erase the names and offsets of the Kafka topics of --topic. Delete these on the "
+    "brokers first, or they are ingested again.",
+)
+@click.option(
+    "--verify",
+    "texts",
+    metavar="TEXT",
+    multiple=True,
+    help="Afterwards, search every file of the lake for this text, and fail if any has it. "
+    "Repeatable.",
+)
+@click.option("--dry-run", is_flag=True, help="Only count the rows, and search for --verify.")
+@JSON
+def erase(
+    location: str,
+    tables: tuple[str, ...],
+    keys: tuple[str, ...],
+    topics: tuple[str, ...],
+    fields: list[tuple[str, str]],
+    forget_offsets: bool,
+    texts: tuple[str, ...],
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    """Erase a device's records for good, and with them all old versions of the tables.
+
+    A record is erased if any --key, --topic or --match selects it. Stop the lake's ingests first.
+
+    Example: orderwire lake erase --lake lake --key meter-17 --verify meter-17
+    """
+    from orderwire.pipeline.erasure.device import Device
+    from orderwire.pipeline.erasure.erase import erase as erase_device  # imports Spark
+    from orderwire.pipeline.erasure.search import files_with
+
+    if forget_offsets and not topics:
+        raise click.UsageError("--forget-offsets needs --topic")
+    if not all(texts):
+        raise click.UsageError("--verify is empty; give the text to search for")
+    with _opened(location, tables) as (lake, names):
+        try:
+            device = Device(keys, topics, fields)
+            rows = erase_device(lake, names, device, forget_offsets=forget_offsets, dry_run=dry_run)
+        except OptionError as error:
+            raise click.UsageError(str(error)) from None
+        remaining = files_with(lake.root, texts)
+    results = {name: {"rows": count} for name, count in rows.items()}
+    if as_json:
+        emit_json({"lake": str(lake.root), "tables": results, "remaining": remaining})
+    else:
+        _print(results, "would be erased" if dry_run else "erased")
+        for file in remaining:
+            emit(f"found in {escape_controls(file)}")
+    if remaining and not dry_run:
+        raise click.ClickException(
+            f"{len(remaining)} files still have the text of --verify; select their records too"
+        )
+
+
+@contextmanager
+def _opened(location: str, names: Sequence[str]) -> Iterator[tuple[Lake, Sequence[str]]]:
+    """Yield a lake and the chosen tables, and turn a failure in the block into a message."""
+    try:
+        lake = Lake(location)
+        if not (known := lake.tables()):
+            raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
+        if unknown := [name for name in names if name not in known]:
+            raise click.UsageError(f"no table {unknown[0]!r}; the lake has {', '.join(known)}")
+        yield lake, names or known
+    except (OrderwireError, DeltaError, ArrowException, OSError) as error:
+        raise click.ClickException(str(error)) from None
+
+
+def _print(results: Mapping[str, Mapping[str, int]], title: str | None) -> None:
+    columns = (key.replace("_", " ") for key in next(iter(results.values())))
+    table = Table("table", *columns, title=title, title_justify="left")
+    for name, result in results.items():
+        table.add_row(name, *(f"{value:,}" for value in result.values()))
+    plain_console().print(table)
+
+
 def _report(
     location: str,
     names: tuple[str, ...],
@@ -110,24 +228,13 @@ def _report(
     action: Callable[[Lake, str], Any],
     title: str | None = None,
 ) -> None:
-    try:
-        lake = Lake(location)
-        if not (known := lake.tables()):
-            raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
-        if unknown := [name for name in names if name not in known]:
-            raise click.UsageError(f"no table {unknown[0]!r}; the lake has {', '.join(known)}")
-        results = {name: msgspec.structs.asdict(action(lake, name)) for name in names or known}
-    except (OrderwireError, DeltaError, OSError) as error:
-        raise click.ClickException(str(error)) from None
+    with _opened(location, names) as (lake, chosen):
+        results = {name: msgspec.structs.asdict(action(lake, name)) for name in chosen}
     if as_json:
         emit_json({"lake": str(lake.root), "tables": results})
         return
     offsets = {name: result.pop("offsets", {}) for name, result in results.items()}
-    headings = (key.replace("_", " ") for key in next(iter(results.values())))
-    table = Table("table", *headings, title=title, title_justify="left")
-    for name, result in results.items():
-        table.add_row(name, *(f"{value:,}" for value in result.values()))
-    plain_console().print(table)
+    _print(results, title)
     for name, topics in offsets.items():
         for topic, ends in topics.items():
             listed = ", ".join(f"{topic}/{partition} at {end}" for partition, end in ends.items())

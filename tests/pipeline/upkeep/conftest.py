@@ -13,12 +13,12 @@ class Devices:
     def __init__(self, servers, topic, folder):
         self.servers, self.topic, self.lake = servers, topic, Lake(folder)
 
-    def send(self, records, topic=None):
+    def send(self, records, topic=None, headers=()):
         """Produce a value per key. Dictionaries are sent as JSON."""
         producer = Producer({"bootstrap.servers": self.servers})
         for key, value in records.items():
             payload = json.dumps(value) if isinstance(value, dict) else value
-            producer.produce(topic or self.topic, payload, key)
+            producer.produce(topic or self.topic, payload, key, headers=list(headers))
         assert producer.flush(60) == 0
 
     def ingest(self, rows_max=None, **options):

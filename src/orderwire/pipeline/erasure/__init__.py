@@ -1,0 +1,1 @@
+"""Erasing a device from a lake: its rows, and every copy in histories, indexes and records."""

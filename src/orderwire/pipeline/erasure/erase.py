@@ -1,0 +1,202 @@
+"""Find a device's rows in all tables, and then replace the files that hold them."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from orderwire.pipeline.erasure import copies, history
+from orderwire.pipeline.erasure.device import Device, field_of, is_undecoded
+from orderwire.pipeline.errors import LakeError, OptionError
+from orderwire.pipeline.fleet.destination import FOLDER, POSITION, STAGED
+from orderwire.pipeline.ingestion.journal import RAW, Journal
+from orderwire.pipeline.ingestion.records import FleetBatch
+from orderwire.pipeline.ingestion.rows import tally_topics
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.lake_files import reported_files
+from orderwire.pipeline.storage import commits, maintenance
+from orderwire.pipeline.storage.parts import PartWriter, file_batches
+from orderwire.pipeline.tables import TABLES
+from orderwire.pipeline.typed import dead_letters
+from orderwire.pipeline.typed.dead_letters import SUFFIX
+from orderwire.pipeline.typed.target import UPSERT
+from orderwire.trace.locations import Location, remove_folder
+
+
+def erase(
+    lake: Lake,
+    tables: Sequence[str],
+    device: Device,
+    *,
+    forget_offsets: bool = False,
+    dry_run: bool = False,
+) -> dict[str, int]:
+    """Erase a device, and all old versions, from these tables and their dead letters.
+
+    Returns the rows per table. Run it again if it was interrupted. Raises PipelineError.
+    """
+    names = [
+        name
+        for name in lake.tables()
+        if (name in tables or name.removesuffix(SUFFIX) in tables)
+        and (name == RAW or name not in TABLES)
+    ]
+    if not names:
+        raise OptionError(
+            f"table {tables[0]} holds traces or results, not records; delete its folder instead"
+        )
+    _check_columns(lake, names, device)
+    erasures = {name: _Erasure(lake, name, device, forget_offsets) for name in names}
+    with ExitStack() as held:
+        if not dry_run:
+            held.enter_context(_without_ingests(lake, names))
+            _check_finished(lake, names)
+        for name, erasure in erasures.items():
+            erasure.find()
+            if name + SUFFIX in erasures:
+                erasures[name + SUFFIX].keys = erasure.keys
+        if not dry_run:
+            # Dead letters come first, because a second run finds their keys only in their table.
+            for erasure in reversed(erasures.values()):
+                erasure.run()
+            remove_folder(lake.root / "_staging")
+            remove_folder(lake.root / FOLDER / STAGED)
+    if forget_offsets and not dry_run:
+        with lake.lock("fleet", "ingest of a fleet"):
+            if (home := _fleet_home(lake)).version(POSITION) is not None:
+                _Erasure(home, POSITION, device, forget_offsets).run()
+            copies.forget_in_lake(lake, device)
+    return {name: erasure.rows for name, erasure in erasures.items()}
+
+
+def _fleet_home(lake: Lake) -> Lake:
+    home = Lake(lake.root / FOLDER)
+    home.declare(POSITION)
+    return home
+
+
+def _check_columns(lake: Lake, names: Sequence[str], device: Device) -> None:
+    empty = [lake.schema(name).empty_table() for name in names]
+    decoded = [rows for rows in empty if not is_undecoded(rows.schema)]
+    for column, _ in device.fields:
+        if decoded and all(field_of(rows, column) is None for rows in decoded):
+            raise OptionError(f"no table has a column {column!r}; check its spelling and case")
+
+
+@contextmanager
+def _without_ingests(lake: Lake, names: Sequence[str]) -> Iterator[None]:
+    locks = ["fleet", "bags", *(f"table.{name}" for name in names if not name.endswith(SUFFIX))]
+    if RAW in names:
+        locks += [each.name for each in (lake.root / "_locks").glob("raw*")]
+    with ExitStack() as held:
+        for name in locks:
+            held.enter_context(lake.lock(name, "ingest or erasure"))
+        yield
+
+
+def _check_finished(lake: Lake, names: Sequence[str]) -> None:
+    """Raise LakeError if an ingest has work left that needs the files or the history."""
+    advice = "run its ingest once, and then erase again"
+    last = Journal(home := _fleet_home(lake), POSITION).last
+    if last and (home.root / STAGED / str(last.batch)).exists():
+        raise LakeError(f"the fleet has an unfinished batch; {advice}")
+    for name in names:
+        if not name.endswith(SUFFIX):
+            journal = Journal(lake, name)
+            newest = journal.last
+            removals = lake.removals(name, newest.read_version)[0] if newest else []
+            if journal.is_restored or journal.has_lost_records or "RESTORE" in removals:
+                raise LakeError(f"table {name} was restored; {advice}")
+            dead_letters.publish_last(journal)
+
+
+@dataclass
+class _Erasure:
+    """The work on one table."""
+
+    lake: Lake
+    name: str
+    device: Device
+    forget_offsets: bool
+    rows: int = 0
+    files: list[str] = field(default_factory=list)
+    """The files to replace."""
+    keys: dict[str, set[bytes]] = field(default_factory=dict)
+    """The keys of its upserted rows, by Kafka topic."""
+
+    def find(self) -> None:
+        """Count the rows, without changing anything."""
+        table, keys = self.lake.existing(self.name), defaultdict(set)
+        columns = self.device.columns(table.columns)
+        named = tuple(f"{table.root}/data/{each}/" for each in self._forgotten_applications())
+        for file, partition in self.lake.partitions(self.name).items():
+            before = self.rows
+            for rows in map(pa.table, file_batches(file, columns, partition) if columns else ()):
+                found = rows.filter(self.device.rows(rows, self.keys))
+                self.rows += len(found)
+                if UPSERT in table.metadata().configuration:
+                    for row in found.select(["_topic", "_key"]).drop_null().to_pylist():
+                        keys[row["_topic"]].add(row["_key"])
+            if self.rows > before or file.startswith(named):
+                self.files.append(file)
+        self.keys |= keys
+        if self.files:
+            commits.check_removable(self.name, table)
+
+    def run(self) -> None:
+        """Erase what `find` has found."""
+        lake, name = self.lake, self.name
+        with maintenance.exclusively(lake, name):
+            with lake.files_lock(name):
+                journal = None if name.endswith(SUFFIX) else Journal(lake, name)
+                if journal:
+                    copies.erase_copies(journal, self.device, self.keys)
+                self._commit(journal)
+                applications = self._forgotten_applications()
+                history.discard(lake, name, applications)
+            maintenance.remove_expired(lake, name, maintenance.Retention(0, 0))
+            if self.forget_offsets:
+                copies.forget_in_table(lake, name, self.device, applications)
+
+    def _forgotten_applications(self) -> set[str]:
+        if not self.forget_offsets:
+            return set()
+        return copies.applications_of(self.lake.path(self.name), self.device)
+
+    def _commit(self, journal: Journal | None) -> None:
+        """Commit as the table's ingest would, so that it continues without further options."""
+        lake, name, table = self.lake, self.name, self.lake.existing(self.name)
+        if not table.files.keys() >= set(self.files):
+            raise LakeError(f"table {name} was changed during the erasure; run it again")
+        rewrite = partial(lake.rewrite, name, table, self._other_rows(), removed=self.files)
+        if journal is None or journal.last is None:
+            rewrite(history.APPLICATION, table.version())
+            return
+        if self.forget_offsets:
+            for topic in list(filter(self.device.has_topic, journal.topics)):
+                del journal.topics[topic]
+        states = {topic: replace(state, skipped=()) for topic, state in journal.topics.items()}
+        if name == RAW:
+            kept = {path: table.files[path] for path in table.files.keys() - self.files}
+            tallies = tally_topics(kept, {topic: {} for topic in states})
+            states = {
+                topic: replace(each, tallies=tallies[topic]) for topic, each in states.items()
+            }
+        if fleet := journal.last.fleet:
+            finished = fleet.tables | dict.fromkeys(fleet.staged, journal.last.batch)
+            fleet = FleetBatch(fleet.per, finished, {})
+        journal.commit(rewrite, journal.claim(), states, replaces_rows=True, fleet=fleet)
+
+    def _other_rows(self) -> list[Location]:
+        """Write each file again without the device's rows."""
+        table, partitions = self.lake.existing(self.name), self.lake.partitions(self.name)
+        writer = PartWriter(table.root)
+        for file in self.files:
+            for rows in map(pa.table, file_batches(file, table.columns, partitions[file])):
+                writer.write(rows.filter(~self.device.rows(rows, self.keys)))
+            writer.close()
+        return reported_files(table.root, writer.close())
