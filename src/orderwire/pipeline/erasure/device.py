@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import names as bridged
-from orderwire.persistence.names import kafka_name, split_key, topic_name
+from orderwire.persistence.names import kafka_name, parse_shared, split_key, topic_name
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.names import has_wildcard, matcher
 
@@ -26,18 +26,20 @@ class Device:
     def __init__(
         self, keys: Sequence[str], topics: Sequence[str], fields: Sequence[tuple[str, str]]
     ) -> None:
-        """`fields` are pairs of a column, such as `meta.serial`, and a value. Raises OptionError."""
+        """`fields` pairs columns, such as `meta.serial`, with values. Raises OptionError."""
         if not (keys or topics or fields):
             raise OptionError("name the device with --key, --topic or --match")
         if not all((*keys, *topics, *(text for pair in fields for text in pair))):
             raise OptionError("a key, topic, column or value is empty; fill it in or leave it out")
         self.fields = fields
         self._keys = keys
-        self._patterns = [matcher(each) for each in topics if has_wildcard(each)]
+        self._patterns = [matcher(_with_stars(each)) for each in topics if has_wildcard(each)]
         self._topics = {spelling for each in topics for spelling in _spellings(each)}
 
     def has_topic(self, topic: str) -> bool:
         """Return whether a Kafka topic, an Orderwire topic or a bag's topic is the device's."""
+        if parse_shared(topic):  # a writer's pattern, which may cover other devices
+            return False
         name = topic.removeprefix("/") if "/" in topic else topic_name(topic)
         if topic in self._topics or name in self._topics:
             return True
@@ -111,6 +113,11 @@ def _as_text(values: pa.ChunkedArray, column: str) -> pa.ChunkedArray:
         raise OptionError(
             f"column {column} has type {values.type}; match a column of text or numbers"
         ) from None
+
+
+def _with_stars(pattern: str) -> str:
+    """Replace MQTT's wildcards, so that `matcher` does not also try a regular expression."""
+    return "/".join({"+": "*", "#": "**"}.get(level, level) for level in pattern.split("/"))
 
 
 def _spellings(topic: str) -> set[str]:
