@@ -1,0 +1,180 @@
+"""The ingest as a service: its file, its metrics, and the units of the plant guide."""
+
+import json
+import os
+import re
+import signal
+from contextlib import ExitStack, nullcontext
+from threading import Event
+
+import psutil
+import pytest
+from bridge_harness.processes import Mosquitto
+from broker_harness.monitoring import Scrape, get
+from click.testing import CliRunner
+from lake_harness.inline_spark import inline_spark
+from loopback import free_members
+from process_state import is_running
+from snippets import ROOT, snippets
+from systemd_unit import Unit, relocated
+from view_cluster import until
+
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.cli import ingest as ingest_command
+from orderwire.cli.ingesting.service import IngestService
+from orderwire.cli.main import main
+from orderwire.pipeline import Lake, Maintenance
+from orderwire.pipeline.storage import upkeep
+
+WAIT_S = 150
+AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
+
+
+@pytest.mark.parametrize(("setting", "files"), [("", 4), ("no-maintenance = true", 23)])
+def test_a_file_configures_it_and_sigterm_stops_it(devices, tmp_path, monkeypatch, setting, files):
+    def observed(service, progress):
+        if not lags:
+            assert get(http, "/readyz") == (503, "starting\n")
+        report(service, progress)
+        if not lags or lags[-1]:
+            scrapes.append(Scrape(http))
+            lags.append(scrapes[-1]("ingest_lag_records"))
+            if not lags[-1]:
+                signal.raise_signal(signal.SIGTERM)
+
+    http, report, scrapes, lags = free_members("http")["http"], IngestService.report, [], []
+    monkeypatch.setattr(IngestService, "report", observed)
+    monkeypatch.setattr(ingest_command, "session", lambda *_: nullcontext(inline_spark()))
+    devices.send({str(n): {"n": n} for n in range(23)} | {"bad": "{"})
+    (file := tmp_path / "ingest.toml").write_text(
+        f'address = "{devices.servers}"\ntopic = "{devices.topic}"\ntable = "t"\nlake = "lake"\n'
+        f'follow = true\nrows-max = 1\nhttp = "{http}"\n{setting}'
+    )
+    done = CliRunner().invoke(
+        main, ["ingest", f"--config={file}", "--json"], catch_exceptions=False
+    )
+    assert done.exit_code == 0, done.output
+    assert json.loads(done.stdout)["added"] == {"t": 23, "t_dead_letters": 1}
+    assert lags[-24:] == [*range(23, -1, -1)]
+    last = scrapes[-1]
+    assert last("ingest_rows_total", table="t") == 23
+    assert (last("ingest_dead_letters_total", table="t"), last("ready")) == (1, 1)
+    assert 0 < scrapes[0]("ingest_lag_seconds") < scrapes[-2]("ingest_lag_seconds")
+    assert len(devices.lake.files("t")) == files
+
+
+@pytest.mark.parametrize("upsert", [False, True])
+def test_nothing_accumulates_and_the_ingest_resumes(devices, monkeypatch, caplog, upsert):
+    def observed(progress):
+        counts.append(len(list(devices.lake.root.rglob("*"))))
+        if not progress.lag_records:
+            stop.set()
+
+    monkeypatch.setattr("orderwire.pipeline.lake.CHECKPOINT_COMMITS", 4)
+    monkeypatch.setattr("orderwire.pipeline.storage.compaction.TIER_FILES_MAX", 4)
+    monkeypatch.setattr(upkeep, "CHECKPOINT_COMMITS", 4)
+    monkeypatch.setattr(upkeep, "VACUUM_INTERVAL_MIN_S", 0)
+    counts, stop = [], Event()
+    devices.send({str(n): {"n": n} for n in range(36)})
+    following = {"interval_s": 1, "stop": stop, "on_progress": observed}
+    devices.ingest(1, upsert=upsert, maintenance=Maintenance(retain_hours=0), **following)
+    assert max(counts[24:]) <= max(counts[:24])
+    assert devices.lake.commit_info("t", 30) is None
+    devices.send({"0": {"n": 36}})
+    devices.ingest()
+    assert (devices.column("n"), caplog.messages) == ([*range(upsert, 37)], [])
+
+
+def test_paths_in_the_file_start_at_its_directory(tmp_path):
+    (file := tmp_path / "ingest.toml").write_text(
+        'file = ["bags", "s3://b/k"]\ntypes = "msg"\nschema-file = ["7=a.avsc", "/b.avsc"]'
+    )
+    given = ingest_command.command.make_context("ingest", [f"--config={file}"]).params
+    assert given["files"] == (f"{tmp_path}/bags", "s3://b/k")
+    assert given["types"] == (f"{tmp_path}/msg",)
+    assert given["schema_file"] == {7: f"{tmp_path}/a.avsc", None: "/b.avsc"}
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('topics = "a"', "did you mean 'topic'?"),
+        ('table = "t"', "name at least one topic"),
+        ('topic = "a"\ntrigger = "soon"', "--trigger is set by the key 'trigger'"),
+        ('topic = "a"\nupsert = true', "--upsert needs --table"),
+        ('topic = "a"\ntable-per = "topic"\ntable = "t"', "--table does not apply to --table-per"),
+        ('topic = "a"\nno-maintenance = true\nretain-hours = 0.5', "not apply to --no-maintenance"),
+        ('file = "run.mcap"', "does not apply to --file"),
+    ],
+)
+def test_up_refuses_a_wrong_file_before_it_starts_anything(tmp_path, text, message):
+    (file := tmp_path / "ingest.toml").write_text(text)
+    done = CliRunner().invoke(main, ["up", f"--data={tmp_path}/data", f"--ingest={file}"])
+    assert (done.exit_code, message in done.stderr) == (2, True), done.output
+    assert not (tmp_path / "data").exists()
+
+
+def guide(folder, addresses):
+    """Return the guide's blocks, with these addresses in place of its ports."""
+    page = relocated((ROOT / "docs/guides/plant.md").read_text(), folder)
+    for port, address in addresses.items():
+        page = page.replace(f'127.0.0.1:{port}"', f'{address}"')
+    return snippets(page.replace('"10s"', '"200ms"'))
+
+
+def wait(unit, condition):
+    until(lambda: unit.process.poll() is not None or condition(), seconds=WAIT_S)
+    assert unit.process.poll() is None
+
+
+def has_added(http, rows):
+    return get(http, "/readyz")[0] == 200 and Scrape(http)("ingest_rows_total") == rows
+
+
+@AS_ROOT
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_the_plants_two_services(tmp_path, capsys, killed):
+    with ExitStack() as stack:
+        plant, ports = Mosquitto(stack, tmp_path), free_members("9092", "9100", "9101")
+        *files, _, query, _ = guide(tmp_path, ports | {"1883": plant.address})
+        for each in files:
+            (tmp_path / each.file).write_text(each.code)
+        bridge, up = Unit(stack, tmp_path, "bridge"), Unit(stack, tmp_path, "up")
+        stack.callback(lambda: print(*(log.read_text() for log in up.state.glob("*/ingest.log"))))
+        wait(bridge, lambda: "connected to" in bridge.journal.read_text())
+        plant.publish("plant/boiler", lines=['{"celsius": 70}', '{"celsius": 95}'])
+        wait(up, lambda: has_added(ports["9100"], 2))
+        exec(compile(query.code, query.file, "exec"), {})
+        assert capsys.readouterr().out == query.output
+        children = psutil.Process(up.process.pid).children(recursive=True)
+        if killed:
+            pid = re.search(r"ingest runs \(pid (\d+)", up.journal.read_text())[1]
+            os.kill(int(pid), signal.SIGKILL)
+            wait(up, lambda: get(ports["9100"], "/readyz")[1].startswith("ingest: "))
+            plant.publish("plant/pump", lines=['{"celsius": 30}'])
+            wait(up, lambda: has_added(ports["9100"], 1))
+        assert (bridge.stop(), up.stop()) == (0, 0)
+        until(lambda: not any(is_running(child.pid) for child in children))
+    assert Lake(up.state / "lake").rows("plant") == 2 + killed
+
+
+@AS_ROOT
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_its_own_service_is_not_ready_without_the_broker(devices, tmp_path):
+    ports = free_members("9092", "9102")
+    devices.servers, http = ports.values()
+    (tmp_path / "ingest.toml").write_text(guide(tmp_path, ports)[-1].code)
+    with ExitStack() as stack:
+        unit = Unit(stack, tmp_path, "ingest")
+        with BrokerProcess.start(tmp_path / "log", listen=devices.servers, tied=True):
+            devices.send({"a": {"celsius": 70}}, "plant.boiler")
+            wait(unit, lambda: has_added(http, 1))
+        wait(unit, lambda: get(http, "/readyz")[0] == 503)
+        assert get(http, "/healthz")[0] == 200
+        with BrokerProcess.start(tmp_path / "log", listen=devices.servers, tied=True):
+            devices.send({"a": {"celsius": 95}}, "plant.boiler")
+            wait(unit, lambda: has_added(http, 2))
+            assert unit.stop() == 0
+    assert Lake(unit.state / "lake").rows("plant") == 2
