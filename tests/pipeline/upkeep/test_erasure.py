@@ -2,18 +2,26 @@
 
 import json
 import uuid
+from threading import Event
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
 from confluent_kafka.admin import AdminClient
 from debezium_harness.feeds import events, produce
+from lake_harness.delta_spark import delta_spark
 from lake_harness.inline_spark import inline_spark
+from registry_harness.sparkplug import metric, payload
+from released import unpack
 
+from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
+from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import PREFIX_HEADER
-from orderwire.pipeline import TopicSource, ingest_fleet, optimize, vacuum
+from orderwire.pipeline import Lake, TopicSource, ingest_fleet, ingest_table, optimize, vacuum
 from orderwire.pipeline.erasure import history
+from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.ingest import ingest
 
 OWNER = "Zählerwerk Süd"
@@ -180,3 +188,52 @@ def test_mistakes_and_a_running_ingest_change_nothing(devices, monkeypatch):
     with lake.lock("table.t", "ingest"):
         assert "stop it or wait" in run(lake, "--key=meter-x").stderr
     assert lake.version("t") == version
+
+
+def test_sparkplug_births_are_erased(devices):
+    group = f"spBv1.0/{uuid.uuid4().hex}"
+    for node, name in (("edge-x", OWNER), ("edge-y", "Depot")):
+        devices.send({None: payload(metric(name, 1, 3, 0))}, kafka_name(f"{group}/NBIRTH/{node}"))
+    devices.ingest(topics=f"{group}/#", payload_format="sparkplug")
+    assert erase(devices.lake, f"--topic={group}/+/edge-x/#") == {"t": 1}
+    assert mentions(devices.lake, "hlerwerk") == []
+    assert any("_sparkplug" in path for path in mentions(devices.lake, "Depot"))
+
+
+def test_a_pattern_spares_the_other_topics_of_a_shared_writer():
+    names = ["plant/a", "plant/a/x", "plant/x", "plant/a/b"]
+    rows = pa.table({"_topic_name": names, "_stream_topic": ["plant/** in devices"] * 4})
+    assert Device([], ["plant/+"], []).rows(rows, {}).tolist() == [True, False, True, False]
+    assert Device([], ["plant/+/x"], []).rows(rows, {}).tolist() == [False, True, False, False]
+
+
+def test_a_lake_of_0_4_0_loses_the_folders_that_are_named_after_a_topic(tmp_path):
+    lake = Lake(unpack("upserts", tmp_path, "0.4.0") / "lake")
+    assert mentions(lake, "json.jobs")
+    assert erase(lake, "--topic=jobs", "--forget-offsets", "--key=a") == {"jobs": 1, "stock": 1}
+    assert mentions(lake, "json.jobs", "b'a'") == []
+    with BrokerProcess.start(lake.root.parent / "broker", tied=True) as broker:
+        source = TopicSource(bootstrap=broker.address)
+        assert ingest_table(inline_spark(), source, lake, topics="stock", table="stock").rows == 0
+    assert lake.read_arrow("stock")["_key"].to_pylist() == [b"c"]
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_deltas_connector_reads_a_maintained_table_and_an_erased_one(devices):
+    def stop_at_the_end(progress):
+        if not progress.lag_records:
+            stop.set()
+
+    lake, stop = devices.lake, Event()
+    devices.send({str(n): reading(str(n), "Depot" if n % 2 else OWNER) for n in range(110)})
+    devices.ingest(1, partition_by="owner", interval_s=1, stop=stop, on_progress=stop_at_the_end)
+    name = f"delta.`{lake.path('t')}`"
+    with delta_spark() as sql:
+        assert sql(f"select count(*) n from {name} version as of 9") == [{"n": lake.rows("t", 9)}]
+        sql(f"optimize {name}")
+        assert erase(lake, f"--match=owner={OWNER}", f"--verify={OWNER}") == {"t": 55}
+        assert mentions(lake, "hlerwerk") == []
+        assert sql(f"select count(distinct _key) n from {name}") == [{"n": 55}]
+        sql(f"vacuum {name}")
+    assert devices.column("owner") == ["Depot"] * 55

@@ -1,0 +1,31 @@
+"""Maintenance and erasure in an object store."""
+
+import uuid
+
+import pyarrow as pa
+import pytest
+from lake_filters import append
+
+from orderwire.pipeline import Lake, Maintenance
+from orderwire.pipeline.erasure.device import Device
+from orderwire.pipeline.erasure.erase import erase
+from orderwire.pipeline.erasure.search import files_with
+from orderwire.pipeline.storage.upkeep import Upkeep
+from orderwire.trace.locations import files_under
+
+
+@pytest.mark.release
+def test_a_table_is_maintained_and_a_device_erased(bucket, monkeypatch, caplog):
+    monkeypatch.setattr("orderwire.pipeline.lake.CHECKPOINT_COMMITS", 5)
+    monkeypatch.setattr("orderwire.pipeline.storage.upkeep.CHECKPOINT_COMMITS", 5)
+    lake = Lake(f"{bucket}/my é+#{uuid.uuid4().hex}")
+    for batch in range(22):
+        append(lake, "t", pa.table({"device": [f"meter-{batch}"]}), batch)
+        Upkeep(Maintenance(retain_hours=0)).run([(lake, "t")])
+    stored = [str(file) for file in files_under(lake.path("t")) if file.name.startswith("part-")]
+    assert (len(stored), stored, caplog.messages) == (3, lake.files("t"), [])
+    assert lake.commit_info("t", 10) is None
+    assert files_with(lake.root, ["meter-0"])
+    assert erase(lake, ["t"], Device([], [], [("device", "meter-0")])) == {"t": 1}
+    assert files_with(lake.root, ["meter-0"]) == []
+    assert len(Lake(lake.root).read_arrow("t")) == 21
