@@ -31,7 +31,7 @@ from orderwire.kernel.files import make_directories
 from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline import lake_files
 from orderwire.pipeline.errors import InterferenceError, LakeError, LakeLocationError, OptionError
-from orderwire.pipeline.storage import commits, delta_log, parts, statistics
+from orderwire.pipeline.storage import commits, definition, delta_log, parts, statistics
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.pipeline.storage.statistics import file_statistics as file_statistics
@@ -66,7 +66,6 @@ CHECKPOINT_COMMITS = 100
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
-_COLUMN_RULES = ("delta.invariants", "delta.generationExpression", "delta.identity.", "__CHAR_VAR")
 REPAIR_ATTEMPTS_MAX = 10
 _COMMIT_ATTEMPTS_MAX = 100
 _FOOTER_THREADS = 8
@@ -492,7 +491,7 @@ class Lake:
         )
 
         def is_unaffected(newer: Snapshot) -> bool:
-            _check_unconstrained(name, newer)
+            definition.check_unconstrained(name, newer)
             return removed is None and newer.transaction_version(application) == recorded
 
         try:
@@ -591,7 +590,7 @@ class Lake:
         except Exception as error:  # deltalake raises the base class
             raise LakeError(f"table {name} cannot store these columns: {error}") from None
         if (table := self.snapshot(name)) is None:
-            _check_partition_columns(name, schema, partition_by)
+            definition.check_partition_columns(name, schema, partition_by)
             with self.lock("create", "creation of a table", CREATE_SECONDS):
                 if isinstance(path := self.path(name), Path):
                     make_directories(path / "_delta_log")
@@ -606,25 +605,25 @@ class Lake:
                         **(properties or {}),
                         commits.CHECKPOINT_INTERVAL: str(CHECKPOINT_COMMITS),
                         statistics.PROPERTY: ",".join(
-                            _default_statistics(name, wanted, partition_by)
+                            definition.default_statistics(name, wanted, partition_by)
                         ),
                     },
                 )
                 self.sync_log(name, [0])
             table = self.existing(name)
         have, want = pa.struct(table.columns), pa.struct(pa.schema(wanted.to_arrow()))
-        _check_unconstrained(name, table)
+        definition.check_unconstrained(name, table)
         if properties and not properties.items() <= table.metadata().configuration.items():
             delta = table.delta()
             delta.alter.set_table_properties(dict(properties), raise_if_not_exists=False)
             self.sync_log(name, [delta.version()])
             table = self.existing(name)
-        if have != want and _adds_fields(have, want, name):
+        if have != want and definition.adds_fields(have, want, name):
             delta = table.delta()
             delta.alter.add_columns(wanted.fields)
             self.sync_log(name, [delta.version()])
             table = self.existing(name)
-        if _wanted_statistics(name, table) != statistics.listed_columns(table):
+        if definition.wanted_statistics(name, table) != statistics.listed_columns(table):
             self.repair(name)
             return self.existing(name)
         return table
@@ -647,7 +646,7 @@ class Lake:
             if (table := self.snapshot(name)) is None:
                 return 0
             listed = statistics.listed_columns(table)
-            if (columns := _wanted_statistics(name, table)) == listed and not force:
+            if (columns := definition.wanted_statistics(name, table)) == listed and not force:
                 return 0
             files = table.files
             with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
@@ -767,75 +766,3 @@ def _alone(name: str) -> Iterator[None]:
 def _partition(file: Mapping[str, Any]) -> parts.PartitionValues:
     named = ((key.partition("."), value) for key, value in file.items())
     return {column: value for (prefix, _, column), value in named if prefix == "partition"}
-
-
-def _check_partition_columns(name: str, schema: pa.Schema, columns: Sequence[str]) -> None:
-    kinds = {field.name: field.type for field in schema}
-    for column in columns:
-        kind = kinds.pop(column, pa.null())
-        if not (pa.types.is_integer(kind) or kind in (pa.string(), pa.date32(), pa.bool_())):
-            raise OptionError(
-                f"table {name} cannot be partitioned by {column!r}; name a column of type string, "
-                "date, boolean or integer, and each only once"
-            )
-
-
-def _default_statistics(name: str, schema: Schema, partition_by: Sequence[str]) -> list[str]:
-    if name in TABLES:
-        return list(TABLES[name].statistics)
-    columns = statistics.default_columns(pa.schema(schema.to_arrow()))
-    return [column for column in columns if column not in partition_by]
-
-
-def _wanted_statistics(name: str, table: Snapshot) -> list[str]:
-    """Return the columns to list. A table with files gains none: these would lack the bounds."""
-    listed = statistics.listed_columns(table)
-    default = _default_statistics(name, table.schema(), table.metadata().partition_columns)
-    if listed is None or listed == default:
-        return default
-    exact = statistics.exact_columns(pa.schema(table.schema().to_arrow()))
-    kept = [column for column in listed if column in exact]
-    return kept if table.files else list(dict.fromkeys(default + kept))
-
-
-def _column_rules(kind: Any, path: str = "") -> Iterator[str]:
-    """Yield the rules in a type of Delta's JSON schema, at any depth."""
-    if not isinstance(kind, dict):
-        return
-    for field in kind.get("fields", ()):
-        name = f"{path}.{field['name']}" if path else field["name"]
-        if not field["nullable"]:
-            yield f"{name} NOT NULL"
-        yield from (f"{name} {key}" for key in field["metadata"] if key.startswith(_COLUMN_RULES))
-        yield from _column_rules(field["type"], name)
-    if not kind.get("containsNull", kind.get("valueContainsNull", True)):
-        yield f"{path}[] NOT NULL"
-    for inner in ("elementType", "keyType", "valueType"):
-        yield from _column_rules(kind.get(inner), f"{path}[]")
-
-
-def _check_unconstrained(name: str, table: Snapshot) -> None:
-    """Refuse a table with rules that a commit of finished files would bypass."""
-    rules = [key for key in table.metadata().configuration if key.startswith("delta.constraints.")]
-    rules += _column_rules(json.loads(table.schema().to_json()))
-    if rules:
-        raise LakeError(
-            f"table {name} has constraints that this writer cannot enforce ({', '.join(rules)}); "
-            "drop them, or write to another table"
-        )
-
-
-def _adds_fields(have: pa.DataType, want: pa.DataType, path: str) -> bool:
-    """Return whether `want` has more fields, at any depth. Raises LakeError on a conflict."""
-    if pa.types.is_nested(have) and have.id == want.id:
-        known = {have.field(at).name.lower(): have.field(at) for at in range(have.num_fields)}
-        adds = False
-        for new in map(want.field, range(want.num_fields)):
-            old = known.get(new.name.lower())
-            if old is not None and old.name != new.name:
-                raise LakeError(f"column {path}.{old.name} is spelled {new.name} here; rename it")
-            adds |= old is None or _adds_fields(old.type, new.type, f"{path}.{new.name}")
-        return adds
-    if have != want:
-        raise LakeError(f"column {path} has type {have}, not {want}; cast it, or use another table")
-    return False

@@ -8,7 +8,7 @@ import time
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from deltalake import DeltaTable
+from deltalake import DeltaTable, QueryBuilder
 from lake_filters import append, fill, write
 
 from orderwire.pipeline import Lake, Maintenance, OptionError, PipelineError, vacuum
@@ -54,12 +54,15 @@ def table(tmp_path, monkeypatch):
 
 def test_files_and_checkpoints_stay_few_and_old_versions_readable(table, caplog):
     table.add(12)
-    reader = DeltaTable(table.root)
+    reader, snapshot = DeltaTable(table.root), Lake(table.lake.root).existing("t")
     table.add(88)
     assert len(table.lake.files("t")) < 20
     assert table.count("*.checkpoint.parquet") <= 10
     assert not (table.root / f"_delta_log/{9:020}.checkpoint.parquet").exists()
     assert len(reader.to_pyarrow_table()) == 12
+    query = QueryBuilder().register("t", reader).execute("select id from t where id > 1")
+    assert len(pa.table(query)) == 10
+    assert snapshot.transaction_version("test") == 11
     table.check(0, 19, 20, 57, 99)
     assert caplog.messages == []
 
@@ -148,7 +151,7 @@ def test_a_failure_is_reported_and_other_maintenance_is_not_awaited(table, caplo
     os.truncate(table.lake.files("t")[0], 10)
     table.add(2)
     (warning,) = caplog.messages
-    assert warning.startswith("cannot maintain table t, retrying in 60 s")
+    assert warning.startswith("cannot maintain table t, retrying later")
     assert table.lake.rows("t") == 22
 
 

@@ -83,7 +83,7 @@ class Upkeep:
                 _LOG.debug("another process is changing table %s: %s", name, error)
             except (PipelineError, DeltaError, pa.ArrowException, OSError) as error:
                 schedule.retry_at = time.monotonic() + RETRY_S
-                _LOG.warning("cannot maintain table %s, retrying in %g s: %s", name, RETRY_S, error)
+                _LOG.warning("cannot maintain table %s, retrying later: %s", name, error)
 
     def _maintain(self, lake: Lake, name: str, schedule: _Schedule) -> None:
         lake.declare(name)
@@ -92,10 +92,10 @@ class Upkeep:
         # Deleting comes first, because a full disk fails everything else.
         if time.monotonic() >= schedule.vacuum_at:
             kept = self._retention(table)
-            with maintenance.exclusively(lake, name, wait_seconds=0):
-                maintenance.remove_expired(lake, name, kept)
             interval = max(VACUUM_INTERVAL_MIN_S, kept.seconds / VACUUMS_PER_RETENTION)
             schedule.vacuum_at = time.monotonic() + min(interval, VACUUM_INTERVAL_MAX_S)
+            with maintenance.exclusively(lake, name, wait_seconds=0):
+                maintenance.remove_expired(lake, name, kept)
         if (checkpoints := table.version() // CHECKPOINT_COMMITS) != schedule.checkpoints:
             with maintenance.exclusively(lake, name, wait_seconds=0):
                 retention.delete(retention.superseded_checkpoints(table))
