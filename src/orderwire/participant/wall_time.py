@@ -101,16 +101,21 @@ class WallTime:
             self._was_set, self._learned_ns = True, None
         self._local_ns = local_ns
         is_set = self.is_set(local_ns)
-        if is_set and self._trusted:
+        if is_set and (self._trusted or self._was_set):
             return local_ns
-        origins = [local_ns] if is_set else []
+        origins = []
         for peer in self._peers():
             if self.is_set(origin_ns := local_ns + peer.offset_ns):
                 origins.append(origin_ns)
                 if peer.trusted:
-                    self._learned_ns = origin_ns
+                    self._learn(origin_ns)
         if self._learned_ns is not None:
             return self._learned_ns
-        if is_set and self._was_set:
+        if is_set:
             return local_ns
         return sorted(origins)[len(origins) // 2] if origins else None
+
+    def _learn(self, origin_ns: int) -> None:
+        """Follow a trusted peer's drift, but not a step, which a synchronised clock never makes."""
+        if self._learned_ns is None or abs(origin_ns - self._learned_ns) < _SKEW_MAX_NS:
+            self._learned_ns = origin_ns
