@@ -106,7 +106,7 @@ async def test_the_search_finds_each_streams_last_record_and_reads_little_else(
     brokers, name, clocks_agree, monkeypatch
 ):
     left_ms = time.time_ns() // 10**6 - 60_000
-    fleet = [{"value": bytes(100_000), "timestamp": left_ms + 1}] * 50
+    fleet = [{"value": os.urandom(100_000), "timestamp": left_ms + 1} for _ in range(100)]
     own = [logged(name, *each) | {"timestamp": left_ms} for each in [(7, 1), (8, 1), (7, 2)]]
     # A payload that looks like a header, and a writer that only names the stream as its cause.
     own.append(logged(name, 9, 1, (7, 5)) | {"value": b"orderwire\x20[1,7,5,"})
@@ -117,7 +117,7 @@ async def test_the_search_finds_each_streams_last_record_and_reads_little_else(
     monkeypatch.setattr(scan, "_identity_of", lambda m: received.append(m) or identity_of(m))
     search = scan.Search(name, frozenset([6, 7, 8]), {0: 1}, {0: len(records)}, left_ms, 0, "")
     assert await scan.last_logged(Brokers(brokers, None), search) == {6: {}, 7: {0: 2}, 8: {0: 1}}
-    assert len(received) < 50 or not clocks_agree
+    assert len(received) < len(fleet) or not clocks_agree
 
 
 @pytest.mark.extended
