@@ -51,7 +51,7 @@ COLUMN_TYPES = """SELECT json_object_agg(attname, format_type(atttypid, NULL) OR
 FROM pg_attribute WHERE attrelid = '{}'::regclass AND attnum > 0 AND NOT attisdropped"""
 
 
-class _ApicurioHandler(_Handler):
+class ApicurioHandler(_Handler):
     def do_POST(self):
         """Register a schema through Apicurio's own interface."""
         schema = self.rfile.read(int(self.headers["Content-Length"])).decode()
@@ -104,7 +104,7 @@ def _properties(file, settings):
     return str(file)
 
 
-def _connect(folder, broker, port, registry):
+def connect(folder, broker, port, registry, feeds=FEEDS):
     """Start a worker with a connector for each feed."""
     worker = WORKER | {
         "bootstrap.servers": broker,
@@ -112,7 +112,7 @@ def _connect(folder, broker, port, registry):
         "offset.storage.file.filename": folder / "offsets",
     }
     files = [_properties(folder / "worker.properties", worker)]
-    for name, settings in FEEDS.items():
+    for name, settings in feeds.items():
         own = dict.fromkeys(("name", "slot.name", "topic.prefix"), name) | {"database.port": port}
         own |= {key: value.format(registry=registry) for key, value in settings.items()}
         files.append(_properties(folder / f"{name}.properties", CONNECTOR | own))
@@ -122,7 +122,7 @@ def _connect(folder, broker, port, registry):
     return spawn([*command, jars, main, *files], folder / "connect.log")
 
 
-def _ends(consumer, suffix=""):
+def end_offsets(consumer, suffix=""):
     return {
         (topic, number): consumer.get_watermark_offsets(TopicPartition(topic, number), SECONDS)[1]
         for topic, about in consumer.list_topics(timeout=SECONDS).topics.items()
@@ -131,8 +131,8 @@ def _ends(consumer, suffix=""):
     }
 
 
-def _records(consumer):
-    ends, topics = _ends(consumer), {}
+def all_records(consumer):
+    ends, topics = end_offsets(consumer), {}
     consumer.assign([TopicPartition(*each, OFFSET_BEGINNING) for each in ends])
     for _ in range(sum(ends.values())):
         each = consumer.poll(SECONDS)
@@ -144,7 +144,7 @@ def _records(consumer):
 
 def capture(folder, broker, registry):
     """Run the scripts; return what the connectors wrote and what the tables hold afterwards."""
-    registry.RequestHandlerClass, registry.lock = _ApicurioHandler, threading.Lock()
+    registry.RequestHandlerClass, registry.lock = ApicurioHandler, threading.Lock()
     settings = {"bootstrap.servers": broker, "group.id": "capture", "enable.auto.commit": False}
     with postgres(folder / "postgres.log") as (port, psql), closing(Consumer(settings)) as consumer:
 
@@ -152,11 +152,11 @@ def capture(folder, broker, registry):
             """Every connector has sent this many records of the table that is changed last."""
             assert worker.poll() is None, log_tail(folder / "connect.log")
             with suppress(KafkaException):  # a topic is being created
-                return sum(_ends(consumer, ".done").values()) == count * len(FEEDS)
+                return sum(end_offsets(consumer, ".done").values()) == count * len(FEEDS)
             return False
 
         psql("-f", HERE / "before.sql")
-        worker = _connect(folder, broker, port, registry.url)
+        worker = connect(folder, broker, port, registry.url)
         try:
             until(lambda: marked(1), f"no snapshot; see {folder}/connect.log", SECONDS)
             psql("-f", HERE / "changes.sql")
@@ -171,7 +171,9 @@ def capture(folder, broker, registry):
             )
             for table in TABLES
         }
-        return Capture(_records(consumer), [each["schema"] for each in registry.schemas], sources)
+        return Capture(
+            all_records(consumer), [each["schema"] for each in registry.schemas], sources
+        )
 
 
 if __name__ == "__main__":

@@ -17,8 +17,10 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.source.arrow import UNREADABLE_HEADERS
 from orderwire.pipeline.typed import kinds
+from orderwire.pipeline.typed.advice import NO_KEY
 from orderwire.pipeline.typed.debezium import values
 from orderwire.pipeline.typed.debezium.marks import (
+    CHANGE,
     INEXACT,
     MOVED,
     OR_NULL,
@@ -42,10 +44,14 @@ INCOMPLETE, SCHEMALESS, ALTERED = "incomplete", "schemaless", "altered"
 its column cannot hold."""
 ABSENT = "absent "
 """Followed by a column that some events lack."""
+KEYED_BY = "keyed by "
+"""Followed by the columns of some events' keys, as a sorted JSON array."""
+KEYLESS = "keyless"
 _SHOWN_MAX = 80
 _KEY_CHANGE = ("__debezium.newkey", "__debezium.oldkey")
 """The headers of its delete and its insert."""
 _NULL = msgspec.Raw(b"null")
+_RESERVED = (INEXACT.name, CHANGE.name)
 
 
 class _Event(msgspec.Struct):
@@ -59,12 +65,21 @@ class _Event(msgspec.Struct):
     payload: "_Event | msgspec.UnsetType | None" = msgspec.UNSET
 
 
+class _Origin(msgspec.Struct, gc=False):
+    """A part of an event's `source`."""
+
+    connector: Any = None
+    transaction: Any = msgspec.field(default=None, name="txId")
+    lsn: Any = None
+
+
 class _Key(msgspec.Struct, forbid_unknown_fields=True):
     schema: msgspec.Raw
     payload: dict[str, Any]
 
 
 _event_of = msgspec.json.Decoder(_Event, float_hook=Decimal).decode
+_origin_of = msgspec.json.Decoder(_Origin).decode
 _described_key = msgspec.json.Decoder(_Key, float_hook=Decimal).decode
 _bare_key = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal).decode
 _key_text = msgspec.json.Encoder(decimal_format="number", order="sorted").encode
@@ -159,6 +174,9 @@ class _Batch:
     rows: list[Any]
     payloads: list[bytes | None]
     """What the decoder receives: JSON, the index of a converted row, or null for a delete."""
+    changes: list[tuple[Any, ...] | None]
+    """The values of `CHANGE`."""
+    key_columns: set[tuple[str, ...]] = field(default_factory=set)
     layouts: dict[_Layout | None, list[int]] = field(default_factory=lambda: defaultdict(list))
     marks: dict[int, dict[str, str]] = field(default_factory=dict)
 
@@ -183,7 +201,8 @@ class Changes:
             return None
         count = len(records)
         moves = {at for name in _KEY_CHANGE for at in header_arrays(records, name)[0].to_pylist()}
-        batch, keys = _Batch([None] * count, [None] * count), list[bytes | None]([None] * count)
+        batch = _Batch([None] * count, [None] * count, [None] * count)
+        keys: list[bytes | None] = [None] * count
         names: list[Any] = [None] * count
         unreadable = header_arrays(records, UNREADABLE_HEADERS)[0].to_pylist()
         reasons = dict.fromkeys(unreadable, "a header's name is not UTF-8")
@@ -193,11 +212,13 @@ class Changes:
                 if event.op == "t":
                     raise _truncation(records.slice(at, 1).to_pylist()[0])
                 keys[at], names[at] = (
-                    self._key(*key),
+                    self._key(*key, batch),
                     layout and layout.schema and layout.schema.name,
                 )
                 if at in reasons:
                     continue
+                if layout:
+                    batch.changes[at] = _change(event, batch, moved=at in moves)
                 if layout is None or event.op == "d":
                     batch.layouts[None].append(at)
                     if at in moves and (mark := _move(event.source)):
@@ -293,27 +314,31 @@ class Changes:
             f"not a change of a row: op is {str(op)[:_SHOWN_MAX]!r}, without after"
         )
 
-    def _key(self, source: _Source, payload: bytes | None) -> bytes | None:
+    def _json_key(self, payload: bytes) -> tuple[_Layout, dict[str, Any] | None]:
+        if b'"payload"' in payload:
+            try:
+                described = _described_key(payload)
+                return self._json(described.schema), described.payload
+            except UNREADABLE:
+                pass  # a column has this name
+        try:
+            return self._json(_NULL), _bare_key(payload)
+        except UNREADABLE:
+            return self._json(_NULL), None
+
+    def _key(self, source: _Source, payload: bytes | None, batch: _Batch) -> bytes | None:
         """Return the key as JSON; None if only its bytes identify it."""
         if payload is None:
-            raise UndecodableError(
-                "the event has no key; give the source table a primary key, or set the "
-                "connector's message.key.columns"
-            )
+            raise UndecodableError(NO_KEY)
         if isinstance(source, str):
             raise UndecodableError(f"the key: {source}; see --key-schema-file")
         if source and source.parse:
             key = source.parse(payload)
         else:
-            source, key = self._json(_NULL), None
-            with suppress(*UNREADABLE):
-                if b'"payload"' in payload:
-                    described = _described_key(payload)
-                    source, key = self._json(described.schema), described.payload
-            with suppress(*UNREADABLE):
-                key = _bare_key(payload) if key is None else key
+            source, key = self._json_key(payload)
         if not isinstance(key, dict):
             return None
+        batch.key_columns.add(tuple(key))
         if any(map(is_placeholder, key.values())):
             raise UndecodableError("the key has a placeholder instead of a value")
         try:
@@ -324,8 +349,9 @@ class Changes:
 
 def _add_row(batch: _Batch, at: int, layout: _Layout, event: _Event, *, moved: bool) -> None:
     op, after = event.op, event.after or {}
-    if INEXACT.name in after:
-        raise UndecodableError(f"the column name {INEXACT.name} is reserved; exclude or rename it")
+    for name in _RESERVED:
+        if name in after:
+            raise UndecodableError(f"the column name {name} is reserved; exclude or rename it")
     try:
         marks = layout.row(after, complete=op == "r")
         if layout.nullable and (moved or (op == "u" and event.before == _NULL)):
@@ -339,6 +365,31 @@ def _add_row(batch: _Batch, at: int, layout: _Layout, event: _Event, *, moved: b
         batch.marks[at] = {name: why.replace(UNAVAILABLE, mark) for name, why in marks.items()}
     batch.rows[at], batch.payloads[at] = after, b"%d" % at if layout.schema else to_json(after)
     batch.layouts[layout].append(at)
+
+
+def _change(event: _Event, batch: _Batch, *, moved: bool) -> tuple[Any, ...]:
+    """Return the value of `CHANGE`."""
+    try:
+        if isinstance(event.source, msgspec.Raw):
+            origin = _origin_of(event.source)
+        else:
+            origin = msgspec.convert(event.source, _Origin)
+    except UNREADABLE:
+        origin = _Origin()
+    position = origin.lsn if type(origin.lsn) is int and 0 <= origin.lsn < 2**63 else None
+    if origin.transaction is not None:
+        return event.op, str(origin.transaction), position, False
+    # Without a `source`, any events may share a transaction. But PostgreSQL cannot identify a row
+    # by a deferrable key, so a delete that has only the key rules one out.
+    is_possible = not origin.connector and (event.op != "d" or moved or _has_old_row(event, batch))
+    return event.op, "" if is_possible else None, position, False
+
+
+def _has_old_row(event: _Event, batch: _Batch) -> bool:
+    with suppress(*UNREADABLE, *INVALID):
+        before = _bare_key(event.before) if isinstance(event.before, msgspec.Raw) else event.before
+        return any(before[name] for name in set(before).difference(*batch.key_columns))
+    return False
 
 
 def _move(source: Any) -> str | None:
@@ -378,7 +429,8 @@ def _changed(
     reasons |= rejected
     columns = {name.lower(): column for name, (column, _) in decoder.kind.fields.items()}
     columns |= {name: column for name, (column, _) in decoder.kind.fields.items()}
-    notes = Counter[str]()
+    notes = Counter(KEYED_BY + to_json(sorted(each)).decode() for each in batch.key_columns)
+    notes[KEYLESS] = sum(reason == NO_KEY for reason in reasons.values())
     for layout, listed in ((each, at) for each, at in batch.layouts.items() if each):
         notes[SCHEMALESS] += 0 if layout.schema else len(listed)
         present = {columns.get(name, columns.get(name.lower())) for name in layout.converts}
@@ -401,8 +453,9 @@ def _changed(
     deleted[batch.layouts.get(None, [])] = True
     events = pc.if_else(deleted, None, records["value"])
     records = records.set_column(records.schema.get_field_index("value"), "value", events)
+    records = records.append_column(INEXACT, pa.array(marks, INEXACT.type))
     return Changed(
-        records.append_column(INEXACT, pa.array(marks, INEXACT.type)),
+        records.append_column(CHANGE, pa.array(batch.changes, CHANGE.type)),
         fields.set_column(fields.num_columns - 1, "_raw", raw),
         reasons,
         keys,

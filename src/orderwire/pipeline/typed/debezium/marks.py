@@ -1,4 +1,4 @@
-"""The column that names the values which a row lacks, and Debezium's placeholders for them."""
+"""A mirror's own columns, and Debezium's placeholders for the values that an event lacks."""
 
 import hashlib
 from base64 import b64encode
@@ -19,6 +19,23 @@ OR_NULL = " or null"
 """Follows either mark for an array that has no placeholder. Debezium sends null instead."""
 WHOLE_ROW = ""
 """In place of a column: the mark of the delete that belongs to a key change."""
+CHANGE = pa.field(
+    "_source_change",
+    pa.struct(
+        [
+            ("op", pa.string()),
+            ("transaction", pa.string()),
+            ("position", pa.int64()),
+            ("displacing", pa.bool_()),
+        ]
+    ),
+)
+"""A row's event, and its place in the source's log; see `duplicate_keys`. The transaction is empty
+if it is unknown, and null if the event cannot belong to a duplicate key."""
+START_AGAIN = (
+    "Nothing of this batch was committed. Ingest into a new table with --starting-offsets latest, "
+    "and then let the connector take a new snapshot"
+)
 
 _NAMED_ITEMS = ("io.debezium.data.Json", "io.debezium.data.Uuid", "io.debezium.time.Date")
 _TEXT = "__debezium_unavailable_value"

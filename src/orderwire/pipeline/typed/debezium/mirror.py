@@ -13,17 +13,20 @@ from orderwire.pipeline.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.dead_letters import SUFFIX
+from orderwire.pipeline.typed.debezium import duplicate_keys, key_columns
 from orderwire.pipeline.typed.debezium.events import (
     ABSENT,
     ALTERED,
     INCOMPLETE,
+    KEYED_BY,
+    KEYLESS,
     SCHEMALESS,
     Changes,
 )
-from orderwire.pipeline.typed.debezium.marks import INEXACT
+from orderwire.pipeline.typed.debezium.marks import CHANGE, INEXACT
 from orderwire.pipeline.typed.debezium.unchanged import Complete, Fill, Find
 from orderwire.pipeline.typed.kinds import Kind
-from orderwire.pipeline.typed.rewrites import added_files
+from orderwire.pipeline.typed.rewrites import StoredFile, added_files
 from orderwire.pipeline.typed.target import Target
 from orderwire.pipeline.typed.task import Decoded, DecodeTask
 from orderwire.trace.locations import Location, locate
@@ -84,17 +87,24 @@ class Mirror:
 
     target: Target
     _warned: set[str] = field(default_factory=set)
+    _key_columns: dict[str, set[key_columns.KeyColumns]] = field(default_factory=dict)
+    """By topic, those that the last batch had."""
+    _displacing: dict[str, set[str]] = field(default_factory=dict)
+    """By topic, the transactions that have marked a row; see `duplicate_keys`."""
 
     def record_kind(self, stored: Kind) -> Kind:
-        """Leave out the column that is not the source's."""
-        fields = {name: each for name, each in stored.fields.items() if name != INEXACT.name}
+        """Leave out the columns that are not the source's. Raises OptionError."""
+        if stored.notation and stored.notation.charset:
+            raise OptionError(f"table {self.target.name} mirrors a change feed; omit --charset")
+        own = INEXACT.name, CHANGE.name
+        fields = {name: each for name, each in stored.fields.items() if name not in own}
         return msgspec.structs.replace(stored, fields=fields)
 
     def task(self, plain: DecodeTask) -> DecodeTask:
         """Make a task decode change events."""
         keys = plain.key_framing or ("confluent" if plain.value_framing == "confluent" else "")
         changes = Changes(kinds.declared_part(plain.kind), plain.value_framing, keys)
-        return replace(plain, changes=changes, key_framing="confluent", extra=(INEXACT,))
+        return replace(plain, changes=changes, key_framing="confluent", extra=(INEXACT, CHANGE))
 
     def complete(
         self,
@@ -106,19 +116,29 @@ class Mirror:
         *,
         retried: bool,
     ) -> list[Location]:
-        """Return the staged files with their unchanged values, and report what they lack."""
+        """Return the staged files with their unchanged values, and report what they lack.
+
+        Raises LakeError if the events' keys do not identify their rows.
+        """
         notes = sum((each.notes for each in done), Counter[str]())
         target, lake, name = self.target, self.target.lake, self.target.name
+        dead = [str(task.dead_letter_folder / file) for each in done for file in each.dead_letters]
+        with lake.files_lock(name):
+            self._check_key_columns(topic, notes)
+            if notes[KEYLESS] and not retried:
+                keyed = self._stored_files() + [(str(file), {}) for file in files]
+                key_columns.check_not_dropped(name, topic, dead, keyed)
+            if files and not retried:
+                files = self._check_duplicate_keys(task, kind, topic, files)
         self._report(topic, notes, task.kind, kind)
         if not notes[INCOMPLETE]:
             return files
         staged, folder = tuple(map(str, files)), task.folder / "unchanged"
         step = folder, task.schema(kind), topic, staged
-        dead = [str(task.dead_letter_folder / file) for each in done for file in each.dead_letters]
         saved = lake.path(name) / FOLDER / topic
         _remove_expired(saved, staged)
         with lake.files_lock(name), lake.files_lock(name + SUFFIX):
-            reports = target.run(Find(*step), target.files(lake.delta(name)))
+            reports = target.run(Find(*step), self._stored_files())
             copied = reported_files(folder, {n: rows for r in reports for n, rows in r.items()})
             dead += [] if retried else lake.files(name + SUFFIX)
             fill = Fill(*step, tuple(map(str, copied)), tuple(dead), _files(saved), saved, retried)
@@ -134,6 +154,38 @@ class Mirror:
             )
         new = {old: reported_files(folder, rows) for r in filled for old, rows in r.files.items()}
         return [each for old in files for each in new.get(str(old), [old])]
+
+    def _stored_files(self) -> list[StoredFile]:
+        return sorted(self.target.lake.partitions(self.target.name).items())
+
+    def _check_key_columns(self, topic: str, notes: Counter[str]) -> None:
+        """The stored keys are read only for a run's first events, and when the columns change."""
+        listed = (each.removeprefix(KEYED_BY) for each in notes if each.startswith(KEYED_BY))
+        found = {tuple(msgspec.json.decode(each)) for each in listed}
+        if found and found != self._key_columns.get(topic):
+            stored = self.target.run(key_columns.StoredKeyColumns(topic), self._stored_files())
+            key_columns.check_same(self.target.name, topic, found.union(*stored))
+            self._key_columns[topic] = found
+
+    def _check_duplicate_keys(
+        self, task: DecodeTask, kind: Kind, topic: str, files: list[Location]
+    ) -> list[Location]:
+        """Return the staged files, with the marks that the check of a later batch needs."""
+        run, staged = self.target.run, [str(file) for file in files]
+        if topic not in self._displacing:
+            stored = run(duplicate_keys.StoredRows(topic), self._stored_files())
+            self._displacing[topic] = {t for r in stored for t in r["transaction"].to_pylist()}
+        events = duplicate_keys.suspects(topic, staged, self._displacing[topic])
+        if not len(events):
+            return files
+        stored = run(duplicate_keys.StoredRows(topic, events["key"].unique()), self._stored_files())
+        if not (marked := duplicate_keys.check(self.target.name, topic, stored, events)):
+            return files
+        del self._displacing[topic]  # the next batch reads which marks were committed
+        positions = frozenset((event["partition"], event["offset"]) for event in marked)
+        folder = task.folder / "marked"
+        reports = run(duplicate_keys.Mark(folder, task.schema(kind), positions), staged)
+        return reported_files(folder, {name: n for each in reports for name, n in each.items()})
 
     def _report(self, topic: str, notes: Counter[str], before: Kind, after: Kind) -> None:
         table = self.target.name

@@ -27,7 +27,14 @@ from orderwire.pipeline.storage.parts import (
     file_batches,
 )
 from orderwire.pipeline.typed.debezium.history import History, Origin, Version, link
-from orderwire.pipeline.typed.debezium.marks import INEXACT, MOVED, OR_NULL, UNAVAILABLE, WHOLE_ROW
+from orderwire.pipeline.typed.debezium.marks import (
+    CHANGE,
+    INEXACT,
+    MOVED,
+    OR_NULL,
+    UNAVAILABLE,
+    WHOLE_ROW,
+)
 from orderwire.pipeline.typed.kinds import KEY_JSON, METADATA
 from orderwire.pipeline.typed.rewrites import Rewrite, Rewritten, StoredFile
 from orderwire.pipeline.typed.task import DEAD_LETTERS
@@ -148,7 +155,7 @@ class Fill:
         columns = [
             each
             for each in self.schema
-            if each.name not in (*METADATA.names, KEY_JSON.name, INEXACT.name)
+            if each.name not in (*METADATA.names, KEY_JSON.name, INEXACT.name, CHANGE.name)
             and (each.type.num_fields or each.type in (pa.string(), pa.binary()))
         ]
         plan = {move: {c.name: history.origin(move, c.name) for c in columns} for move in moves}
