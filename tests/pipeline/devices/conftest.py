@@ -1,10 +1,14 @@
 """Payloads through a broker into a Delta table. The tasks run in this process."""
 
+from contextlib import nullcontext
+
 import pytest
+from click.testing import CliRunner
 from confluent_kafka import Producer
 from lake_harness.inline_spark import inline_spark
 
-from orderwire.pipeline import Lake, TopicSource, ingest_table
+from orderwire.cli.main import main
+from orderwire.pipeline import Lake, TopicSource, ingest_table, session
 
 
 class Table:
@@ -28,6 +32,13 @@ class Table:
             inline_spark(), source, self.lake, topics=self.topic, table="t", **options
         )
         return done.rows, done.dead_letters
+
+    def command(self, spark, *options):
+        line = ["ingest", "--address", self.servers, "--lake", str(self.lake.root), *options]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(session, "spark_session", lambda _: nullcontext(spark))
+            result = CliRunner().invoke(main, line, catch_exceptions=False)
+        assert result.exit_code == 0, result.output
 
     def column(self, name):
         order = [("_partition", "ascending"), ("_offset", "ascending")]

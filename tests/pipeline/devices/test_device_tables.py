@@ -3,6 +3,7 @@
 import json
 from datetime import UTC, datetime
 
+import pytest
 from pyspark.sql import types
 
 DOUBLE = types.DoubleType()
@@ -36,6 +37,7 @@ def test_tags_of_mixed_types_keep_their_numbers(table, caplog):
     assert "--bad-fields null" in warnings(caplog, "field values.v")[0]
     assert table.ingest(payload, schema=struct(values=types.ArrayType(struct(v=DOUBLE)))) == (0, 1)
     assert table.reasons() == ["$.values[].v: 'RUN' does not fit type double"]
+    assert "--bad-fields null" in warnings(caplog, "undecodable")[0]
     assert table.ingest(bad_fields="null", retry_dead_letters=True) == (1, 0)
     stored = [{tag["id"]: tag["v"] for tag in row} for row in table.column("values")]
     assert stored == [tags | {"state": None}] * 2
@@ -73,6 +75,19 @@ def test_each_line_of_csv_is_a_row_or_a_dead_letter(table):
     rows = zip(*map(table.column, ("_offset", "t", "unit")), strict=True)
     assert set(rows) == {(0, 1, "°C"), (0, 2, "a\nb"), (0, None, "K"), (2, None, None)}
     assert table.lake.read_arrow("t_dead_letters")["value"].to_pylist() == [b"4,K\n5"]
+
+
+@pytest.mark.spark
+def test_the_command_takes_the_options(table, spark):
+    table.publish("2024-07-01 12:00|23,5|°C\n2024-07-01 12:00|---|°C".encode("cp1252"))
+    table.command(
+        spark,
+        *("--topic", table.topic, "--table=t", "--schema=at timestamp, t double, unit string"),
+        *("--format=csv", "--csv-delimiter=|", "--decimal-comma", "--charset=cp1252"),
+        *("--time-zone=Europe/Berlin", "--bad-fields=null"),
+    )
+    assert (table.column("t"), table.column("unit")) == ([23.5, None], ["°C"] * 2)
+    assert table.column("at") == [datetime(2024, 7, 1, 10, tzinfo=UTC)] * 2
 
 
 def test_large_documents_of_two_tasks_leave_columns(table, caplog):

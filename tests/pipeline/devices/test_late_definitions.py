@@ -16,12 +16,13 @@ CDR = b"\0\1\0\0"
 BATTERY = CDR + struct.pack("<fi", 12.5, 7)
 
 
-def log(table, schema, *payloads):
+def log(table, schema, *payloads, prefix=None):
     """Write as a bridge does."""
+    name = f"{prefix}/battery" if prefix else table.topic
     with Participant("bridge", members=free_members("bridge"), brokers=table.servers) as bridge:
-        writer = bridge.writer(Topic(table.topic, Fifo(), durability=Persistent(), schema=schema))
+        writer = bridge.writer(Topic(name, Fifo(), durability=Persistent(), schema=schema))
         for payload in payloads:
-            writer.write(payload, key="robot")
+            writer.write(payload, key="a", headers={"orderwire-prefix": prefix} if prefix else {})
         writer.flush()
 
 
@@ -42,6 +43,20 @@ def test_a_definition_is_supplied_after_logging(table, tmp_path, option):
     assert table.ingest(retry_dead_letters=True, **{option: given}) == (1, 0)
     assert (table.column("volts"), table.column("cell")) == ([12.5], [{"cycles": 7}])
     assert (table.column("_type_name"), table.reasons()) == ([NAME], [])
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize(("per", "name"), [("topic", "battery"), ("type", "acme.msg.Battery")])
+def test_the_command_retries_the_dead_letters_of_a_fleet(table, spark, tmp_path, per, name):
+    log(table, UNDEFINED, BATTERY, prefix=(robot := f"{table.topic}/r1"))
+    options = "--topic", f"{table.topic}/*/battery", "--table-per", per
+    table.command(spark, *options)
+    assert table.lake.rows(f"{name}_dead_letters") == 1
+    file = definitions(tmp_path / "acme/msg")
+    table.command(spark, *options, "--types", str(file), "--retry-dead-letters")
+    rows = table.lake.read_arrow(name).select(["volts", "_robot"]).to_pylist()
+    assert rows == [{"volts": 12.5, "_robot": robot}]
+    assert table.lake.rows(f"{name}_dead_letters") == 0
 
 
 def test_a_supplied_definition_replaces_a_wrong_one_of_the_same_size(table, tmp_path):
