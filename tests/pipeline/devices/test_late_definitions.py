@@ -83,6 +83,13 @@ def test_a_standard_type_of_another_release_needs_no_option(table):
     assert table.column("variance") == [None, sent["variance"]]
 
 
+def test_a_folders_own_type_does_not_replace_a_standard_one_of_its_name(table, tmp_path):
+    definitions(tmp_path / "acme").with_name("Int32.msg").write_text("float32 data")
+    log(table, Schema.from_ros2("std_msgs/msg/Int32"), CDR + struct.pack("<i", 7))
+    table.ingest(types=tmp_path / "acme")
+    assert table.column("data") == [7]
+
+
 def test_a_msg_file_describes_unframed_records(table, tmp_path):
     table.ingest(BATTERY, schema_file=definitions(tmp_path / "acme/msg"), unframed=True)
     assert (table.column("volts"), table.column("_type_name")) == ([12.5], [NAME])

@@ -369,11 +369,12 @@ def _add_row(batch: _Batch, at: int, layout: _Layout, event: _Event, *, moved: b
 
 def _change(event: _Event, batch: _Batch, *, moved: bool) -> tuple[Any, ...]:
     """Return the value of `CHANGE`."""
+    source: Any = event.source  # already decoded if it is Avro
     try:
-        if isinstance(event.source, msgspec.Raw):
-            origin = _origin_of(event.source)
+        if isinstance(source, msgspec.Raw):
+            origin = _origin_of(source)
         else:
-            origin = msgspec.convert(event.source, _Origin)
+            origin = msgspec.convert(source, _Origin)
     except UNREADABLE:
         origin = _Origin()
     position = origin.lsn if type(origin.lsn) is int and 0 <= origin.lsn < 2**63 else None

@@ -84,13 +84,22 @@ class SuppliedTypes:
             # A file outside a package is matched by its name. It may use the types beside it.
             if folder.name != "msg" or f"{folder.parent.name}/msg" == package:
                 for each in folder.glob("*.msg"):
-                    self._types.add(f"{package}/{each.stem}", each)
+                    is_named = any(each == path.absolute() for path in self._paths)
+                    if is_named or not self._is_standard(f"{package}/{each.stem}"):
+                        self._types.add(f"{package}/{each.stem}", each)
         if not self._types.is_supplied(name):
             return []
         versions = self._types.candidates(name)  # several if it uses a type that releases changed
-        for each in versions:
-            each.decoder()
+        for version in versions:
+            version.decoder()
         return versions
+
+    def _is_standard(self, name: str) -> bool:
+        try:
+            self._standard.schema(name)
+        except SchemaError:
+            return False
+        return True
 
     def _msg_files(self, short_name: str) -> list[Path]:
         """Return a type's files among the paths, and directly inside them."""

@@ -158,8 +158,8 @@ class SchemaSources:
                 raise SchemaError(f"the log has no definition of schema {key}")
             if found.encoding != "cdr":
                 return found
-            preferred, *others = self._types.candidates(found) or [found]
-            for number, other in enumerate(others, 1):
+            preferred, *fallbacks = self._types.candidates(found) or [found]
+            for number, other in enumerate(fallbacks, 1):
                 self.known[reference.fallback(number)] = other
             return preferred
         files = self._files[place]
