@@ -18,8 +18,8 @@ _MARKERS = itertools.cycle(range(65_521, 61_441, -2))
 _LIBC = ctypes.CDLL(None)  # a socket object could change a descriptor's blocking mode
 _IS_LINUX = sys.platform == "linux"
 _TCP_INFO, _SO_BUF_LOCK, _RECEIVE_BUFFER_LOCK = 11, 72, 2
-_INFO = struct.Struct("=24xI92xQ16xI")
-"""`tcpi_unacked`, `tcpi_bytes_acked` and `tcpi_notsent_bytes` of Linux's `struct tcp_info`."""
+_INFO = struct.Struct("=24xI92xQ16xII")
+"""`unacked`, `bytes_acked`, `notsent_bytes` and `min_rtt` of Linux's `struct tcp_info`."""
 _INT = struct.Struct("i")
 
 
@@ -29,6 +29,8 @@ class Traffic(NamedTuple):
     delivered_bytes: int
     """What the peer's kernel has confirmed."""
     is_sending: bool
+    round_trip_s: float
+    """The shortest so far, which includes no queueing."""
 
 
 def new_marker() -> int:
@@ -71,8 +73,8 @@ class Socket(NamedTuple):
         info = self._get(socket.IPPROTO_TCP, _TCP_INFO, _INFO.size) if _IS_LINUX else b""
         if not any(info):
             return None
-        unconfirmed, delivered_bytes, unsent = _INFO.unpack(info)
-        return Traffic(delivered_bytes, bool(unconfirmed or unsent))
+        unconfirmed, delivered_bytes, unsent, round_trip_us = _INFO.unpack(info)
+        return Traffic(delivered_bytes, bool(unconfirmed or unsent), round_trip_us / 1e6)
 
     def reset_on_close(self) -> None:
         """Make the kernel discard unsent requests when the process ends.

@@ -32,7 +32,9 @@ ESTIMATE_S = 20.0
 WATCH_S = 0.25
 _SLOW_BYTES_PER_S = 500_000
 """Below this rate, the buffer of a modem or router can hold many seconds of data."""
-_SOCKET_BYTES_MIN = 16 << 10
+_SOCKET_BYTES_MIN = 12 << 10
+_SOCKET_QUEUE_S = 0.3
+"""A limited socket holds the data of two round trips and this time."""
 _PROGRESS_BYTES = 1_000
 """More than a metadata request."""
 
@@ -127,6 +129,7 @@ class LargeClass(SizeClass):
         self._delivered = _RecentBytes()
         self._counters: dict[int, int] = {}
         self._previous_counters: dict[int, int] = {}
+        self._round_trip_s = 0.0
         self._is_limited = False
 
     def allowance(self, stream: Stream, size: int, now: float) -> int:
@@ -169,6 +172,7 @@ class LargeClass(SizeClass):
         self._measured_bytes += moved
         if moved >= _PROGRESS_BYTES:
             self._active_at = self.progress_at = now
+            self._round_trip_s = traffic.round_trip_s
         if traffic.is_sending and now < self._active_at + 4 * QUEUE_S:
             self._sending_at = now
 
@@ -187,13 +191,14 @@ class LargeClass(SizeClass):
             self._limit_sockets(now)
 
     def _limit_sockets(self, now: float) -> None:
-        recent = self._delivered.total(now)
-        is_slow = recent < QUEUE_S * _SLOW_BYTES_PER_S
+        rate = self._delivered.total(now) / QUEUE_S
+        is_slow = rate < _SLOW_BYTES_PER_S
+        size = max(int(rate * (2 * self._round_trip_s + _SOCKET_QUEUE_S)), _SOCKET_BYTES_MIN)
         is_waiting = now >= self._measured_from + WATCH_S and self._sending_at == now
         if self._is_limited or (is_slow and is_waiting):
             self._is_limited = is_slow
             for _, connection in marked_sockets([self.marker]):
-                connection.limit_sending(max(recent, _SOCKET_BYTES_MIN) if is_slow else None)
+                connection.limit_sending(size if is_slow else None)
 
     def too_slow(self, now: float) -> Iterator[tuple[Stream, str]]:
         """Yield the streams whose record in flight cannot arrive at the present rate, and why."""
