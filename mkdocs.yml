@@ -47,6 +47,7 @@ nav:
       - guides/kafka.md
       - guides/ros2.md
       - guides/mqtt.md
+      - guides/plant.md
       - guides/fleets.md
       - guides/spark.md
       - guides/lake.md
@@ -63,6 +64,7 @@ nav:
       - operating/scaling.md
       - operating/console.md
       - operating/recovery.md
+      - operating/erasure.md
       - operating/upgrades.md
   - Reference: reference/*.md
   - Design:
