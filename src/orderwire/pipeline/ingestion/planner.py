@@ -120,7 +120,7 @@ class Planner:
         if self.journal.is_typed:
             self.journal.check_fence()
         else:
-            self.journal.refresh(self.states)
+            self.journal.refresh(self.states.keys() | self.surveyed.bounds.keys())
 
     def _check_topic(self, state: IngestCommit) -> None:
         topic, bounds = state.topic, self.surveyed.bounds[state.topic]
