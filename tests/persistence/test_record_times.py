@@ -33,6 +33,10 @@ DAY = 24 * HOUR
 ERRORS = {"1970": HOUR - time.time_ns(), "behind": -12 * DAY, "hours": 8 * HOUR, "year": 365 * DAY}
 
 
+def further(*cases):
+    return [pytest.param(each, marks=pytest.mark.release) for each in cases]
+
+
 class Host:
     """A machine whose wall clock is off by `error_ns`."""
 
@@ -91,7 +95,7 @@ def create_like_kafka(brokers, name, request, **config):
     administer(brokers, "create_topics", NewTopic(name, 1, 1, config=config))
 
 
-@pytest.mark.parametrize("error", ERRORS)
+@pytest.mark.parametrize("error", ["1970", "hours", *further("behind", "year")])
 @asynchronous
 async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, host, error):
     host.error_ns, topic = ERRORS[error], persistent(name)
@@ -138,7 +142,7 @@ async def test_a_clock_that_stays_ahead_blocks_nothing(
     assert "ahead of the clock of brokers" in caplog.text
 
 
-@pytest.mark.parametrize("error", ["1970", "year"])
+@pytest.mark.parametrize("error", ["1970", *further("year")])
 @asynchronous
 async def test_a_later_process_corrects_the_spool(orderwire_broker, name, host, offline, error):
     host.error_ns = ERRORS[error]
@@ -150,7 +154,7 @@ async def test_a_later_process_corrects_the_spool(orderwire_broker, name, host, 
     assert_times(consume(orderwire_broker, name), 5, span)
 
 
-@pytest.mark.parametrize("next_error", ["1970", "behind"])
+@pytest.mark.parametrize("next_error", ["behind", *further("1970")])
 @asynchronous
 async def test_a_correction_survives_a_reboot_with_a_wrong_clock(
     orderwire_broker, name, host, offline, next_error
@@ -202,7 +206,7 @@ async def test_a_jump_of_the_group_time_moves_no_record(orderwire_broker, name, 
     assert_times(records[3:], 3, range(after.start - 1_000 * MS, after.stop + 1_000 * MS))
 
 
-@pytest.mark.parametrize("spools", [False, pytest.param(True, marks=pytest.mark.release)])
+@pytest.mark.parametrize("spools", [False, *further(True)])
 @asynchronous
 async def test_records_follow_a_correction_during_an_outage(name, host, tmp_path, spools):
     host.error_ns, spool = ERRORS["behind"], tmp_path / "spool" if spools else None
@@ -223,7 +227,7 @@ async def test_records_follow_a_correction_during_an_outage(name, host, tmp_path
                 assert_times(consume(broker.address, name)[1:], 5, span)
 
 
-@pytest.mark.parametrize("error", ["1970", "behind"])
+@pytest.mark.parametrize("error", ["behind", *further("1970")])
 @asynchronous
 async def test_a_clock_that_stays_behind_lets_nothing_expire(
     brokers, name, host, error, request, caplog

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -91,11 +91,13 @@ async def send_log(
     adapter: Adapter,
     stop: asyncio.Event,
     prefix: str = "",
+    group_stamp: Callable[[Sample], int] = lambda sample: sample.stamp,
 ) -> None:
     """Send each sample of a `Position` reader at least once, until `stop` is set.
 
     A commit covers every sample taken, so it follows the other system's acknowledgements.
-    Topics that one of the `earlier` readers also matches are left to it.
+    Topics that one of the `earlier` readers also matches are left to it. `group_stamp`
+    converts a record's time to the group time, in which adapters measure its age.
     """
     loop = asyncio.get_running_loop()
     is_committed = True
@@ -108,7 +110,8 @@ async def send_log(
                 break
             if not any(other.pattern.matches(sample.topic) for other in earlier):
                 topic = sample.topic.removeprefix(prefix and f"{prefix}/")
-                await adapter.send(replace(sample, topic=topic, meta=FROM_LOG))
+                stamp = group_stamp(sample)
+                await adapter.send(replace(sample, topic=topic, stamp=stamp, meta=FROM_LOG))
             taken += 1
             if taken % _TURN_SAMPLES == 0:
                 await asyncio.sleep(0)
