@@ -1,5 +1,5 @@
 # The structures mirror the layouts in receiver.py.
-from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t
+from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
 cdef enum:
@@ -28,9 +28,18 @@ cdef struct Writer:
 
 cdef struct Trailer:
     uint32_t guid[4]
-    uint8_t key_hash[24]
+    uint8_t key_size
+    char key_hash[23]
     int64_t sequence, arrived, missing
 
+cdef struct Info:
+    uint32_t states[3]
+    uint8_t has_data
+    int64_t timestamp
+    uint64_t instance, writer
+    uint32_t ranks[5]
+
+ctypedef void (*Free)(Serdata *) noexcept nogil
 ctypedef Serdata *(*FromSer)(void *, int, Fragment *, size_t) noexcept nogil
 
 cdef struct Operations:
@@ -82,3 +91,22 @@ cdef inline Serdata *_from_ser(
 
 cdef inline size_t _from_ser_address() noexcept:
     return <size_t>&_from_ser
+
+cdef inline list _unpack(size_t serdata_at, size_t infos_at, size_t count, size_t free_at):
+    cdef Serdata *serdata
+    cdef Info *info
+    cdef Trailer trailer
+    cdef size_t index, size
+    cdef list taken = []
+    for index in range(count):
+        serdata = (<Serdata **>serdata_at)[index]
+        info = <Info *>infos_at + index
+        if info.has_data:
+            size = serdata.size - sizeof(Trailer)
+            memcpy(&trailer, serdata.data + size, sizeof(Trailer))
+            guid = (<char *>trailer.guid)[:sizeof(trailer.guid)]
+            key_hash = trailer.key_hash[:trailer.key_size]
+            label = guid, key_hash, trailer.sequence, trailer.arrived, trailer.missing
+            taken.append(((<char *>serdata.data)[:size], info.writer, info.timestamp, label))
+        (<Free>free_at)(serdata)
+    return taken

@@ -1,14 +1,23 @@
-"""Handles a writer's next sample in Cyclone's receive thread, without the GIL.
+"""Compiled versions of the steps of `receiver` that run for every sample.
 
-The function is in `fast_path.pxd`, and exists only in the compiled package. It passes every other
-case to the callback of `receiver`, which alone gives the same results.
+They are in `fast_path.pxd`, and exist only if `IS_AVAILABLE`. The results are the same without.
 """
+
+from typing import Any
 
 from orderwire._compiled import why_interpreted
 
+IS_AVAILABLE = why_interpreted() is None
 
-def address() -> int | None:
-    """Return the address of that `from_ser` operation, if it has been compiled."""
-    if why_interpreted():
-        return None
+
+def from_ser_address() -> int:
+    """Return a `from_ser` operation that labels a writer's next sample without the GIL.
+
+    It passes every other case to the callback.
+    """
     return int(_from_ser_address())  # type: ignore[name-defined]  # noqa: F821
+
+
+def unpack(serdata_at: int, infos_at: int, count: int, free_at: int) -> Any:
+    """Do what `Receiver._unpack` does, given the addresses of its arrays and of `free`."""
+    return _unpack(serdata_at, infos_at, count, free_at)  # type: ignore[name-defined]  # noqa: F821

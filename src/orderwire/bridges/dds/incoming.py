@@ -273,12 +273,16 @@ class Incoming:
         }
 
     def check(self, now_s: float, linger_s: float) -> None:
-        """Count losses, report writers that do not match, and forget those that have left."""
+        """Count losses, report writers that do not match, and forget those that have left.
+
+        `linger_s` is infinite if the bridge is stopping.
+        """
         for handle, source in list(self._sources.items()):
             if source.endpoint.has_lifespan and not self._is_own_bridge(source.endpoint):
                 self._count_expired(source, now_s)
             if source.left_at is not None:
-                if now_s > source.left_at + MATCH_S and not source.is_accounted:
+                has_ended = now_s > source.left_at + MATCH_S or linger_s == math.inf
+                if has_ended and not source.is_accounted:
                     self._account_for_end(source, source.left_at - source.found_at, now_s)
                 if now_s > source.left_at + FORGET_S + linger_s:
                     self._forget(handle, source)

@@ -200,10 +200,10 @@ class Receiver:
         }
         for index, callback in callbacks.items():
             operations[index] = ctypes.cast(callback, c_void_p)
-        if not instances and (compiled := fast_path.address()):
+        if fast_path.IS_AVAILABLE and not instances:
             tables = ctypes.addressof(slots), ctypes.addressof(disposals)
             operations[OPERATIONS:] = original, operations[_FROM_SER], *tables
-            operations[_FROM_SER] = compiled
+            operations[_FROM_SER] = fast_path.from_ser_address()
         return tuple(callbacks.values())
 
     def _add_writer(self, guid: bytes, sequence: int, history_s: float) -> RemoteWriter:
@@ -239,7 +239,17 @@ class Receiver:
                 f"cyclonedds has an unknown memory layout; install cyclonedds {VERSION} from its "
                 f"wheel, or build it against Cyclone DDS {VERSION} as docs/guides/arm.md describes"
             )
-        memory, free = self._memory, library.ddsi_serdata_unref
+        free = library.ddsi_serdata_unref
+        if not fast_path.IS_AVAILABLE:
+            return self._unpack(count, free)
+        arrays = ctypes.addressof(self._serdata), ctypes.addressof(self._infos)
+        free_at = c_size_t.from_buffer(free).value
+        taken: list[Taken] = fast_path.unpack(*arrays, count, free_at)
+        return taken
+
+    def _unpack(self, count: int, free: Any) -> list[Taken]:
+        """Copy and free the samples that have been taken."""
+        memory = self._memory
         read_buffer, read_label, label_size = _BUFFER.unpack_from, TRAILER.unpack_from, TRAILER.size
         pointers: list[Any] = self._serdata[:count]
         infos = _INFO.iter_unpack(self._infos)

@@ -36,8 +36,8 @@ def configuration() -> str:
         '<Internal><SocketReceiveBufferSize max="16MiB"/></Internal>',
         # Replacing a writer blocks all topics for this long if one of its readers is dead.
         "<Internal><WriterLingerDuration>200ms</WriterLingerDuration></Internal>",
-        # Every write requests an acknowledgement. Otherwise a busy keep-last writer gets none.
-        '<Internal><HeartbeatInterval minsched="50ms">1us</HeartbeatInterval></Internal>',
+        # A keep-last writer requests acknowledgements only after a pause of this length.
+        '<Internal><HeartbeatInterval minsched="50ms">250us</HeartbeatInterval></Internal>',
         *_discovery(has_loopback=bool(_LOOPBACK.search(expanded))),
         given,
     ]

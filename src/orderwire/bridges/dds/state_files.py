@@ -23,7 +23,7 @@ def read_state(path: Path, kind: type[_T]) -> _T:
     """Raises OSError, or one of `UNREADABLE`."""
     content = msgspec.json.decode(path.read_bytes(), type=kind)
     if content.crc32 not in (None, _checksum(content)):
-        raise msgspec.DecodeError("the checksum is wrong")
+        raise OSError("the checksum is wrong")
     return content
 
 

@@ -1,5 +1,6 @@
 """`orderwire bridge ros2` and `orderwire bridge dds`."""
 
+import gc
 import math
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 
 MAX_AGE_MS = 1_000
+_YOUNG_OBJECTS = 30_000
+"""More than a batch of samples allocates, so that the garbage collector does not scan each one."""
 _COMMON_HELP = """Payloads stay CDR and get the schema of their type. Incoming topics are merged by
 source timestamp. Runs until Ctrl-C, and exits with status 1 if it dropped samples."""
 
@@ -89,6 +92,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
                 max_age_s=max_age_ms / 1_000 or None,
             )
 
+        gc.set_threshold(_YOUNG_OBJECTS)
         run_bridge(joining, flow, create)
 
     return command
