@@ -36,6 +36,8 @@ class LogClock:
         self.wall = wall
         self.origin_ns: int | None = None
         """A lower bound of the brokers' time minus the monotonic clock, if it is known."""
+        self.refused_origin_ns: int | None = None
+        """The wall clock when the brokers last refused any stream's timestamp."""
         self._brokers, self._topics = brokers, topics
         self._loop = asyncio.get_running_loop()
         self._reading: asyncio.Task[None] | None = None

@@ -56,12 +56,16 @@ class Timestamps:
         """Handle the refusal of a record's timestamp; return whether to send it again."""
         self._refusals = self._refusals + 1 if record == self._refused_record else 1
         self._refused_record, self._refused_origin_ns = record, self._wall.origin_ns()
+        self._log_clock.refused_origin_ns = self._refused_origin_ns
         self._awaits_reading = True
         self._log_clock.refresh(0)
         return self._refusals < REFUSALS_MAX
 
     def adjustment(self, first_ns: int) -> Adjustment | None:
         """Return how to treat the next records, given the first one's time. `None`: wait."""
+        shared_ns = self._log_clock.refused_origin_ns
+        if self._refused_origin_ns is None and shared_ns is not None and self._lead_ms():
+            self._refused_origin_ns = shared_ns  # its own refusal could cost a long upload
         if self._refused_origin_ns is not None:
             if self._awaits_reading and self._log_clock.is_awaited:
                 return None
