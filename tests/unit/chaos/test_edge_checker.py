@@ -23,7 +23,9 @@ class Round:
 
     def row(self, number, at=None, source="first"):
         at = number if at is None else at
-        return history.Row(number, f"r odom {number}", "p", "p/odom", source, at * 1_000, at)
+        return history.Row(
+            number, f"r odom {number}", "p", "p/odom", source, at * NS, at * 1_000, at
+        )
 
     def log(self, arrivals=None):
         """Each record arrives after 0.1 s, or at the time given for its number."""
@@ -176,6 +178,8 @@ def test_timestamps_must_follow_a_corrected_clock(error_s):
     story.shift(range(10), error_s)
     assert not story.broken()
     story.shift([11], error_s)
+    assert story.broken() == {"timestamp"}
+    story.rows[11] = story.row(11)._replace(stamp_ns=(11 + error_s) * NS)
     assert story.broken() == {"timestamp"}
 
 

@@ -154,7 +154,7 @@ def readiness(site: Site) -> Iterator[str]:
 
 
 def timestamp(site: Site) -> Iterator[str]:
-    """A record has the true time, unless its clock was wrong while it could be uploaded."""
+    """A row has the true time, unless its clock was wrong while it could be uploaded."""
     wrong = []
     for key, logged in site.logged.items():
         sent = site.published.get(key)
@@ -163,11 +163,13 @@ def timestamp(site: Site) -> Iterator[str]:
         longest_s = logged["at"] - sent["at"]
         if site.is_dds and _outage_of(site, sent):  # the time of its upload is not good enough
             longest_s = min(longest_s, BRIDGE_SAVE_S)
-        error_s = site.copies[key][0].timestamp_ms / 1e3 - sent["wall_ns"] / 1e9
-        if not -CLOCK_S <= error_s <= longest_s + CLOCK_S:
-            wrong.append(f"{key} by {error_s:+.0f} s")
+        row = site.copies[key][0]
+        for column, ns in ("_timestamp_ms", row.timestamp_ms * 10**6), ("_stamp_ns", row.stamp_ns):
+            error_s = (ns - sent["wall_ns"]) / 1e9
+            if not -CLOCK_S <= error_s <= longest_s + CLOCK_S:
+                wrong.append(f"{column} of {key} by {error_s:+.0f} s")
     if wrong:
-        yield f"wrong record timestamps are {_some(wrong)}"
+        yield f"wrong times are {_some(wrong)}"
 
 
 def _outage_of(site: Site, sent: Event) -> Event | None:

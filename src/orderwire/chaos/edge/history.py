@@ -49,6 +49,7 @@ class Row(NamedTuple):
     robot: str | None = None
     name: str | None = None
     source: str = ""
+    stamp_ns: int = 0
     timestamp_ms: int = 0
     offset: int = 0
 
@@ -84,7 +85,7 @@ def _row(stored: dict[str, Any]) -> Row:
     text = text if isinstance(text, str) else text.decode(errors="replace").removesuffix("\0")
     names = stored["_robot"], stored["_topic_name"], stored["_source"]
     message = " ".join(text.split(" ", 3)[:3])
-    numbers = stored["_timestamp_ms"], stored["_offset"]
+    numbers = stored["_stamp_ns"], stored["_timestamp_ms"], stored["_offset"]
     return Row(zlib.crc32(text.encode()), message, *names, *numbers)
 
 
