@@ -5,7 +5,7 @@ arguments are the site, the round's folder and a DDS domain. Each line of input 
 
 | Command | Publishes |
 |---|---|
-| `start`, `stop` | Small messages at 20 Hz, or 5 Hz for a camera; nothing |
+| `start`, `stop` | Small messages at 20 Hz, or fewer for a camera; nothing |
 | `flood` | Large messages on the site's first topic, beside the small ones |
 | `trickle` | Small messages at 1 Hz, except on the first topic |
 | `send BYTES` | One message of random text on the first topic |
@@ -34,6 +34,10 @@ from orderwire.chaos.pubsub.journal import Journal
 
 TICK_S = 0.05
 _POLL_S = 0.5
+_BURST = 3
+"""Small messages that are sent together, which costs the bridges less processor time."""
+_SMALL_BYTES = 200
+"""Makes a backlog of some seconds span many blocks of a spool."""
 _FLOOD_BYTES = {CAMERA: 900 << 10, TOPICS[PLANT][0]: 20 << 10}
 _BROKEN = "broken"
 _SERIES = {
@@ -230,10 +234,10 @@ def _publish_due(device: Device, mode: str, tick: int) -> None:
     if mode == "flood":
         for topic in topics:
             device.publish(topic, "x" * _FLOOD_BYTES.get(topic, 0))
-    elif mode == "start":
+    elif mode == "start" and tick % _BURST == 0:
         for topic in topics:
-            if topic != CAMERA or tick % 4 == 0:
-                device.publish(topic, "")
+            for _ in range(1 if topic == CAMERA else _BURST):
+                device.publish(topic, "x" * _SMALL_BYTES)
     elif mode == "trickle" and tick % round(1 / TICK_S) == 0:
         for topic in topics[1:]:
             device.publish(topic, "")

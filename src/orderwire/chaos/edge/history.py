@@ -68,8 +68,8 @@ class Tables:
 
         known, self._files = self._files, {}
         rows = defaultdict(list)
-        for first in self._lake.glob(f"*/_delta_log/{0:020}.json"):
-            for file in DeltaTable(first.parents[1]).file_uris():
+        for table in {each.parents[1] for each in self._lake.glob("*/_delta_log/0*.json")}:
+            for file in DeltaTable(table).file_uris():
                 if file not in known:
                     known[file] = [_row(each) for each in pq.read_table(file).to_pylist()]
                 self._files[file] = known[file]
