@@ -1,7 +1,6 @@
 """The server side, which all rounds of a run share: `orderwire up`, the ingest and its tables."""
 
 import asyncio
-import signal
 import subprocess
 import time
 
@@ -10,7 +9,7 @@ from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge.history import Row, Tables
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers, send_signal
+from orderwire.chaos.pubsub.servers import Servers
 
 _READ_S = 1.0
 
@@ -80,9 +79,7 @@ class Deployment:
 
     async def _power_cut(self, seconds: float) -> None:
         self.killed_at = time.monotonic()
-        for pid in self.servers.services():
-            send_signal(pid, signal.SIGKILL)
-        await self.servers.stop(signal.SIGKILL)
+        await self.servers.kill_all()
         await asyncio.sleep(seconds)
         await self.servers.start()
 

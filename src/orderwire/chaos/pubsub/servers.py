@@ -132,6 +132,16 @@ class Servers:
             await until(lambda: not any(map(_command_of, services)), _STOP_S)
             self._process = None
 
+    async def kill_all(self) -> None:
+        """Kill `orderwire up` and its services, and wait until they have released their files."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP)  # or it would restart them
+        services = self.services()
+        for pid in services:
+            send_signal(pid, signal.SIGKILL)
+        await self.stop(signal.SIGKILL)
+        await until(lambda: not any(map(_has_files, services)), _STOP_S)
+
     def services(self) -> dict[int, list[str]]:
         """Return the arguments of the running services by process id. Needs Linux."""
         assert self._process is not None
@@ -209,3 +219,10 @@ def _command_of(pid: int) -> list[str]:
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:-1]
     except OSError:
         return []
+
+
+def _has_files(pid: int) -> bool:
+    try:
+        return any(Path(f"/proc/{pid}/task").glob("*/fd/*"))
+    except OSError:
+        return False
