@@ -9,19 +9,32 @@ from click.testing import CliRunner
 from orderwire.chaos.pubsub.network import obstacle
 from orderwire.cli.main import main
 
+pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.timeout(600)]
 
-@pytest.mark.extended
-@pytest.mark.serial
-@pytest.mark.network
-@pytest.mark.timeout(600)
-def test_a_round_with_a_full_spool_a_kill_and_poison_is_valid(tmp_path):
+
+def valid_round(folder, *options):
     program("mosquitto")
     if problem := obstacle():
         pytest.skip(problem)
-    options = ["--workload=edge", "--rounds=1", "--seed=62", "--json", f"--data={tmp_path}"]
-    done = CliRunner().invoke(main, ["chaos", *options])
+    common = ["--workload=edge", "--rounds=1", "--json", f"--data={folder}"]
+    done = CliRunner().invoke(main, ["chaos", *common, *options])
     assert done.exit_code == 0, done.output
     report = json.loads(done.stdout)
     assert report["verdict"] == "VALID"
+    return report
+
+
+@pytest.mark.extended
+def test_a_round_with_a_full_spool_a_kill_and_poison_is_valid(tmp_path):
+    report = valid_round(tmp_path, "--seed=62")
     assert report["faults"].keys() >= {"full-spool", "kill-bridge", "poison"}
     assert all(report["exercised"][name] for name in ("in_tables", "missing", "reported_lost"))
+
+
+@pytest.mark.release
+def test_a_round_with_a_clock_of_1970_corruption_a_slow_uplink_and_a_busy_fleet_is_valid(tmp_path):
+    report = valid_round(tmp_path, "--seed=6709", "--first-round=8")
+    assert report["faults"].keys() == {"wrong-clock", "corrupt-spool", "slow-uplink", "busy-fleet"}
+    counts = report["exercised"]
+    assert (counts["clock_steps"], counts["corrupt_files"]) == (2, 1)
+    assert counts["bytes_on_return"] > 0

@@ -3,14 +3,17 @@
 import asyncio
 import subprocess
 import time
+from pathlib import Path
 
 from orderwire.aio.child_process import kill_group, log_tail, reap
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge.history import Row, Tables
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.servers import Servers, until
 
+INGEST_S = 180.0
+"""Time for messages to reach their tables, which includes a start of Spark."""
 _READ_S = 1.0
 
 
@@ -21,6 +24,8 @@ class Deployment:
         self.servers, self._trigger_s = servers, trigger_s
         self.killed_at = 0.0
         """When the broker or the ingest was last killed."""
+        self.ingest_restart: asyncio.Task[None] | None = None
+        self._earlier_commits: set[Path] = set()
         self._tables = Tables(servers.folder / "lake")
         self._log = servers.folder / "ingest.log"
         self._ingest: subprocess.Popen[bytes] | None = None
@@ -33,6 +38,7 @@ class Deployment:
     def start_ingest(self) -> None:
         """Start `orderwire ingest --follow`, unless it is running."""
         if self._ingest is None:
+            self._earlier_commits = self._commits()
             options = [
                 "--topic=**",
                 "--table-per=type",
@@ -61,15 +67,24 @@ class Deployment:
             self.start_ingest()
             raise StuckError(problem)
 
-    async def restart_ingest(self, seconds: float) -> None:
-        """Kill the ingest with its JVM, and start it again after a pause."""
-        self.check_ingest()
-        self._kill_ingest()
-        self.killed_at = time.monotonic()
-        try:
+    def restart_ingest(self, seconds: float) -> None:
+        """Kill the ingest with its JVM, and start it again after a pause.
+
+        A new ingest is killed at its first commit. Otherwise most kills would hit Spark's start.
+        """
+        if self.ingest_restart is None or self.ingest_restart.done():
+            self.ingest_restart = asyncio.create_task(self._restart_ingest(seconds))
+
+    async def _restart_ingest(self, seconds: float) -> None:
+        await until(lambda: self._commits() - self._earlier_commits, INGEST_S)
+        if self._ingest is not None and self._ingest.poll() is None:
+            self._kill_ingest()
+            self.killed_at = time.monotonic()
             await asyncio.sleep(seconds)
-        finally:
             self.start_ingest()
+
+    def _commits(self) -> set[Path]:
+        return set(self.servers.folder.glob("lake/*/_delta_log/0*.json"))
 
     async def restart_broker(self, seconds: float) -> None:
         """Kill all of `orderwire up`, as a power cut of its host would, and start it again."""
@@ -93,7 +108,8 @@ class Deployment:
 
     async def stop(self) -> None:
         """End all processes."""
-        if self._outage is not None:
-            self._outage.cancel()
+        for task in self._outage, self.ingest_restart:
+            if task is not None:
+                task.cancel()
         self._kill_ingest()
         await self.servers.stop()

@@ -38,7 +38,7 @@ async def inject(sites: Sites, deployment: Deployment) -> None:
                 await held.enter_async_context(locks[fault.member, part])
             sites.journal.record("fault", process=fault.member, fault=fault.kind)
             if fault.kind == "kill-ingest":
-                await deployment.restart_ingest(fault.seconds / 4)
+                deployment.restart_ingest(fault.seconds / 4)
             elif fault.kind == "kill-broker":
                 await deployment.restart_broker(fault.seconds)
             else:

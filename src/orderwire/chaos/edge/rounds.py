@@ -10,7 +10,7 @@ import msgspec
 
 from orderwire.chaos.edge import checker
 from orderwire.chaos.edge.clock_faults import ClockFault
-from orderwire.chaos.edge.deployment import Deployment
+from orderwire.chaos.edge.deployment import INGEST_S, Deployment
 from orderwire.chaos.edge.faults import inject
 from orderwire.chaos.edge.history import DEAD_LETTERS, Row, Site
 from orderwire.chaos.edge.log import Log
@@ -20,8 +20,6 @@ from orderwire.chaos.pubsub.checker import Violation
 from orderwire.chaos.pubsub.run import RoundResult
 from orderwire.chaos.status import ChaosFailed
 
-INGEST_S = 180.0
-"""Time for the last messages to reach their tables, which includes a start of Spark."""
 _POLL_S = 1.0
 
 
@@ -83,6 +81,8 @@ class Round:
     async def check(self) -> RoundResult:
         """Wait for retention and the ingest, and apply the rules. A valid round is deleted."""
         plan = self._plan
+        if plan.having("kill-ingest") and (restart := self._deployment.ingest_restart):
+            await asyncio.shield(restart)
         if plan.having(*CLOCK_FAULTS):
             with self._recovering():
                 starts = await self._log.starts_after_retention()

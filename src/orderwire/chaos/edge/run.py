@@ -45,7 +45,7 @@ def run(
         hosts = network.Network((SERVER, *names), stack, isolated=True)
         servers = Servers(folder.absolute(), hosts, encrypted=False, brokers=1, options=_UP_OPTIONS)
         # A batch costs seconds of processor time. Only the last round's wait prolongs a run.
-        deployment = Deployment(servers, trigger_s=min(2 * len(plans), 20))
+        deployment = Deployment(servers, trigger_s=min(2 * len(plans), 10))
         rounds = _Run(deployment, parallel, settings.seconds_max, progress)
         asyncio.run(rounds.run(plans))
     rounds.result.rounds.sort(key=lambda each: each.number)

@@ -133,14 +133,12 @@ class Servers:
             self._process = None
 
     async def kill_all(self) -> None:
-        """Kill `orderwire up` and its services, and wait until they have released their files."""
+        """Kill `orderwire up` and its services at once."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)  # or it would restart them
-        services = self.services()
-        for pid in services:
+        for pid in self.services():
             send_signal(pid, signal.SIGKILL)
         await self.stop(signal.SIGKILL)
-        await until(lambda: not any(map(_has_files, services)), _STOP_S)
 
     def services(self) -> dict[int, list[str]]:
         """Return the arguments of the running services by process id. Needs Linux."""
@@ -219,10 +217,3 @@ def _command_of(pid: int) -> list[str]:
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:-1]
     except OSError:
         return []
-
-
-def _has_files(pid: int) -> bool:
-    try:
-        return any(Path(f"/proc/{pid}/task").glob("*/fd/*"))
-    except OSError:
-        return False
