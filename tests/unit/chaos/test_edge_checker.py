@@ -169,6 +169,19 @@ def test_corruption_costs_only_the_messages_that_it_hits(site, lost, reported, b
     assert story.broken() == broken
 
 
+def test_corrupt_counts_must_be_reported_as_a_gap_which_covers_only_that_restart():
+    story = Round("robot")
+    story.restart(9.5)
+    story.add("damage", 9.6, start=0, end=1, places=[])
+    del story.rows[10]
+    assert story.broken() == {"silent-loss"}
+    story.totals = "1 gaps of unknown size\ncannot count what the restart has missed"
+    story.status = 1
+    assert not story.broken()
+    del story.rows[15]
+    assert story.broken() == {"silent-loss", "needless-loss"}
+
+
 @pytest.mark.parametrize("error_s", [-86_400, -2, 2, 7_200])
 def test_timestamps_must_follow_a_corrected_clock(error_s):
     story = Round("plant")

@@ -28,8 +28,27 @@ def _some(ids: Iterable[str]) -> str:
 def silent_loss(site: Site) -> Iterator[str]:
     """Every published message is in a table, or is counted in its bridge's totals."""
     missing = [each["id"] for each in site.missing if not site.server_may_lack(each)]
-    if len(missing) > site.reported:
+    if len(missing) > site.reported + _uncountable(site):
         yield f"{site.reported} messages are reported, but missing are {_some(missing)}"
+
+
+def _uncountable(site: Site) -> int:
+    """Count the losses that a DDS bridge has reported as a gap, because its state was corrupt.
+
+    They are a killed predecessor's drops, and the samples before the bridge's first ones.
+    """
+    count = 0
+    for damage in site.of["damage"]:
+        bridge = sum(end["at"] < damage["at"] for end in site.ends)
+        if not site.is_dds or damage["places"] or not 0 < bridge < len(site.ends):
+            continue
+        if "cannot count what the restart has missed" in site.ends[bridge]["log"]:
+            count += site.ends[bridge - 1].get("dropped", 0)
+            count += sum(
+                damage["at"] < each["at"] < site.first_received.get((bridge, each["topic"]), 0)
+                for each in site.missing
+            )
+    return count
 
 
 def false_report(site: Site) -> Iterator[str]:

@@ -12,7 +12,7 @@ Its fate is `row` or `dropped`. An event with `began` ends an interval. `wall_ns
 | `status` | The `status` and `text` of the bridge's /readyz, asked for at `began` |
 | `fault` | `fault`, its kind |
 | `cut` | `began`: a long interruption of the uplink ends |
-| `killed` | `what`: `bridge` or `mosquitto`; `wall_ns`; `dropped`, by the bridge's last metrics |
+| `killed` | `what`: `bridge` or `mosquitto`; `wall_ns`; `log`; `dropped`, by the last metrics |
 | `exited` | `status` and `log` of a bridge; `asked`, whether it was sent SIGTERM at `began` |
 | `stored` | The device has paused, and the bridge reports all messages as stored |
 | `logged` | `id`, `bytes`, `kafka_topic` and `offset` of a record that a consumer has received |

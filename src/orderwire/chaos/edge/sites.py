@@ -211,9 +211,10 @@ class Sites:
     async def kill(self, site: str, what: str) -> None:
         """Send SIGKILL to a bridge or to Mosquitto."""
         last = await self.status(site, lambda each: each["status"]) or {"dropped": 0}
-        reap(self._running.pop((site, what))[0])
+        process, log = self._running.pop((site, what))
+        reap(process)
         times = {"wall_ns": time.time_ns(), "dropped": last["dropped"]}
-        self.journal.record("killed", process=site, what=what, **times)
+        self.journal.record("killed", process=site, what=what, log=log.read_text(), **times)
 
     async def stop_bridge(self, site: str) -> None:
         """Send SIGTERM, and record how the bridge ends."""
