@@ -102,6 +102,7 @@ def main():
             on_progress=feeder,
             maintenance=Maintenance(retain_hours=options.retain_hours),
         )
+        feeder.producer.close()
         query = Lake(lake.root).read(spark, TABLE)
         counts = query.selectExpr("count(*)", "count(distinct id)").first()
         assert tuple(counts) == (feeder.sent, feeder.sent), counts

@@ -65,7 +65,7 @@ def _without_device(entries: pa.Table, topic: str, device: Device, keys: Keys) -
 
 def _erase_births(root: Location, device: Device, topics: Iterable[str]) -> None:
     own = {store.history_file(root, topic_name(t) or t) for t in topics if device.has_topic(t)}
-    for file in list((root / store.FOLDER).glob("*.json")):
+    for file in (root / store.FOLDER).glob("*.json"):
         if file in own:
             file.unlink()
             continue
@@ -83,7 +83,7 @@ def applications_of(root: Location, device: Device) -> set[str]:
 
 def forget_in_table(lake: Lake, name: str, device: Device, applications: Collection[str]) -> None:
     """Remove the device's topics from the commit records that a vacuum has kept."""
-    for file in list(Records(lake, name).folder.glob("*.json")):
+    for file in Records(lake, name).folder.glob("*.json"):
         record = decode_record(file.read_bytes(), str(file))
         kept = replace(
             record,
@@ -100,7 +100,7 @@ def forget_in_table(lake: Lake, name: str, device: Device, applications: Collect
 
 def forget_in_lake(lake: Lake, device: Device) -> None:
     """Remove the device's topics from the names of locks, and from a fleet's ledger of 0.4.0."""
-    for lock in list((lake.root / "_locks").glob("raw.*")):
+    for lock in (lake.root / "_locks").glob("raw.*"):
         if device.has_topic(lock.name.removeprefix("raw.")):
             if lock.is_dir():
                 remove_folder(lock)

@@ -71,7 +71,7 @@ def _delete_unused(table: Snapshot) -> None:
 
 
 def _delete_empty_partitions(parent: Location, live: list[str]) -> None:
-    for folder in list(parent.glob("*=*")):
+    for folder in parent.glob("*=*"):
         if inside := [file for file in live if file.startswith(f"{folder}/")]:
             _delete_empty_partitions(folder, inside)
         elif folder.is_dir():
