@@ -66,5 +66,4 @@ def test_a_changed_digit_is_a_gap_and_not_a_wrong_count(tmp_path):
     (tmp_path / FILE).write_text((tmp_path / FILE).read_text().replace("30]", "10]"))
     progress, report = start(tmp_path)
     progress.first_sample("a", 31, has_history=False)
-    assert not report.dropped
-    assert report.summary().endswith("1 gaps of unknown size")
+    assert report.summary() == "0 forwarded in, 0 forwarded out, 1 gaps of unknown size"

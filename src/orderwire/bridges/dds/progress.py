@@ -46,6 +46,8 @@ class Progress:
         self._inherited: set[str] = set()
         """Writers of the previous run from which no sample has come."""
         self._was_killed = False
+        self._is_unreadable = False
+        """If so, the earlier samples of a writer may well have been stored."""
         self._gone_at = 0.0
         self._saved: Saved | None = None
         self._disk = ThreadPoolExecutor(1, "orderwire-dds-progress")
@@ -61,6 +63,7 @@ class Progress:
             return
         except (OSError, *UNREADABLE) as error:
             self._report.gap(f"cannot count what the restart has missed: {self._path}: {error}")
+            self._is_unreadable = True
             return
         self._stored = {k: v for k, v in saved.writers.items() if is_selected(v[0])}
         self._inherited, self._was_killed = set(self._stored), not saved.stopped
@@ -86,7 +89,7 @@ class Progress:
             bound = "" if is_exact and not self._was_killed else "up to "
             text = f"{bound}{missed} samples of {topic!r} were published "
             self._report.drop("in", "restart", f"{text}while the bridge was down", missed)
-        elif missed > 0 and not has_history:
+        elif missed > 0 and not (has_history or self._is_unreadable):
             self._report.events["in", "earlier"] += missed
 
     async def keep_saving(
