@@ -667,3 +667,18 @@ def test_the_server_gets_the_rest_of_a_commands_lifetime(stack, server, bridge, 
     writer.wait_matched(1, WAIT_S)
     writer.write(b"go")
     assert 600 - WAIT_S <= take().properties.MessageExpiryInterval <= 600
+
+
+@pytest.mark.parametrize("window", [1, 20])
+def test_the_sync_interval_does_not_limit_the_throughput(stack, tmp_path, bridge, window):
+    server = Mosquitto(stack, tmp_path, "allow_anonymous true", f"max_inflight_messages {window}")
+    options = "--durability=persistent", "--brokers=127.0.0.1:1", "--spool-sync-ms=1000"
+    running = bridge(server.url, "--in=a", "--protocol=3.1.1", *options).wait_for("connected to")
+    count = 2 * WAIT_S * window  # twice what one window per interval would carry
+    server.publish("a", lines=range(count))
+    until(lambda: running.count("in") == count, seconds=WAIT_S)
+
+
+@pytest.mark.release
+def test_a_bridge_that_receives_nothing_warns(server, bridge):
+    bridge(server.url, "--in=typo/#").wait_for("no message has matched --in")

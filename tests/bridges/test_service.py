@@ -90,7 +90,8 @@ def test_a_bridge_without_a_log_or_input_is_ready(prepare):
 def test_a_missing_default_spool_must_be_accepted(prepare, state_home):
     state_home.touch()
     arguments = *MQTT, "--in=a", f"--brokers={LOG}", "--durability=persistent"
-    [problem] = problems(prepare(*arguments))
+    [problem] = problems(bridge := prepare(*arguments, "--spool-sync-ms=500"))
+    assert bridge._joining.spool_sync_ms is None
     assert "--no-spool" in problem
     assert not problems(prepare(*arguments, "--no-spool"))
 
@@ -143,6 +144,14 @@ def test_a_wrong_file_is_explained(tmp_path, system, text, message):
     (file := tmp_path / "bridge.toml").write_text(text)
     result = CliRunner().invoke(main, ["bridge", *system, f"--config={file}"])
     assert (result.exit_code, message in result.output) == (2, True), result.output
+
+
+def test_a_file_for_ros_finds_its_types_beside_it(prepare, tmp_path):
+    (tmp_path / "dock").mkdir()
+    (tmp_path / "dock" / "Sign.msg").write_text("bool lit\n")
+    (file := tmp_path / "bridge.toml").write_text('system = "ros2"\nin = "/**"\ntypes = ["dock"]')
+    naming = prepare("--config", file)._adapter._naming
+    assert naming.schema("dock::msg::dds_::Sign_").definition == b"bool lit\n"
 
 
 def test_state_in_the_users_directory_stays_in_use(tmp_path, monkeypatch):

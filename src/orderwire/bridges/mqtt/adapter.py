@@ -1,6 +1,7 @@
 """Carries messages between an MQTT server and Orderwire."""
 
 import asyncio
+import contextlib
 import logging
 import math
 import socket
@@ -24,6 +25,7 @@ from orderwire.bridges.mqtt.connection import (
     pack,
 )
 from orderwire.bridges.mqtt.names import is_shortened, is_topic, to_mqtt, unshared
+from orderwire.bridges.mqtt.pacing import Pacer
 from orderwire.bridges.mqtt.packets import Message
 from orderwire.bridges.mqtt.properties import (
     KEY,
@@ -143,6 +145,7 @@ class MqttAdapter(Adapter):
         """Written and not acknowledged, by packet id. A resumed session delivers them again."""
         self._due: list[Message] = []
         """What the next round acknowledges on the current connection."""
+        self._pacer = Pacer(0)
         self._arrived, self._settled = asyncio.Event(), asyncio.Event()
         self._in_flight: dict[int, Sample] = {}
         self._resend: deque[Sample] = deque()
@@ -163,6 +166,7 @@ class MqttAdapter(Adapter):
         self._routes.clear()
         if (spool := inbound.participant.spool) is not None:
             self._sequences.load(spool.directory)
+            self._pacer = Pacer(spool.sync_ms / 1_000)
         work = self._stay_connected(), self._acknowledge(), self._watch()
         tasks = [*map(asyncio.ensure_future, work)]
         try:
@@ -324,6 +328,7 @@ class MqttAdapter(Adapter):
         if message.qos and (inbound.persistent or inbound.backlog or self._owed):
             self._owed[message.mid] = message
             self._due.append(message)
+            self._pacer.add(len(message.payload), time.monotonic())
             self._arrived.set()
         elif message.qos:
             connection.acknowledge(message)
@@ -379,6 +384,7 @@ class MqttAdapter(Adapter):
     async def _acknowledge(self) -> None:
         while True:
             await self._arrived.wait()
+            await self._fill_batch()
             self._arrived.clear()
             connection, due, self._due = self._connection, self._due, []
             with self.report.waiting(*_STALL):
@@ -392,6 +398,17 @@ class MqttAdapter(Adapter):
                     self._owed.pop(message.mid, None)
                     connection.acknowledge(message)
             self._settled.set()
+
+    async def _fill_batch(self) -> None:
+        """Let further messages share the next sync of the spool."""
+        while not (self._stopping or self._inbound.backlog):
+            if not (delay_s := self._pacer.delay_s(time.monotonic())):
+                break
+            self._arrived.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay_s):
+                    await self._arrived.wait()
+        self._pacer.end_batch(time.monotonic())
 
     async def stop_input(self) -> None:
         """Acknowledge all that has been written, so that the next run does not repeat it."""

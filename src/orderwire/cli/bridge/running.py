@@ -161,12 +161,12 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
         if flow.position and not flow.patterns_out:
             raise click.UsageError("--position has no effect without --out")
         flow.persistent()
-        spool, spool_mib = given["spool"], given["spool_mib"]
-        require_persistent(
-            flow.durability, spool=spool, spool_mib=spool_mib, kafka_topic=flow.kafka_topic
-        )
-        if flow.no_spool and (spool or spool_mib):
-            raise click.UsageError("--no-spool cannot be combined with --spool or --spool-mib")
+        spooling = {name: given[name] for name in ("spool", "spool_mib", "spool_sync_ms")}
+        require_persistent(flow.durability, **spooling, kafka_topic=flow.kafka_topic)
+        if flow.no_spool and any(spooling.values()):
+            raise click.UsageError(
+                "--no-spool cannot be combined with --spool, --spool-mib or --spool-sync-ms"
+            )
         function(*arguments, flow=flow, **given)
 
     return command

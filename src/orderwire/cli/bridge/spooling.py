@@ -28,7 +28,9 @@ def with_default_spool(joining: Joining, patterns: Iterable[str]) -> Joining:
     log = joining.brokers or joining.address or address_from_environment()
     identity = joining.me, source, log
     directory = default_spool(str(context.command.name), identity, sorted(set(patterns)))
-    return replace(joining, spool=directory, spool_mib=joining.spool_mib if directory else None)
+    if directory is None:
+        return replace(joining, spool_mib=None, spool_sync_ms=None)
+    return replace(joining, spool=directory)
 
 
 def default_spool(kind: str, identity: object, patterns: object) -> Path | None:
