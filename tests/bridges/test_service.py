@@ -1,19 +1,17 @@
 """A bridge as a service: its file, its state directory and its readiness."""
 
-import configparser
 import os
-import subprocess
-import sys
 import urllib.error
 import urllib.request
 from pathlib import Path
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program
+from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
 from broker_harness.persistent_topics import consume, persistent
 from click.testing import CliRunner
 from loopback import free_members
 from snippets import snippets
+from systemd_unit import Unit
 from view_cluster import until
 
 from orderwire import sync
@@ -27,16 +25,6 @@ from orderwire.cli.main import main
 MANUAL = Path(__file__).parents[2] / "docs" / "operating" / "deployment.md"
 MQTT = "mqtt", "--url=mqtt://127.0.0.1:1"
 LOG = "127.0.0.1:1"
-SANDBOX = """
-mount --bind "$STATE_DIRECTORY" "$STATE_DIRECTORY"
-mount --bind "$TMPDIR" "$TMPDIR"
-for path in / "$HOME" "$0"; do
-    mount -o remount,bind,ro "$(findmnt -n -f -o TARGET -T "$path")"
-done
-cd "$STATE_DIRECTORY"
-exec setpriv --no-new-privs --bounding-set=-all "$0" "$@"
-"""
-"""The unit's ProtectSystem, ProtectHome, PrivateTmp and NoNewPrivileges, in a mount namespace."""
 
 
 def readiness(address):
@@ -178,34 +166,18 @@ def test_state_in_the_users_directory_stays_in_use(tmp_path, monkeypatch):
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 def test_the_manuals_unit_records_through_an_outage_and_a_restart(stack, tmp_path):
     blocks = [each.code for each in snippets(MANUAL.read_text())]
-    unit = configparser.ConfigParser(interpolation=None)
-    unit.read_string(next(each for each in blocks if "[Unit]" in each).replace("%i", "bridge"))
-    command = unit["Service"]["ExecStart"].replace("/etc/orderwire", str(tmp_path))
-    command = command.replace("/opt/orderwire/bin", str(Path(sys.executable).parent))
     server, (log, http) = Mosquitto(stack, tmp_path), free_members("log", "http").values()
     config = next(each for each in blocks if 'system = "mqtt"' in each)
     for port, address in {1883: server.address, 9092: log, 9101: http}.items():
         config = config.replace(f'127.0.0.1:{port}"', f'{address}"')
     (tmp_path / "bridge.toml").write_text(config)
-    state, output = tmp_path / unit["Service"]["StateDirectory"], tmp_path / "journal"
-    folders = {"STATE_DIRECTORY": state, "HOME": tmp_path / "home", "TMPDIR": tmp_path / "tmp"}
-    for folder in folders.values():
-        folder.mkdir(parents=True)
 
     def start():
-        sandbox = program("unshare"), "--mount", "--propagation=private", "sh", "-ec", SANDBOX
-        with output.open("w") as file:
-            env = folders | {"PATH": os.environ["PATH"], "ORDERWIRE_RUNTIME_DIR": tmp_path / "tmp"}
-            process = subprocess.Popen([*sandbox, *command.split()], env=env, stderr=file)
-        stack.enter_context(process)
-        stack.callback(process.kill)
-        until(lambda: "connected to" in output.read_text() or process.poll(), seconds=WAIT_S)
-        assert process.poll() is None, output.read_text()
-        return process
-
-    def stop(process):
-        process.terminate()
-        assert process.wait(WAIT_S) == 0, output.read_text()
+        unit = Unit(stack, tmp_path, "bridge")
+        journal, process = unit.journal, unit.process
+        until(lambda: "connected to" in journal.read_text() or process.poll(), seconds=WAIT_S)
+        assert process.poll() is None
+        return unit
 
     def has_spooled():
         with urllib.request.urlopen(f"http://{http}/metrics", timeout=WAIT_S) as response:
@@ -214,10 +186,10 @@ def test_the_manuals_unit_records_through_an_outage_and_a_restart(stack, tmp_pat
     service = start()
     server.publish("plant/boiler", lines=range(5))
     until(has_spooled, seconds=WAIT_S)
-    stop(service)
-    assert {each.name for each in state.iterdir()} == {"spool", "mqtt-sessions"}
+    assert service.stop() == 0
+    assert {each.name for each in service.state.iterdir()} == {"spool", "mqtt-sessions"}
     stack.enter_context(BrokerProcess.start(tmp_path / "log", listen=log, tied=True))
     service = start()
     until(lambda: not has_spooled() and readiness(http) == "ok\n", seconds=WAIT_S)
-    stop(service)
+    assert service.stop() == 0
     assert [int(each.value()) for each in consume(log, "plant")] == [*range(5)]
