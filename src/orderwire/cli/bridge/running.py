@@ -405,8 +405,9 @@ class _Bridge:
             await self._outbound.flush()
 
         async def finish() -> None:
+            stamp = inbound.participant._clocks.wall_time.group_stamp
             senders = [
-                send_log(reader, logs[:index], self._adapter, self._stop, self._flow.prefix)
+                send_log(reader, logs[:index], self._adapter, self._stop, self._flow.prefix, stamp)
                 for index, reader in enumerate(logs)
             ]
             tasks = [*map(asyncio.ensure_future, [carry_in(), carry_out(), *senders])]
