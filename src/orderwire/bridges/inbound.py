@@ -87,6 +87,12 @@ class _Appends:
         self.unflushed: list[Write] = []
         self.failed = False
 
+    def has_stored(self, count: int) -> bool:
+        """Return whether the disk or the log has this many of `unflushed`."""
+        if self.failed or not isinstance(self.writer, PersistentWriter):
+            return False
+        return self.writer.unstored <= len(self.unflushed) - count
+
 
 class Inbound:
     """Keeps the order of all writes. An adapter must pause its input while `backlog` is not empty.
@@ -134,6 +140,7 @@ class Inbound:
         self._unflushed: dict[_Appends, None] = {}
         self._holding: dict[Channel, Refusal] = {}
         self._dequeued = 0
+        self._flushed_at = 0.0
         self._log_accepts = False
         self._flushing = asyncio.Lock()
 
@@ -347,6 +354,7 @@ class Inbound:
     async def flush(self) -> None:
         """Wait until all messages so far are written and, if persistent, stored or dropped."""
         async with self._flushing:
+            self._flushed_at = time.monotonic()
             await self._drain_present()
             with self._report.waiting("messages wait for the log"):
                 await self._flush_appends()
@@ -357,9 +365,9 @@ class Inbound:
 
     async def _flush_appends(self) -> None:
         """Wait until the written messages may be acknowledged, or their append has failed."""
-        for appends in list(self._unflushed):
-            count = len(appends.unflushed)
-            if await self._confirm(appends):
+        # Waiting for messages that arrive meanwhile would cost the spool a sync per writer.
+        for appends, count in [(each, len(each.unflushed)) for each in self._unflushed]:
+            if appends.has_stored(count) or await self._confirm(appends):
                 self._log_accepts = True
                 if appends.channel not in self._holding:
                     appends.channel.refusal = None
@@ -421,9 +429,11 @@ class Inbound:
     async def keep_flushing(self) -> None:
         """Retry failed appends and report stalls, also if the adapter never flushes."""
         spool = self.participant.spool
+        interval_s = max(WATCH_S, 2 * spool.sync_ms / 1_000) if spool else WATCH_S
         while True:
-            await asyncio.sleep(max(WATCH_S, spool.sync_ms / 1_000) if spool else WATCH_S)
-            await self.flush()
+            await asyncio.sleep(interval_s)
+            if spool is None or time.monotonic() >= self._flushed_at + interval_s:
+                await self.flush()
 
     @property
     def pending(self) -> int:

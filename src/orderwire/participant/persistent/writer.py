@@ -154,6 +154,11 @@ class PersistentWriter(Writer):
         """Internal: wait until the samples would survive this process."""
         await self.flush_log(timeout_s)
 
+    @property
+    def unstored(self) -> int:
+        """Internal: how many of its topic's last samples would not survive this process."""
+        return self._stream.written - self._stream.acknowledged
+
     def lose(self, why: str) -> None:
         """Internal: also fail the samples that the group has not ordered."""
         super().lose(why)
