@@ -12,6 +12,7 @@ import sys
 import time
 from pathlib import Path
 
+UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _TIME_OK, _TIME_ERROR = 0, 5
 """Results of adjtimex(2)."""
 
@@ -45,7 +46,7 @@ def _install(clock: HostClock) -> None:
     def read_ns(which: int, /) -> int:
         if which == time.CLOCK_REALTIME:
             return true_ns(which) + clock.error_ns
-        if which == time.CLOCK_BOOTTIME:
+        if which == UPTIME:
             return true_ns(which) - clock.booted_ns
         return true_ns(which)
 

@@ -34,7 +34,7 @@ class Host:
         self._runtime = self.home / f"boot-{boot_id.hex[:8]}"
         self._runtime.mkdir(0o700)
         (self._runtime / "boot_id").write_text(f"{boot_id}\n")
-        self._clock.booted_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) - _FIRST_UPTIME_NS
+        self._clock.booted_ns = time.clock_gettime_ns(host_clock.UPTIME) - _FIRST_UPTIME_NS
 
     def set_clock(self, error_s: int, *, synchronised: bool = False) -> None:
         """Step the wall clock to this distance from the true time."""
