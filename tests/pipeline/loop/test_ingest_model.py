@@ -9,7 +9,10 @@ from lake_harness.plant import KINDS, Plant
 from orderwire.pipeline.ingestion import planner
 from orderwire.pipeline.ingestion.selection import Selection
 
-SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 200))]
+SEEDS = [
+    seed if seed in (26, 77) else pytest.param(seed, marks=pytest.mark.release)
+    for seed in range(200)
+]
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -89,6 +89,7 @@ class Plant:
         assert self.producer.flush(30) == 0
 
     def expire(self, where, offset):
+        self.admin.list_topics(where[0], 30)  # it may not know a new partition
         (done,) = self.admin.delete_records([TopicPartition(*where, offset)]).values()
         done.result(30)
 

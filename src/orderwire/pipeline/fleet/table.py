@@ -69,7 +69,7 @@ class FleetTable:
                 task = landing.plain_task(APPLICATION, number, NAME_COLUMNS)
                 staged = landing.stage(task, parts)
             except FAILURES:
-                journal.check_fence()  # another ingest may have finished the batch and removed it
+                journal.check_takeover()
                 raise
             schema = task.schema(staged.kind)
             append = partial(

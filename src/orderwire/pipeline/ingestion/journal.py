@@ -61,6 +61,7 @@ class Journal:
         self.is_typed = table not in (RAW, EVENTS)
         self.records = Records(lake, table)
         self._claimed = -1
+        self._unrecorded: int | None = None
         self._load()
 
     def _load(self) -> None:
@@ -135,6 +136,7 @@ class Journal:
         self._claimed += 1
         while self.records.file(self._claimed).exists() or not _create(self.folder(self._claimed)):
             self._claimed += 1
+        self._unrecorded = self._claimed
         return self._claimed
 
     def is_taken(self, batch: int) -> bool:
@@ -180,6 +182,12 @@ class Journal:
         """Raise FencedError if another ingest has committed."""
         if self.records.newest() != self._recorded:
             raise self._fenced()
+
+    def check_takeover(self) -> None:
+        """After a failure, raise FencedError if another ingest may have caused it."""
+        self.check_fence()
+        if self._unrecorded is not None and self.records.file(self._unrecorded).exists():
+            raise self._fenced()  # it has revoked the batch, and deleted its files
 
     def check_rows(self) -> None:
         """Raise InterferenceError if another program may have removed rows."""
@@ -227,12 +235,13 @@ class Journal:
             record = self._completed(record, topics, files, replaces_rows)
             if not self.records.create(record):
                 raise self._fenced()
+            self._unrecorded = None
             return commit_metadata(record)
 
         try:
             appended = append(APPLICATION, batch, describe=describe)
-        except LakeError:
-            self.check_fence()
+        except (LakeError, FileNotFoundError):
+            self.check_takeover()
             raise
         if appended.skipped:
             raise self._fenced()

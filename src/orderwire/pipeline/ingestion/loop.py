@@ -149,6 +149,7 @@ class Loop:
                     if not outage_of(error, has_connected=True):
                         for feed in feeds:  # a takeover explains files that have disappeared
                             feed.planner.refresh()
+                            feed.planner.journal.check_takeover()
                     raise
                 if self.interval_s is None:
                     return

@@ -57,7 +57,13 @@ def _publish(
     if not files or not lake.batch_folder(dead_table, application, batch).exists():
         return 0  # without the folder, they were compacted or their table was removed
     write = partial(reported_files, rows=files)
-    added = lake.append_files(dead_table, DEAD_LETTERS, write, application, batch)
+    try:
+        added = lake.append_files(dead_table, DEAD_LETTERS, write, application, batch)
+    except (LakeError, FileNotFoundError):
+        recorded = lake.recorded(dead_table, application)
+        if recorded is None or recorded < batch:
+            raise
+        return 0  # an ingest that has taken over was first
     if added.rows:
         warn_of_dead_letters(added.rows, table, dead_table, added.files)
     return added.rows
