@@ -275,6 +275,19 @@ async def test_a_camera_leaves_space_and_bandwidth_for_a_small_topic(
 
 
 @asynchronous
+async def test_a_new_topics_burst_leaves_space_before_an_outage_is_noticed(broker, spool, name):
+    options = {"brokers": broker.address, "spool": spool, "spool_bytes_max": 4 << 20}
+    async with Participant("ana", **options) as ana:
+        await ana.writer(persistent(name)).flush(WAIT_S)
+        camera, frames = ana.writer(persistent(f"{name}/camera")), 0
+        with contextlib.suppress(SpoolFullError):
+            while frames < 100:  # nothing shows yet that the log will take them
+                camera.write(bytes(100_000))
+                frames += 1
+        assert 25 < frames < 35
+
+
+@asynchronous
 async def test_a_full_disk_refuses_writes_and_counts_what_closing_loses(
     broker, nowhere, spool, name, monkeypatch
 ):

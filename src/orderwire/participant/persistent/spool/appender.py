@@ -152,9 +152,12 @@ class SpoolAppender(Appender):
 
     def admits(self, stream: Stream) -> bool:
         """Return whether a write fits on the disk, or can go straight to the log."""
-        return self._disk.has_space(stream) or (
-            self._is_verified.is_set() and not self._disk.topic_bytes[stream.topic]
-        )
+        if self._disk.has_space(stream):
+            return True
+        if not self._is_verified.is_set() or self._disk.topic_bytes[stream.topic]:
+            return False
+        # Without a running upload, its samples would take the space that is left for other topics.
+        return self._backlogs[stream].upload is not None or self._disk.is_exhausted
 
     def refuse(self, stream: Stream, samples: int) -> SpoolFullError:
         """Count a write that does not fit, and return its error."""

@@ -103,6 +103,11 @@ class Disk:
         return allowed > self.topic_bytes[stream.topic] + min(unstored, memory)
 
     @property
+    def is_exhausted(self) -> bool:
+        """Whether no topic can be stored."""
+        return self._free_bytes <= 0
+
+    @property
     def shortage(self) -> str:
         """Why some topic cannot be stored, if that is so."""
         if SHARE * self._free_bytes > max(self.topic_bytes.values(), default=0):
