@@ -43,6 +43,7 @@ def run(
         folder.mkdir(parents=True, exist_ok=True)
         names = [f"{site}{slot}" for slot in range(parallel) for site in TOPICS]
         hosts = network.Network((SERVER, *names), stack, isolated=True)
+        hosts.stop_multicast()  # or one robot's DDS traffic would count on the others' uplinks
         servers = Servers(folder.absolute(), hosts, encrypted=False, brokers=1, options=_UP_OPTIONS)
         # A batch costs seconds of processor time. Only the last round's wait prolongs a run.
         deployment = Deployment(servers, trigger_s=min(2 * len(plans), 10))

@@ -38,7 +38,7 @@ class Network:
         }
         if not isolated:
             return
-        switch = Switch(stack, ChaosFailed, "wire")
+        switch = self._switch = Switch(stack, ChaosFailed, "wire")
         for index, host in enumerate(hosts):
             self._hosts[host] = Namespace(stack, ChaosFailed)
             # Half of the hosts segment in software, so that loss also hits single segments.
@@ -51,6 +51,11 @@ class Network:
     def entered(self, host: str) -> AbstractContextManager[object]:
         """Move the calling thread, and the threads that it starts, to an isolated host."""
         return self._hosts[host].entered()
+
+    def stop_multicast(self) -> None:
+        """Keep each isolated host's multicast from the others, as a routed uplink does."""
+        for index in range(len(self._hosts)):
+            self._switch.run(f"ip link set port{index} type bridge_slave mcast_flood off")
 
     def transferred(self, host: str) -> int:
         """Return the bytes that an isolated host has sent and received."""
