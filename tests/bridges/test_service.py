@@ -10,8 +10,8 @@ from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
 from broker_harness.persistent_topics import consume, persistent
 from click.testing import CliRunner
 from loopback import free_members
+from process_harness.systemd_unit import Unit
 from snippets import snippets
-from systemd_unit import Unit
 from view_cluster import until
 
 from orderwire import sync

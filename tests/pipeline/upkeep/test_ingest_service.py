@@ -14,9 +14,9 @@ from broker_harness.monitoring import Scrape, get
 from click.testing import CliRunner
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
+from process_harness.systemd_unit import Unit, relocated
 from process_state import is_running
 from snippets import ROOT, snippets
-from systemd_unit import Unit, relocated
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
