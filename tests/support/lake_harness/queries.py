@@ -49,7 +49,7 @@ def one_version_is_read_after_spark_has_rewritten_it(spark, lake):
     assert frame.toArrow().sort_by("id").to_pylist() == rows.to_pylist()
     last = len(CITIES) - 1
     expected = {
-        "city = '日本' and valid_to > '9999-12-31 23:59:59.9995'": [2],
+        "city = '日本𠮷' and valid_to > '9999-12-31 23:59:59.9995'": [2],
         "city is null and valid_to < '0002-01-01'": [100 + CITIES.index(None)],
         "city like 'x#%' and valid_to = '2024-03-09 16:00:00.123456'": [200 + last],
         "city = 'nowhere'": [],
