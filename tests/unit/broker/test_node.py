@@ -415,9 +415,7 @@ def test_metadata_makes_missing_topics_only_when_both_sides_want_it() -> None:
     assert node.ask(ApiKey.METADATA, 12, MetadataRequest(bad)).topics[0].error_code == (
         ErrorCode.INVALID_TOPIC_EXCEPTION
     )
-    assert (
-        node.produce("by-produce", batch(b"x")).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    )
+    assert node.produce("by-produce", batch(b"x")).error_code == ErrorCode.NONE
 
 
 def test_errors_that_are_retried_at_once_are_held_back() -> None:

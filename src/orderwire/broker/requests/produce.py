@@ -5,13 +5,16 @@ from functools import partial
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import Appended, Refused, StorageError
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
+from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Client, Outcome, Reply, Request, reply
+from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import (
     FORBIDDEN,
     Operation,
     ResourceType,
     may,
+    may_create,
     may_topic,
     may_transaction,
     unseen_topic,
@@ -30,6 +33,7 @@ from orderwire.broker.requests.verification import (
     verifies_produce,
 )
 from orderwire.broker.state import BrokerState
+from orderwire.broker.wire.batch import HEADER_BYTES, read_header
 from orderwire.broker.wire.generated.produce import (
     PartitionProduceData,
     PartitionProduceResponse,
@@ -37,6 +41,7 @@ from orderwire.broker.wire.generated.produce import (
     TopicProduceData,
     TopicProduceResponse,
 )
+from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.single_produce import (
     ACKS_WITH_REPLY,
     BY_ID_FROM,
@@ -73,7 +78,7 @@ def produce(
     acks = body.acks
     by_id = request.version >= BY_ID_FROM
     if broker.topics.recompresses and unconverted is None and not verified:
-        found = [_topic_name(broker, request, each, by_id=by_id) for each in body.topic_data]
+        found = [_topic_name(broker, request, each, now, by_id=by_id) for each in body.topic_data]
         names = ["" if error else name for name, error in found]
         if recompress(broker, request, names, produce, now):
             return Outcome.BUSY
@@ -96,7 +101,7 @@ def produce(
     waiting = ProduceWaiting(broker, request, responses)
     failed = hasty = durable = False
     for topic in body.topic_data:
-        name, missing = _topic_name(broker, request, topic, by_id=by_id)
+        name, missing = _topic_name(broker, request, topic, now, by_id=by_id)
         answers: list[PartitionProduceResponse] = []
         for data in topic.partition_data:
             partition = broker.partition(name, data.index)
@@ -140,7 +145,7 @@ def produce(
 
 
 def _topic_name(
-    broker: BrokerState, request: Request, topic: TopicProduceData, *, by_id: bool
+    broker: BrokerState, request: Request, topic: TopicProduceData, now: Instant, *, by_id: bool
 ) -> tuple[str, ErrorCode]:
     """Return the topic's name, and what to say if it is missing; NONE: only a partition may be.
 
@@ -155,7 +160,26 @@ def _topic_name(
         return found.name, ErrorCode.NONE
     if not may_topic(broker, request, Operation.WRITE, topic.name):
         return topic.name, ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    if (
+        broker.topics.get(topic.name) is None
+        and broker.topics.auto_create
+        and not _is_idempotent(topic)
+    ):
+        if not may_create(broker, request, topic.name):
+            return topic.name, ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        made = made_by_itself(broker, topic.name, now)
+        if isinstance(made, Refusal):
+            return topic.name, made.error
     return topic.name, ErrorCode.NONE
+
+
+def _is_idempotent(topic: TopicProduceData) -> bool:
+    """Such a producer must learn that its topic was deleted, to recreate it with its settings."""
+    for partition in topic.partition_data:
+        records = partition.records
+        if isinstance(records, Buffer) and len(records) >= HEADER_BYTES:
+            return read_header(records).producer_id >= 0
+    return False
 
 
 def body_at(data: memoryview, version: int, client_id_bytes: int) -> int | None:

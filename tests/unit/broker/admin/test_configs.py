@@ -152,8 +152,7 @@ def test_stored_version_1_opens_and_a_later_one_is_refused():
 @pytest.mark.parametrize("target", ["uncompressed", "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_converted(node, target):
     alter(node, {"compression.type": target}, BROKER, "")
-    node.create("new")
-    for codec in Compression:
+    for codec in Compression:  # the first one also creates the topic
         offset = produce(node, batch(100, 3, compression=codec), "new").base_offset
         data = node.fetch("new", offset).records
         stored = Compression(read_header(data).attributes & COMPRESSION_MASK)
