@@ -58,12 +58,12 @@ class Member:
         self.readers: dict[str, Reader] = {}
         self.writers: dict[str, Writer] = {}
         self.heard: dict[str, list[tuple[str, int, int, int]]] = {}
-        self.clock = participant._opened().clock
+        self.now_ns = participant.now_ns
         self.tasks: list[asyncio.Task[None]] = []
 
     def note(self, sample: Sample) -> None:
         """Keep source, number, delay of delivery and age when handed over, in ns."""
-        age = self.clock.now() - sample.stamp
+        age = self.now_ns() - sample.stamp
         self.heard[sample.topic].append(
             (sample.source, sample.number, sample.delivered - sample.stamp, age)
         )
