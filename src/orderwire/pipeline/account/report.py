@@ -1,0 +1,62 @@
+"""The gaps and totals of a lake or a log. Times are record times, in nanoseconds since 1970."""
+
+from typing import Literal
+
+import msgspec
+
+State = Literal["lost", "dead_letter", "pending", "unknown"]
+
+
+class Gap(msgspec.Struct, frozen=True, kw_only=True):
+    """Samples without a row. Their times lie between `start_ns` and `end_ns`, inclusive."""
+
+    source: str
+    """A bridge's or participant's name. Empty if the gap may concern any source of the topic."""
+    topic: str
+    """A topic, or the pattern of a shared Kafka topic."""
+    start_ns: int | None
+    """None if nothing shows when the gap began."""
+    end_ns: int | None
+    """None if the gap has not ended."""
+    state: State
+    count: int | None
+    """None exactly if the state is `unknown`."""
+    reason: str | None = None
+    table: str = ""
+    """The table that lacks the samples, if that is known."""
+
+
+class Coverage(msgspec.Struct, frozen=True, kw_only=True):
+    """One source's topic in one table: `announced = rows + dead_letters + lost + pending`."""
+
+    source: str
+    topic: str
+    table: str = ""
+    start_ns: int | None
+    end_ns: int | None
+    """The last sample or status. The account says nothing about later times."""
+    announced: int
+    rows: int
+    """Samples that were ingested, even if an upsert or a transform has left no row of them."""
+    dead_letters: int
+    lost: int
+    pending: int
+    has_status: bool
+    """Without status records, samples that are missing after the last row go unnoticed."""
+
+
+class GapReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `find_gaps`."""
+
+    gaps: tuple[Gap, ...] = ()
+    coverage: tuple[Coverage, ...] = ()
+    """The totals are those of the whole span, whatever times were selected."""
+    as_of_ns: int | None = None
+    """When the least recent of the selected ingests last read the status records."""
+    warnings: tuple[str, ...] = ()
+    """What the account cannot show, such as a table whose ingest may not read status records."""
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether a gap is `lost` or `unknown`."""
+        return any(gap.state in ("lost", "unknown") for gap in self.gaps)
