@@ -13,6 +13,10 @@ SCHEMA_HEADER = "orderwire.schema"
 """Name of the header that refers to a typed topic's schema; see `schemas.reference`."""
 PREFIX_HEADER = "orderwire-prefix"
 """Name of the header that holds the levels that a bridge has put before the topic's name."""
+DDS_SAMPLE_HEADER = "dds-sample"
+"""Name of the header with a DDS writer's GUID in hex, a colon, and the decimal sequence number."""
+SPARKPLUG_SEQ_HEADER = "sparkplug-seq"
+"""Name of the header that holds the `seq` of a Sparkplug B message, in decimal."""
 SCHEMA_RECORDS = 1_000
 SCHEMA_S = 60.0
 """A dataclass's JSON Schema is repeated in that header after this many records or seconds."""

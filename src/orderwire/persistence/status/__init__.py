@@ -1,0 +1,1 @@
+"""Status records: what each recorder has written, dropped and still holds."""

@@ -1,0 +1,89 @@
+"""Combines status records into the state of each source, whatever their order."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from orderwire.kernel import NS_PER_S
+from orderwire.persistence.status.records import Heartbeat, Page, decode_status
+from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.topics import source_of
+
+RUNS_MAX = 20_000
+"""Per Kafka topic. Beyond this, the run that has been inactive for longest is forgotten."""
+
+
+class TopicStatus(msgspec.Struct):
+    """What has been read from one status topic."""
+
+    position: int = 0
+    """The next offset to read."""
+    logged_ms: int = 0
+    """The timestamp of the record before it, by which a follower recognises a recreated topic."""
+    runs: dict[int, Run] = {}
+    early_pages: dict[int, dict[int, Page]] = {}
+    """By run, until its first heartbeat."""
+
+    def add_page(self, page: Page) -> None:
+        """Keep a page unless a later version is known."""
+        run = self.runs.get(page.run)
+        pages = self.early_pages.setdefault(page.run, {}) if run is None else run.pages
+        known = pages.get(page.number)
+        if known is None or known.serial < page.serial:
+            pages[page.number] = page
+            if run is not None and page.serial <= run.heartbeat.serial:
+                run.confirm()
+        if len(self.early_pages) > RUNS_MAX:
+            del self.early_pages[next(iter(self.early_pages))]
+
+    def add_heartbeat(self, heartbeat: Heartbeat, offset: int, logged_ms: int) -> None:
+        """Keep a heartbeat unless a later one is known."""
+        run = self.runs.get(heartbeat.run)
+        if run is None:
+            run = Run(heartbeat, logged_ms, offset, self.early_pages.pop(heartbeat.run, {}))
+        elif heartbeat.serial > run.heartbeat.serial:
+            if (elapsed_ns := heartbeat.time_ns - run.heartbeat.time_ns) > 0:
+                run.rate = max(0, heartbeat.written - run.heartbeat.written) * NS_PER_S / elapsed_ns
+            run.heartbeat, run.logged_ms, run.offset = heartbeat, logged_ms, offset
+            del self.runs[run.id]
+        else:
+            return
+        run.confirm()
+        self.runs[run.id] = run
+        if len(self.runs) > RUNS_MAX:
+            del self.runs[next(iter(self.runs))]
+
+
+class StatusFold(msgspec.Struct):
+    """The state of all sources, and the reading positions. msgspec can store and restore it."""
+
+    topics: dict[str, TopicStatus] = {}
+    malformed: int = 0
+    """Records that were skipped."""
+
+    def add(self, kafka_topic: str, offset: int, logged_ms: int, value: bytes | None) -> None:
+        """Include a record of a status topic, with its offset and Kafka timestamp."""
+        if (topic := self.topics.get(kafka_topic)) is None:
+            topic = self.topics[kafka_topic] = TopicStatus()
+        topic.position, topic.logged_ms = offset + 1, logged_ms
+        record = decode_status(value)
+        if isinstance(record, Heartbeat):
+            topic.add_heartbeat(record, offset, logged_ms)
+        elif isinstance(record, Page):
+            topic.add_page(record)
+        elif value is not None:
+            self.malformed += 1
+
+    def sources(self, kafka_topics: Iterable[str] | None = None) -> list[Source]:
+        """Return the sources of these status topics, or of all, ordered by name.
+
+        A run in the common topic never joins a stable source, even if it has the same name.
+        """
+        sources = []
+        for kafka_topic in self.topics if kafka_topics is None else kafka_topics:
+            owner = source_of(kafka_topic)
+            by_name: dict[str, list[Run]] = {}
+            for run in self.topics[kafka_topic].runs.values():
+                by_name.setdefault(owner or run.heartbeat.source, []).append(run)
+            sources += [Source(name, owner is not None, runs) for name, runs in by_name.items()]
+        return sorted(sources, key=lambda source: (source.name, not source.is_stable))

@@ -1,0 +1,157 @@
+"""The format of status records, version 1.
+
+A *run* is one participant, from its first persistent writer until it closes. Its status consists of
+a `Heartbeat` and of `Page`s, which are sent when they change. Every record is cumulative, and
+replaces the one with the same key, so compaction loses nothing. Times are record times.
+
+A value is the version byte followed by a MessagePack array. Readers ignore further trailing items.
+"""
+
+import struct
+from typing import Annotated, Literal, TypeAlias
+
+import msgspec
+
+from orderwire.kernel.parsing import UNREADABLE
+
+VERSION = b"\x01"
+PAGES_MAX = 0xFFFF
+
+_Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_Signed = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+_Name = Annotated[str, msgspec.Meta(max_length=1_024)]
+_KEY = struct.Struct(">QH")
+
+RunState: TypeAlias = Literal["running", "stopped", "killed"]
+"""`killed` is set by the next process with the run's spool."""
+
+
+class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a run is. Page 0 has it."""
+
+    participant: _Name
+    """The `source` in the headers of its records."""
+    kind: _Name = ""
+    """The kind of bridge, such as `ros2` or `mqtt`. Empty for an application."""
+    patterns: tuple[_Name, ...] = ()
+    """The topics that a bridge records, with its prefix."""
+    kafka_topic: _Name = ""
+    """A bridge's shared Kafka topic, if it has one."""
+    spool: _Count = 0
+    """A hash of the spool's path; 0 without a spool."""
+
+
+class StreamStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The progress of one stream."""
+
+    id: _Count
+    topic: _Name
+    """As in its records' headers: a topic or a shared name."""
+    kafka_topic: _Name
+    last: _Count
+    """The samples from 1 to this one are announced. The log may have later ones."""
+    acknowledged: _Count
+    """Each sample up to this one was acknowledged by the log, or is in a `Drop`."""
+    held: _Count
+    """The run can still upload the samples after `acknowledged`, up to this one."""
+    first_ns: _Signed
+    """No sample is older. For an inherited stream, no unacknowledged sample is."""
+    last_ns: _Signed
+    """No announced sample is newer."""
+    inherited: bool = False
+    """Whether an earlier run wrote it and left it in the spool."""
+
+
+class Drop(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Samples that were dropped for one reason during an interval.
+
+    Without a `stream`, they never had a stream number, so only this entry counts them. With one,
+    they are holes in that stream, and this entry only gives the reason.
+    """
+
+    topic: _Name
+    """A topic or a pattern. Empty if any topic of the run may be affected."""
+    reason: _Name
+    start_ns: _Signed
+    end_ns: _Signed
+    count: _Count | None
+    """`None` if it is unknown, as while a bridge is disconnected from its source."""
+    before: _Count = 0
+    """The run's earlier drops with this topic, reason and stream."""
+    stream: _Count = 0
+    first: _Count = 0
+    last: _Count = 0
+    """The holes lie between these sequence numbers, inclusive."""
+    ongoing: bool = False
+    """If so, it lasts until the run's last heartbeat instead of `end_ns`."""
+
+
+class Backlog(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The samples that wait for the log, in the spool or in memory."""
+
+    samples: _Count = 0
+    size_bytes: _Count = 0
+    oldest_ns: _Signed | None = None
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """Some of a run's streams or drops."""
+
+    run: _Count
+    serial: _Count
+    """That of the heartbeat with which it last changed."""
+    number: Annotated[int, msgspec.Meta(ge=0, lt=PAGES_MAX)]
+    streams: tuple[StreamStatus, ...] = ()
+    drops: tuple[Drop, ...] = ()
+    identity: Identity | None = None
+
+
+class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
+    """States that a run has recorded since its start, except as its pages report."""
+
+    run: _Count
+    """A random id."""
+    serial: _Count
+    """Grows with each heartbeat of the run."""
+    state: RunState
+    started_ns: _Signed
+    time_ns: _Signed
+    page_serials: _Count
+    """The sum over all pages. It shows whether a reader has the matching version of each."""
+    unstored_ms: _Count = 0
+    """Samples from this long before `time_ns` may be neither announced nor reported as dropped."""
+    interval_ms: _Count = 10_000
+    """The next heartbeat is due within this time."""
+    written: _Count = 0
+    """All samples that the run's writers have accepted."""
+    backlog: Backlog = Backlog()
+    clock_offset_ms: _Signed | None = None
+    """Record time minus the brokers' time, once it has been measured."""
+    source: _Name = ""
+    """Only in the common topic. Otherwise the Kafka topic names the source."""
+
+
+StatusRecord: TypeAlias = Heartbeat | Page
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder: msgspec.msgpack.Decoder[StatusRecord] = msgspec.msgpack.Decoder(StatusRecord)
+
+
+def status_key(record: StatusRecord) -> bytes:
+    """Return the record's Kafka key."""
+    return _KEY.pack(record.run, record.number if isinstance(record, Page) else PAGES_MAX)
+
+
+def encode_status(record: StatusRecord) -> bytes:
+    """Return the record's Kafka value."""
+    return VERSION + _encode(record)
+
+
+def decode_status(value: bytes | None) -> StatusRecord | None:
+    """Return the record, or `None` if it is malformed or has an unknown version."""
+    if not value or not value.startswith(VERSION):
+        return None
+    try:
+        return _decoder.decode(value[1:])
+    except UNREADABLE:
+        return None

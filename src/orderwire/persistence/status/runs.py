@@ -1,0 +1,183 @@
+"""What status records show about a run, and about a source across its runs."""
+
+from collections.abc import Hashable, Iterable
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.records import Drop, Heartbeat, Identity, Page, StreamStatus
+
+MISSED_HEARTBEATS = 2
+"""A run is offline once its last heartbeat is older than this many intervals."""
+_ANONYMOUS = Identity("")
+
+
+class Run(msgspec.Struct):
+    """The latest records of one run."""
+
+    heartbeat: Heartbeat
+    logged_ms: int
+    """When the heartbeat was appended, by the brokers' clock."""
+    offset: int
+    pages: dict[int, Page] = {}
+    confirmed_ns: int | None = None
+    """The end of the time covered by the last heartbeat whose pages had all arrived."""
+    rate: float = 0.0
+    """Samples per second between the last two heartbeats that were read."""
+
+    @property
+    def id(self) -> int:
+        """The run's random id."""
+        return self.heartbeat.run
+
+    @property
+    def identity(self) -> Identity:
+        """What the run is. Its fields are empty while page 0 is missing."""
+        page = self.pages.get(0)
+        return _ANONYMOUS if page is None or page.identity is None else page.identity
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether no page of the heartbeat is missing or outdated."""
+        serial = self.heartbeat.serial
+        serials = sum([min(page.serial, serial) for page in self.pages.values()])
+        return serials >= self.heartbeat.page_serials
+
+    @property
+    def covered_ns(self) -> int:
+        """From its start until this time, every sample is announced or reported as dropped."""
+        started_ns = self.heartbeat.started_ns
+        return started_ns if self.confirmed_ns is None else max(started_ns, self.confirmed_ns)
+
+    def confirm(self) -> None:
+        """Advance `covered_ns` after a record has been added."""
+        if self.is_whole:
+            self.confirmed_ns = self.heartbeat.time_ns - self.heartbeat.unstored_ms * NS_PER_MS
+
+    def is_online(self, now_ms: int) -> bool:
+        """Return whether its heartbeats still arrive, at this time of the brokers' clock."""
+        deadline_ms = self.logged_ms + MISSED_HEARTBEATS * self.heartbeat.interval_ms
+        return self.heartbeat.state == "running" and now_ms <= deadline_ms
+
+    def streams(self) -> list[StreamStatus]:
+        """Return its own and its inherited streams, as it has reported them."""
+        return [stream for page in self.pages.values() for stream in page.streams]
+
+    def drops(self) -> list[Drop]:
+        """Return its drops by start time. No sample is in two of them."""
+        listed = [drop for page in self.pages.values() for drop in page.drops]
+        listed.sort(key=lambda drop: (drop.before, -(drop.count or 0)))
+        counted: dict[tuple[str, str, int], int] = {}
+        drops = []
+        for drop in listed:
+            if drop.count is None:
+                end_ns = self.heartbeat.time_ns if drop.ongoing else drop.end_ns
+                drops.append(replace(drop, end_ns=max(drop.end_ns, end_ns)))
+                continue
+            # An outdated page may still have an entry that was merged into another.
+            key, total = (drop.topic, drop.reason, drop.stream), drop.before + drop.count
+            before = max(drop.before, counted.get(key, 0))
+            if total > before:
+                counted[key] = total
+                drops.append(replace(drop, before=before, count=total - before))
+        return sorted(drops, key=lambda drop: drop.start_ns)
+
+
+class Uncovered(NamedTuple):
+    """An interval that no status covers, after a run. It concerns that run's topics."""
+
+    run: Run
+    start_ns: int
+    end_ns: int | None
+    """`None` while the run has no successor."""
+    reason: str
+    """`killed`, `stopped`, `status_missing`, or `running` for the time since the last heartbeat."""
+
+
+class Source:
+    """The runs with one name. Several can be concurrent, such as two bridges with one prefix."""
+
+    def __init__(self, name: str, is_stable: bool, runs: Iterable[Run]) -> None:
+        self.name = name
+        self.is_stable = is_stable
+        """Whether it has its own Kafka topic. Otherwise ACLs do not protect its name."""
+        self.runs = sorted(runs, key=lambda run: (run.logged_ms, run.offset))
+        """In the order of their last heartbeats in the log, which no wrong clock affects."""
+        self.successors = _successors(self.runs)
+        """By run id, the run that has replaced it."""
+
+    @property
+    def current(self) -> list[Run]:
+        """The runs without a successor, of which there is at least one."""
+        return [run for run in self.runs if run.id not in self.successors]
+
+    def streams(self) -> dict[int, StreamStatus]:
+        """Return each stream's state across all runs, by id.
+
+        The samples after `acknowledged`, up to `held`, may still be uploaded. Every other sample
+        up to `last` was in the log before the status records were, or is lost.
+        """
+        streams: dict[int, StreamStatus] = {}
+        for run in self.runs:
+            successor = self.successors.get(run.id)
+            is_replaced = successor is not None and (
+                successor.confirmed_ns is not None or successor.id in self.successors
+            )
+            for reported in run.streams():
+                stream = reported
+                if (earlier := streams.get(stream.id)) is not None:
+                    stream = replace(
+                        stream,
+                        last=max(earlier.last, stream.last),
+                        first_ns=min(earlier.first_ns, stream.first_ns),
+                        last_ns=max(earlier.last_ns, stream.last_ns),
+                    )
+                if is_replaced:  # the successor lists the stream again if it holds any of it
+                    stream = replace(stream, held=stream.acknowledged)
+                streams[stream.id] = stream
+        return streams
+
+    def uncovered(self) -> list[Uncovered]:
+        """Return the intervals after its runs. A stopped application has none: it has no input."""
+        intervals = []
+        for run in self.runs:
+            successor = self.successors.get(run.id)
+            reason: str = run.heartbeat.state
+            if reason == "running" and successor is not None:
+                reason = "killed"
+            elif reason == "stopped" and not run.is_whole:
+                reason = "status_missing"
+            elif reason == "stopped" and not run.identity.kind:
+                continue
+            end_ns = None
+            if successor is not None:
+                end_ns = max(run.covered_ns, successor.heartbeat.started_ns)
+            intervals.append(Uncovered(run, run.covered_ns, end_ns, reason))
+        return intervals
+
+
+def _successors(runs: list[Run]) -> dict[int, Run]:
+    """A run is replaced by the next one with its spool, or else by a later one with its job."""
+    successors = {}
+    next_with_spool: dict[int, Run] = {}
+    next_with_job: dict[Hashable, Run] = {}
+    for run in reversed(runs):
+        identity = run.identity
+        job = identity.kind, identity.patterns
+        if identity.spool and identity.spool in next_with_spool:
+            successors[run.id] = next_with_spool[identity.spool]
+        elif (later := next_with_job.get(job)) and _starts_after(later, run):
+            successors[run.id] = later
+        next_with_spool[identity.spool] = next_with_job[job] = run
+    return successors
+
+
+def _starts_after(later: Run, earlier: Run) -> bool:
+    """Each run's clock may be wrong, so the brokers' clock decides if the two disagree."""
+    heartbeat = later.heartbeat
+    if heartbeat.started_ns >= earlier.heartbeat.time_ns:
+        return True
+    duration_ms = (heartbeat.time_ns - heartbeat.started_ns) // NS_PER_MS
+    return later.logged_ms - duration_ms > earlier.logged_ms
