@@ -1,7 +1,6 @@
 """Topics into the built-in tables, exactly once; see `ingestion.loop`."""
 
 import json
-import re
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -40,20 +39,12 @@ from orderwire.pipeline.ingestion.traces import event_rows as event_rows
 from orderwire.pipeline.ingestion.traces import land_trace as land_trace
 from orderwire.pipeline.ingestion.traces import new_events as new_events
 from orderwire.pipeline.ingestion.writer import TopicWriter, Totals, open_writer
+from orderwire.pipeline.intervals import interval_seconds
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reset_folder, spark_path
 from orderwire.pipeline.source import names
 from orderwire.pipeline.storage.upkeep import Maintenance
 
-_UNIT_SECONDS = {
-    "microsecond": 1e-6,
-    "millisecond": 1e-3,
-    "second": 1,
-    "minute": 60,
-    "hour": 3_600,
-    "day": 86_400,
-    "week": 604_800,
-}
 _INTERVAL_MIN_S = 0.01
 
 
@@ -227,8 +218,6 @@ def _run(loop: Loop, lake: Lake, raw: Wanted, traces: Wanted) -> Ingested:
 
 def _seconds(every: str) -> float:
     """Read an interval as Spark's triggers take it. Raises OptionError."""
-    part = rf"\s*\+?(\d*\.?\d+)\s+({'|'.join(_UNIT_SECONDS)})s?"
-    if not re.fullmatch(f"(interval)?({part})+", text := every.strip().lower()):
+    if (seconds := interval_seconds(every)) is None:
         raise OptionError(f"every={every!r}; expected an interval such as '500 milliseconds'")
-    seconds = sum(float(count) * _UNIT_SECONDS[unit] for count, unit in re.findall(part, text))
     return max(seconds, _INTERVAL_MIN_S)

@@ -9,6 +9,7 @@ from math import inf
 from pathlib import Path
 
 from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.intervals import interval_seconds
 from orderwire.pipeline.storage.delta_log import data_file, log_file, read_commit
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.trace.locations import Location, files_under
@@ -23,30 +24,18 @@ OLDER_CHECKPOINTS = 4
 _REQUESTS_MAX = 16
 """Concurrent requests to an object store."""
 _VERSIONED = re.compile(r"\.?(\d{20})\.(.+)")
-_UNIT_SECONDS = {
-    "nanosecond": 1e-9,
-    "microsecond": 1e-6,
-    "millisecond": 1e-3,
-    "second": 1,
-    "minute": 60,
-    "hour": 3_600,
-    "day": 86_400,
-    "week": 604_800,
-}
-_DURATION = rf"\s*(\d+(?:\.\d+)?)\s+({'|'.join(_UNIT_SECONDS)})s?\s*"
 
 
 def property_seconds(table: Snapshot, key: str) -> float | None:
     """Read a duration among a table's properties; None if it is not set. Raises LakeError."""
     if (text := table.metadata().configuration.get(key)) is None:
         return None
-    if not re.fullmatch(rf"\s*(interval)?({_DURATION})+", text.lower()):
+    if (seconds := interval_seconds(text)) is None:
         raise LakeError(
             f"{table.root} has the property {key}={text!r}; set it to a duration such as "
             "'interval 7 days'"
         )
-    parts = re.findall(_DURATION, text.lower())
-    return sum(float(count) * _UNIT_SECONDS[unit] for count, unit in parts)
+    return seconds
 
 
 def time_before(seconds: float) -> float:
