@@ -119,7 +119,7 @@ def test_a_producer_is_not_read_far_ahead_of_its_acknowledgements(tmp_path, monk
             asyncio.get_running_loop().call_later(0.01, park, slot, reply)
 
         monkeypatch.setattr(server, "fill_when_durable", counted)
-        monkeypatch.setattr("orderwire.aio.server.connection._WINDOW_NS", 1)
+        monkeypatch.setattr("orderwire.aio.server.connection._WINDOW_NS", 0)
 
         def client() -> list[int]:
             with RawClient(address) as raw:

@@ -446,7 +446,7 @@ class Connection(BufferedProtocol):
             self._waiting -= answered.requests
             self._window_bytes += answered.after_bytes - self._answered_bytes
             self._answered_bytes = answered.after_bytes
-        elapsed_ns, self._answered_at = self.last - self._answered_at, self.last
+        elapsed_ns, self._answered_at = max(1, self.last - self._answered_at), self.last
         self._window_bytes = self._window_bytes * _WINDOW_NS // (_WINDOW_NS + elapsed_ns)
 
     def send_filled(self) -> None:
