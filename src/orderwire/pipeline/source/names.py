@@ -57,13 +57,14 @@ class Catalog:
     Attributes:
         names (dict[str, str | None]): The Orderwire name of each, if it has one.
         shared (dict[str, set[str]]): The patterns that are written to each that is keyed by name.
+        aliases (dict[str, str]): The Kafka topic of each name that has an alias.
     """
 
     def __init__(self, client: TopicClient) -> None:
         self.names: dict[str, str | None] = {}
         self.shared: dict[str, set[str]] = {}
         self._client = client
-        self._aliases: dict[str, str] = {}
+        self.aliases: dict[str, str] = {}
         self._read: Bounds = {}
         self.refresh()
 
@@ -74,7 +75,7 @@ class Catalog:
         if not has_aliases and topics == list(self.names):
             return False
         self.names, self.shared = {topic: topic_name(topic) for topic in topics}, {}
-        for name, topic in self._aliases.items():
+        for name, topic in self.aliases.items():
             if topic in self.names and (shared := parse_shared(name)) is not None:
                 self.shared.setdefault(topic, set()).add(shared[0])
             elif topic in self.names and kafka_name(name) == topic:
@@ -97,7 +98,7 @@ class Catalog:
                     aliases[name] = (each.value() or b"").decode(errors="replace")
         except TopicAccessError:
             return False
-        self._aliases, self._read = aliases, bounds
+        self.aliases, self._read = aliases, bounds
         return True
 
     def matching(
