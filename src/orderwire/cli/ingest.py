@@ -48,6 +48,7 @@ _DECODED = ("json", "avro", "protobuf", *_PAYLOAD_FORMATS)
 _FILE_OPTIONS = (
     "files",
     "types",
+    "robot",
     "lake_path",
     "master",
     "memory_mib",
@@ -100,6 +101,8 @@ def check_options(context: click.Context) -> None:
     if given["files"]:
         _refuse(context, "does not apply to --file", lambda name: name not in _FILE_OPTIONS)
         return
+    if given["robot"] is not None:
+        raise click.UsageError("--robot needs --file; a topic's robot is its bridge's --prefix")
     table, source_format = _table_name(given), given["source_format"]
     if given["table_per"]:
         _refuse(context, "does not apply to --table-per", _ONE_TABLE_OPTIONS.__contains__)
@@ -127,19 +130,25 @@ def check_options(context: click.Context) -> None:
 
 
 def _ingest_files(
-    files: tuple[str, ...], types: tuple[str, ...], lake_path: str, master: str, as_json: bool
+    files: tuple[str, ...],
+    types: tuple[str, ...],
+    robot: str | None,
+    lake_path: str,
+    master: str,
+    as_json: bool,
 ) -> None:
-    from orderwire.pipeline.bags.ingest import find_files, find_types, ingest_files
+    from orderwire.pipeline.bags.ingest import find_files, find_types, ingest_files, robot_name
     from orderwire.pipeline.errors import OptionError
     from orderwire.pipeline.lake import Lake
 
     try:
         find_files(files)  # before Spark starts
         find_types(types)
+        robot_name(robot)
     except OptionError as error:
         raise click.UsageError(str(error)) from None
     with session("ingest", master) as spark:
-        done = ingest_files(spark, lake := Lake(lake_path), files, types)
+        done = ingest_files(spark, lake := Lake(lake_path), files, types, robot=robot)
         versions = {name: lake.delta(name).version() for name in lake.tables()}
     if as_json:
         counts = {"added": done.rows, "raw": done.raw, "versions": versions}
@@ -176,6 +185,11 @@ def _ingest_files(
     help="A .msg or .idl file, or a folder of them, for ROS 2 types that were logged without a "
     "definition or with a wrong one. With --file, for those that a bag does not define. "
     "Repeatable.",
+)
+@click.option(
+    "--robot",
+    metavar="NAME",
+    help="With --file: the column _robot of the new rows, like a bridge's --prefix.",
 )
 @address_option("--bootstrap", callback=_required_without_files)
 @click.option(
@@ -415,6 +429,7 @@ def command(
     target_mib: int = 128,
     no_maintenance: bool = False,
     tied: bool = False,
+    robot: str | None = None,
     **allowed: Any,
 ) -> None:
     """Copy topics or MCAP files into a lake of Delta tables, every record exactly once.
@@ -433,7 +448,7 @@ def command(
     context = click.get_current_context()
     check_options(context)
     if files:
-        _ingest_files(files, types, lake_path, master, as_json)
+        _ingest_files(files, types, robot, lake_path, master, as_json)
         return
     table = _table_name(context.params)
     typed_options = {name: allowed.pop(name, None) for name in _TYPED_OPTIONS}

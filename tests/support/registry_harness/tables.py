@@ -77,7 +77,9 @@ class Table:
 
     def create_as_0_3_0(self, **columns):
         """Store one row, without the columns and properties of later releases."""
-        old = [each for each in kinds.METADATA if each.name not in ("_type_name", "_schema_id")]
+        old = [
+            each for each in kinds.RECORD_METADATA if each.name not in ("_type_name", "_schema_id")
+        ]
         rows = pa.table(columns | {"_offset": [0]})
         for each in (each for each in old if each.name not in rows.column_names):
             rows = rows.append_column(each, pa.nulls(1, each.type))

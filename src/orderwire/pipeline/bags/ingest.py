@@ -20,6 +20,7 @@ from orderwire.bags.layout import Layout
 from orderwire.bags.playback import cut_notice
 from orderwire.bags.rosbag2 import METADATA, Manifest, read_manifest
 from orderwire.kernel.extras import optional_imports
+from orderwire.kernel.names import is_name
 from orderwire.persistence.schemas import reference
 from orderwire.pipeline.bags.ledger import Ledger
 from orderwire.pipeline.bags.tasks import Divided, Piece, Share, Staged, divide_all, survey
@@ -30,7 +31,7 @@ from orderwire.pipeline.lake_files import TASKS_PER_CORE, reset_folder
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed.dead_letters import SUFFIX
 from orderwire.pipeline.typed.encodings.readers import RAW, reader_of
-from orderwire.pipeline.typed.kinds import FILE_COLUMNS
+from orderwire.pipeline.typed.kinds import FILE_COLUMNS, NAME_COLUMNS
 from orderwire.pipeline.typed.landing import append_stored
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.ros2 import Ros2Types
@@ -63,6 +64,8 @@ def ingest_files(
     lake: Lake,
     files: Iterable[str | PathLike[str]] | str | PathLike[str],
     types: Iterable[str | PathLike[str]] | str | PathLike[str] = (),
+    *,
+    robot: str | None = None,
 ) -> FilesIngested:
     """Append the messages of MCAP files and ROS bags to one table per topic, each exactly once.
 
@@ -75,6 +78,8 @@ def ingest_files(
             bags and ROS 1 bags.
         types: Local `.msg` and `.idl` files, or folders of them, for the ROS 2 types that a bag
             does not define. They override the standard types.
+        robot: The value of the column `_robot` in the new rows. Use the `--prefix` of the robot's
+            bridge, so that its bags and its live data can be joined.
 
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be used.
@@ -82,12 +87,12 @@ def ingest_files(
     if not hasattr(spark, "_jsc"):
         raise OptionError("ingesting files needs a session with its own JVM")
     paths, folders = _find([files] if isinstance(files, str | PathLike) else files)
-    known = find_types(types)
+    known, robot = find_types(types), robot_name(robot)
     prepare_executors(spark, "lz4", "mcap", "zstandard")
     staging = lake.root / "_staging" / "bags" / uuid.uuid4().hex
     with lake.lock("bags", "ingest of files"):
         remove_folder(staging.parent)
-        run = _Run(spark, lake, Ledger(lake), folders, known)
+        run = _Run(spark, lake, Ledger(lake), folders, known, robot)
         try:
             for shares in run.rounds(paths, staging):
                 remove_folder(staging)
@@ -109,6 +114,15 @@ def find_types(given: Iterable[str | PathLike[str]] | str | PathLike[str]) -> Ro
         return Ros2Types([given] if isinstance(given, str | PathLike) else given)
     except SchemaError as error:
         raise OptionError(str(error)) from None
+
+
+def robot_name(given: str | None) -> str | None:
+    """Spell a robot's name as a bridge does its prefix. Raises OptionError."""
+    if given is None:
+        return None
+    if not is_name(name := given.strip("/")):
+        raise OptionError(f"robot {given!r} must be a name such as fleet/r7, without spaces or '*'")
+    return name
 
 
 class _Folder(NamedTuple):
@@ -178,6 +192,7 @@ class _Run:
     ledger: Ledger
     folders: dict[Location, _Folder]
     types: Ros2Types
+    robot: str | None
     layouts: dict[Location, Layout] = field(default_factory=dict)
     read: dict[Location, Counter[int]] = field(default_factory=lambda: defaultdict(Counter))
     skipped: dict[Location, list[str]] = field(default_factory=lambda: defaultdict(list))
@@ -222,6 +237,7 @@ class _Run:
             for layout in self.layouts.values()
             if layout.identity and layout.cut_at is not None
         }
+        extra = FILE_COLUMNS if self.robot is None else (*FILE_COLUMNS, *NAME_COLUMNS)
         for table, application, digests in self.ledger.commits(tables, cuts):
             found = [
                 each for key, listed in tables[table].items() if key in digests for each in listed
@@ -230,7 +246,7 @@ class _Run:
             verify = partial(self.ledger.check_fence, table)
             try:
                 rows, dead = append_stored(
-                    self.spark, self.lake, table, parts, schemas, application, FILE_COLUMNS, verify
+                    self.spark, self.lake, table, parts, schemas, application, extra, verify
                 )
             except PipelineError as error:  # the plan stays open, so the next run repeats it
                 self.refused[table] = f"table {table} did not take its messages: {error}"
@@ -268,7 +284,7 @@ class _Run:
                 staged = share.folder / f"{number}.arrow"
                 piece = Piece(staged, (), str(share.path), share.identity, channel.topic, b"")
                 schema = self.schema_for(piece._replace(blocks=tuple(blocks)), channel.schema)
-                piece = piece._replace(schema_header=reference(schema))
+                piece = piece._replace(schema_header=reference(schema), robot=self.robot)
                 for offset, (messages, size) in blocks.items():
                     if (
                         owners.setdefault(digest := report.digests[offset], share.path)

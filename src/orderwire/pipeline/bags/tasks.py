@@ -15,11 +15,12 @@ import pyarrow.compute as pc
 from orderwire.bags.blocks import Details, Record
 from orderwire.bags.files import BagFile
 from orderwire.bags.layout import BagError, Block, Definitions, Layout
+from orderwire.kernel.names import topic_name
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import READ_ROWS
-from orderwire.pipeline.typed.kinds import FILE_COLUMNS
+from orderwire.pipeline.typed.kinds import FILE_COLUMNS, NAME_COLUMNS
 from orderwire.pipeline.typed.task import RECORD
 from orderwire.trace.locations import Location, locate, open_input, open_output
 
@@ -181,6 +182,7 @@ class Piece(NamedTuple):
     identity: str
     topic: str
     schema_header: bytes
+    robot: str | None = None
 
 
 @dataclass(frozen=True)
@@ -224,4 +226,9 @@ def _records(batch: pa.RecordBatch, piece: Piece) -> pa.RecordBatch:
         "_source": batch["source"],
         "_stamp_ns": batch["publish_ns"],
     }
-    return pa.record_batch([columns[name] for name in _ROWS.names], schema=_ROWS)
+    records = pa.record_batch([columns[name] for name in _ROWS.names], schema=_ROWS)
+    if piece.robot is not None:
+        name = f"{piece.robot}/{topic_name(piece.topic.removeprefix('/'))}"
+        for column, value in zip(NAME_COLUMNS, (name, piece.robot), strict=True):
+            records = records.append_column(column, pa.repeat(value, len(batch)))
+    return records

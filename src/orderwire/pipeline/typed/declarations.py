@@ -101,6 +101,11 @@ def with_partition_columns(kind: Kind, names: Sequence[str]) -> tuple[Kind, tupl
     """Declare the fields that partition a new table as strings by default; return their columns."""
     columns = []
     for name in names:
+        if name == kinds.TIME.name and name not in kind.fields:
+            raise OptionError(
+                f"a table cannot be partitioned by the timestamp {name}. Use _date for the "
+                "record's day; if a field has exactly this name, declare it in the schema"
+            )
         if name in (*kinds.METADATA.names, kinds.DATE.name):
             columns.append(name)
             continue

@@ -52,6 +52,7 @@ from orderwire.pipeline.typed.task import (
     DecodeTask,
     Part,
 )
+from orderwire.pipeline.typed.transforms import apply_transform
 from orderwire.pipeline.typed.upserts import Upserts
 from orderwire.trace.locations import Location, parquet_dataset, remove_folder
 
@@ -117,7 +118,7 @@ class TypedTable(Landing, Destination):
         remove_folder(self.lake.path(self.table) / STAGING)
         self.use(self._initial_kind([journal.last.kind if journal.last else None]))
         if self.declared.fields and self.transform is None and self.target.columns:
-            self.prepare(kinds.row_schema(self.kind), self.kind)
+            self.prepare(kinds.row_schema(self.kind, self.target.occupied_names()), self.kind)
 
     def add_topics(self, plans: Mapping[str, Resume]) -> None:
         """Match the topics' dead letters to their positions, and retry them on request."""
@@ -246,6 +247,7 @@ class TypedTable(Landing, Destination):
             client=self._client,
             declared_only=self.declared_only,
             partition_by=() if self.transform else target.partition_by,
+            occupied=frozenset() if self.transform else target.occupied_names(),
             upsert=target.upsert,
             value_framing="text" if self.payload_format == "text" else self.sources.value_framing,
             expand=self._metric_rows(topics) if self.payload_format == "sparkplug" else None,
@@ -360,13 +362,14 @@ class TypedTable(Landing, Destination):
                 return partial(upserts.commit, lambda _: ())
             return partial(lake.append_files, table, lake.schema(table), lambda _: ())
         try:
-            rows: object = self.transform(read_parquet(self.spark, schema, [*map(str, files)]))
+            records = read_parquet(self.spark, schema, [*map(str, files)])
+            rows = apply_transform(self.transform, records, schema)
         except AnalysisException:
             if files or self.target.partition_by:
                 raise
             # No record has shown the fields that the transform uses.
-            self.target.create(kinds.METADATA, kinds.EMPTY)
-            return partial(lake.append_files, table, kinds.METADATA, lambda _: ())
+            self.target.create(kinds.RECORD_METADATA, kinds.EMPTY)
+            return partial(lake.append_files, table, kinds.RECORD_METADATA, lambda _: ())
         if not isinstance(rows, DataFrame):
             raise OptionError(f"the transform must return a DataFrame, not {type(rows).__name__}")
         needed = {

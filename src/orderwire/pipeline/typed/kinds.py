@@ -29,6 +29,15 @@ TYPE_COLUMNS = tuple(
 )
 """The full name of a record's type, and the id of its schema. They are marked, because an older
 table can have fields of these names."""
+TIME = pa.field("_time", pa.timestamp("us", "UTC"), metadata={_ROLE: "_time"})
+SOURCE_COLUMNS = (
+    TIME,
+    pa.field("_publisher", pa.string(), metadata={_ROLE: "_publisher"}),
+    pa.field("_publisher_sequence", pa.int64(), metadata={_ROLE: "_publisher_sequence"}),
+)
+"""A row's time, and its DDS writer or Sparkplug node with that source's number. Marked likewise."""
+SOURCE_SPELLINGS = frozenset("_" * more + c.name for c in SOURCE_COLUMNS for more in range(3))
+"""Their names, and those that they take if fields have these."""
 METADATA = pa.schema(
     [
         ("_topic", pa.string()),
@@ -39,11 +48,14 @@ METADATA = pa.schema(
         ("_headers", HEADERS_TYPE),
         *ORDER,
         *TYPE_COLUMNS,
+        *SOURCE_COLUMNS,
         ("_tombstone", pa.bool_()),
         ("_raw", pa.binary()),
     ]
 )
 """The columns that every row has in addition to the record's fields."""
+RECORD_METADATA = pa.schema(column for column in METADATA if column not in SOURCE_COLUMNS)
+"""Without those whose names a field or a transform of a new table can have."""
 DATE = pa.field("_date", pa.date32())
 """The day of `_timestamp_ms` in UTC. Only a table that is partitioned by it has this column."""
 KEY_JSON = pa.field("_key_json", pa.string())
@@ -88,6 +100,7 @@ _IN_TEXT = ("string", "binary", "date", "timestamp", "timestamp_ntz", "decimal")
 RESERVED = {
     *METADATA.names,
     *(f"_{column.name}" for column in TYPE_COLUMNS),
+    *SOURCE_SPELLINGS,
     DATE.name,
     KEY_JSON.name,
     KEY_IDENTITY.name,
@@ -552,21 +565,35 @@ def arrow_fields(struct: Kind) -> list[pa.Field]:
     return fields
 
 
-def row_schema(record: Kind) -> pa.Schema:
-    """Return the columns of decoded records. A field of an older table keeps its name."""
+def row_schema(record: Kind, occupied: Iterable[str] = ()) -> pa.Schema:
+    """Return the columns of decoded records. A field of an older table keeps its name.
+
+    `occupied` adds names in lower case, for the table's fields that are not decoded.
+    """
     own = arrow_fields(record)
     taken = {field.name.lower() for field in own}
     omitted = () if taken.isdisjoint(CAUSAL.names) else CAUSAL.names
+    taken.update(occupied, SOURCE_SPELLINGS & {c.lower() for c, _ in record.fields.values()})
     for column in (field for field in METADATA if field.name not in omitted):
         candidates = ("_" * more + column.name for more in count())
         free = next(name for name in candidates if name not in taken)
-        own.append(column.with_name(free) if is_type_column(column) else column)
+        own.append(column.with_name(free) if is_marked(column) else column)
     return pa.schema(own)
 
 
-def is_type_column(column: pa.Field) -> bool:
-    """Return whether this is one of `TYPE_COLUMNS`, under any name."""
+def is_marked(column: pa.Field) -> bool:
+    """Return whether this is one of `TYPE_COLUMNS` or `SOURCE_COLUMNS`, under any name."""
     return _ROLE in (column.metadata or {})
+
+
+def source_names(table: pa.Schema) -> set[str]:
+    """Return the names that `SOURCE_COLUMNS` have in a table."""
+    candidates = [column for column in table if column.name in SOURCE_SPELLINGS]
+    if marked := {column.name for column in candidates if is_marked(column)}:
+        return marked
+    # A transform removes the marks.
+    is_passed_on = candidates == list(SOURCE_COLUMNS)
+    return {column.name for column in candidates if is_passed_on}
 
 
 def from_arrow(stored: pa.DataType, *, json: bool = False) -> Kind:

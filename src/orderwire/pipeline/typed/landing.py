@@ -148,8 +148,12 @@ class Landing:
 
     def stage(self, task: DecodeTask, parts: Sequence[Part]) -> StagedRows:
         """Decode records, with types that the table can take."""
+        task = replace(task, kind=self.target.with_own_names(task.kind))
         while True:
             kind, reports = self.decode(task, parts)
+            if (renamed := self.target.with_own_names(kind)) != kind:
+                task = replace(task, kind=renamed)
+                continue
             rows = {name: count for each in reports for name, count in each.files.items()}
             dead = {name: count for each in reports for name, count in each.dead_letters.items()}
             letters = reported_files(task.dead_letter_folder, dead)

@@ -84,10 +84,37 @@ class Target:
         declared = kinds.declare(kinds.as_inferred(stored), self.declared)
         return evolution.annotated(declared, self.remembered.written)
 
+    def occupied_names(self) -> frozenset[str]:
+        """Return the names that `SOURCE_COLUMNS` must leave to the table's fields."""
+        present = kinds.SOURCE_SPELLINGS & {name.lower() for name in self.columns.names}
+        return present - kinds.source_names(self.columns)
+
+    def with_own_names(self, kind: Kind) -> Kind:
+        """Let a field such as `_time` keep its name, unless the table already uses the name."""
+        displaced = [
+            name
+            for name, (column, each) in kind.fields.items()
+            if name != column and name.lower() in kinds.SOURCE_SPELLINGS and kinds.is_stored(each)
+        ]
+        if not displaced or self.lake.rows(self.name):
+            return kind
+        taken = {column.lower() for column, _ in kind.fields.values()}
+        if self.lake.version(self.name) is not None:
+            stored = self.lake.schema(self.name)
+            taken |= kinds.source_names(stored)
+            displaced = [name for name in displaced if kind.fields[name][0] not in stored.names]
+        fields = dict(kind.fields)
+        for name in displaced:
+            if name.lower() not in taken:
+                taken.add(name.lower())
+                fields[name] = name, fields[name][1]
+        return msgspec.structs.replace(kind, fields=fields)
+
     def _kind_of(self, columns: pa.Schema) -> Kind:
         derived = {
-            *{*kinds.METADATA.names} - {column.name for column in kinds.TYPE_COLUMNS},
-            *(column.name for column in columns if kinds.is_type_column(column)),
+            *{*kinds.RECORD_METADATA.names} - {column.name for column in kinds.TYPE_COLUMNS},
+            *kinds.source_names(columns),
+            *(column.name for column in columns if kinds.is_marked(column)),
             *(column.name for column in kinds.FILE_COLUMNS),
             *{kinds.DATE.name} & set(self.partition_by),
         }

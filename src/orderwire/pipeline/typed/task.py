@@ -34,6 +34,7 @@ from orderwire.pipeline.typed.kinds import (
     row_schema,
 )
 from orderwire.pipeline.typed.name_columns import header_arrays, name_columns
+from orderwire.pipeline.typed.source_columns import Sourced, source_columns
 from orderwire.pipeline.typed.text_values import csv_payloads
 from orderwire.schemas import Schema
 from orderwire.trace.locations import Location
@@ -83,6 +84,7 @@ class Expanded(NamedTuple):
     """The rows that keep their record in `_raw`."""
     reasons: dict[int, str]
     """Why a record has no rows."""
+    sourced: Sourced | None = None
 
 
 class Changed(NamedTuple):
@@ -96,6 +98,7 @@ class Changed(NamedTuple):
     types: list[pa.Array]
     declared: bool
     notes: Counter[str]
+    sourced: Sourced | None = None
 
 
 @dataclass(frozen=True)
@@ -143,10 +146,12 @@ class DecodeTask:
     """See `KeyDecoding.defaults`."""
     changes: Callable[[pa.RecordBatch, Grouper, PayloadDecoder], Changed | None] | None = None
     """Decodes keys and values as change events; None if the grouper lacks a schema."""
+    occupied: frozenset[str] = frozenset()
+    """See `Target.occupied_names`."""
 
     def schema(self, record: Kind) -> pa.Schema:
         """Return the columns that records of this type are written with."""
-        columns = row_schema(record)
+        columns = row_schema(record, self.occupied)
         columns = columns.append(KEY_JSON).append(KEY_IDENTITY) if self.key_framing else columns
         columns = columns.append(DATE) if DATE.name in self.partition_by else columns
         return pa.schema([*columns, *self.extra])
@@ -217,21 +222,21 @@ class DecodeTask:
             extra = [given.pop(column.name) for column in self.extra]
             order = {**order, **given}
             ordering = [order[name] for name in schema.names[len(own) :] if name in order]
+            timestamps_ms = records.column(_KEPT.index("timestamp_ms"))
+            special = expanded or changed
+            sourced = special.sourced if special else None
             metadata = [
                 *records.columns[: len(_KEPT)],
                 *ordering,
                 *types,
+                *source_columns(records, fields, order["_stamp_ns"], timestamps_ms, sourced),
                 records["value"].is_null(),
             ]
             for name in set(self.partition_by) & set(fields.schema.names):
                 if fields[name].type == pa.string():  # Delta reads an empty partition value as null
                     empty = pc.fill_null(pc.equal(fields[name], ""), False)
                     raw = pc.if_else(empty, records["value"], raw)
-            day = (
-                [_day(records.column(_KEPT.index("timestamp_ms")))]
-                if DATE.name in self.partition_by
-                else []
-            )
+            day = [_day(timestamps_ms)] if DATE.name in self.partition_by else []
             rows.write(pa.table([*own, *metadata, raw, *decoded_keys, *day, *extra], schema))
         found = frozenset(grouper.missing), tuple(decoder.writers), frozenset(decoder.inexact)
         return Decoded(kinds, declared, rows.close(), dead.close(), *found, notes + decoder.notes)

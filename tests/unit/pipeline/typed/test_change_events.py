@@ -141,3 +141,23 @@ def test_numeric_decimals_and_wrapped_tombstones(decode):
     records = [Record(0, n, 0, b'{"id":%d}' % n, [], value.encode()) for n in (1, 2)]
     records.append(records[1]._replace(value=b'{"schema":null,"payload":null}'))
     assert [row["price"] for row in decode(records)[0]] == [Decimal("12345678901234567.89")]
+
+
+def test_a_row_has_the_time_of_its_change_in_the_database(decode):
+    first = events("orders", "json")[0]._replace(timestamp_ms=1_700_000_009_000)
+    sources = [None, {"ts_ms": 1_700_000_001_000, "ts_us": 1_700_000_001_000_500}]
+    sources += [{"ts_ms": 1_700_000_002_000}, {"ts_ms": 0}, {"ts_ms": 2**63}, {"ts_ms": "x"}]
+    records = []
+    for number, source in enumerate(sources):
+        event = source and {"op": "c", "after": {"id": number}, "source": source}
+        records.append(first._replace(key=b'{"id":%d}' % number, value=json.dumps(event).encode()))
+    rows, dead, _ = decode(records)
+    assert len(dead) == 1
+    wanted = [1_700_000_001.0005, 1_700_000_002, *[1_700_000_009] * 3]
+    assert [row["_time"].timestamp() for row in rows] == wanted
+
+
+@pytest.mark.parametrize("feed", ["json", "avro"])
+def test_recorded_changes_are_earlier_than_their_records(decode, feed):
+    rows, _, _ = decode(events("orders", feed))
+    assert {row["_time"].timestamp() < row["_timestamp_ms"] / 1_000 for row in rows} == {True}

@@ -5,7 +5,7 @@ import json
 import random
 import shutil
 import zlib
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 
@@ -329,3 +329,24 @@ def test_a_latin1_birth_that_was_saved_as_unreadable_is_read_again(plant):
 def test_data_follows_its_birth_when_the_clock_is_set_back():
     birth, data = (encode_header(RecordHeader(1, 1, 1, "", "t", "", stamp)) for stamp in (900, 110))
     assert arrival(birth, 0, 0) < arrival(with_correction(data, -800), 0, 0)
+
+
+def test_rows_have_the_time_and_number_of_their_source(plant):
+    def at(later_ms):
+        return AT + timedelta(milliseconds=later_ms)
+
+    own = [field(3, AT_MS), b"", field(3, 0), field(3, AT_MS * 1_000)]
+    metrics = [metric("a", None, INT32, 1, more=each) for each in own]
+    times = {"sent_ms": AT_MS + 1, "time_ms": AT_MS + 2}
+    columns = "_time", "_publisher", "_publisher_sequence"
+    plant.publish("DDATA", value=b"\xff")
+    plant.publish("DDATA", *metrics, seq=255, **times)
+    assert plant.decode("DDATA", *columns)[0] == [(at(n), "Hall 1/edge", 255) for n in (0, 1, 1, 1)]
+    plant.publish("NCMD", metrics[1], seq=0, **times)
+    assert plant.decode("NCMD", *columns)[0] == [(at(1), None, None)]
+    plant.publish("NDEATH", session(1), **times)
+    assert plant.decode("NDEATH", *columns)[0] == [(at(2), None, None)]
+    for online in (True, False):
+        state = json.dumps({"online": online, "timestamp": AT_MS}).encode()
+        plant.publish("STATE", value=state, time_ms=AT_MS + 2)
+    assert plant.decode("STATE", "_time")[0] == [(at(0),), (at(2),)]

@@ -35,6 +35,7 @@ from orderwire.pipeline.typed.encodings.framing import Framing, Grouper
 from orderwire.pipeline.typed.encodings.payloads import Group, PayloadDecoder
 from orderwire.pipeline.typed.kinds import Kind
 from orderwire.pipeline.typed.name_columns import header_arrays
+from orderwire.pipeline.typed.source_columns import Sourced
 from orderwire.pipeline.typed.task import Changed
 from orderwire.pipeline.typed.values import UndecodableError, to_json
 from orderwire.schemas import Schema
@@ -71,6 +72,15 @@ class _Origin(msgspec.Struct, gc=False):
     connector: Any = None
     transaction: Any = msgspec.field(default=None, name="txId")
     lsn: Any = None
+    ts_us: Any = None
+    ts_ms: Any = None
+
+    def time_us(self) -> int | None:
+        """Return when the database made the change."""
+        for value, unit in ((self.ts_us, 1), (self.ts_ms, 1_000)):
+            if type(value) is int and 0 < value * unit < 2**63:
+                return value * unit
+        return None
 
 
 class _Key(msgspec.Struct, forbid_unknown_fields=True):
@@ -176,6 +186,7 @@ class _Batch:
     """What the decoder receives: JSON, the index of a converted row, or null for a delete."""
     changes: list[tuple[Any, ...] | None]
     """The values of `CHANGE`."""
+    times_us: list[int | None]
     key_columns: set[tuple[str, ...]] = field(default_factory=set)
     layouts: dict[_Layout | None, list[int]] = field(default_factory=lambda: defaultdict(list))
     marks: dict[int, dict[str, str]] = field(default_factory=dict)
@@ -201,7 +212,7 @@ class Changes:
             return None
         count = len(records)
         moves = {at for name in _KEY_CHANGE for at in header_arrays(records, name)[0].to_pylist()}
-        batch = _Batch([None] * count, [None] * count, [None] * count)
+        batch = _Batch([None] * count, [None] * count, [None] * count, [None] * count)
         keys: list[bytes | None] = [None] * count
         names: list[Any] = [None] * count
         unreadable = header_arrays(records, UNREADABLE_HEADERS)[0].to_pylist()
@@ -218,7 +229,9 @@ class Changes:
                 if at in reasons:
                     continue
                 if layout:
-                    batch.changes[at] = _change(event, batch, moved=at in moves)
+                    origin = _origin(event)
+                    batch.changes[at] = _change(event, origin, batch, moved=at in moves)
+                    batch.times_us[at] = origin.time_us()
                 if layout is None or event.op == "d":
                     batch.layouts[None].append(at)
                     if at in moves and (mark := _move(event.source)):
@@ -367,16 +380,18 @@ def _add_row(batch: _Batch, at: int, layout: _Layout, event: _Event, *, moved: b
     batch.layouts[layout].append(at)
 
 
-def _change(event: _Event, batch: _Batch, *, moved: bool) -> tuple[Any, ...]:
-    """Return the value of `CHANGE`."""
+def _origin(event: _Event) -> _Origin:
     source: Any = event.source  # already decoded if it is Avro
     try:
         if isinstance(source, msgspec.Raw):
-            origin = _origin_of(source)
-        else:
-            origin = msgspec.convert(source, _Origin)
+            return _origin_of(source)
+        return msgspec.convert(source, _Origin)
     except UNREADABLE:
-        origin = _Origin()
+        return _Origin()
+
+
+def _change(event: _Event, origin: _Origin, batch: _Batch, *, moved: bool) -> tuple[Any, ...]:
+    """Return the value of `CHANGE`."""
     position = origin.lsn if type(origin.lsn) is int and 0 <= origin.lsn < 2**63 else None
     if origin.transaction is not None:
         return event.op, str(origin.transaction), position, False
@@ -463,4 +478,5 @@ def _changed(
         [*types],
         any(each and each.schema for each in batch.layouts),
         +notes,
+        Sourced([pa.array(batch.times_us, pa.int64()).take(kept)]),
     )

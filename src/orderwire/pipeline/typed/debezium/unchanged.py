@@ -35,7 +35,7 @@ from orderwire.pipeline.typed.debezium.marks import (
     UNAVAILABLE,
     WHOLE_ROW,
 )
-from orderwire.pipeline.typed.kinds import KEY_JSON, METADATA
+from orderwire.pipeline.typed.kinds import KEY_JSON, RECORD_METADATA, source_names
 from orderwire.pipeline.typed.rewrites import Rewrite, Rewritten, StoredFile
 from orderwire.pipeline.typed.task import DEAD_LETTERS
 from orderwire.trace.locations import Location, locate, open_input, put
@@ -152,10 +152,11 @@ class Fill:
         return by_file
 
     def _save(self, moves: list[Version], history: History) -> None:
+        metadata = {*RECORD_METADATA.names, *source_names(self.schema)}
         columns = [
             each
             for each in self.schema
-            if each.name not in (*METADATA.names, KEY_JSON.name, INEXACT.name, CHANGE.name)
+            if each.name not in (*metadata, KEY_JSON.name, INEXACT.name, CHANGE.name)
             and (each.type.num_fields or each.type in (pa.string(), pa.binary()))
         ]
         plan = {move: {c.name: history.origin(move, c.name) for c in columns} for move in moves}

@@ -19,7 +19,7 @@ from orderwire.persistence.records import HEADER
 from orderwire.pipeline.order.columns import order_columns
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS, PartWriter, dataset, file_batches
 from orderwire.pipeline.typed.encodings.keys import KEY_COLUMNS, identities
-from orderwire.pipeline.typed.kinds import METADATA
+from orderwire.pipeline.typed.kinds import RECORD_METADATA
 from orderwire.pipeline.typed.latest.merging import delivery_order
 from orderwire.pipeline.typed.latest.state import INDEX, RANK, WINDOW, KeyOrder
 from orderwire.pipeline.typed.name_columns import header_arrays
@@ -92,7 +92,7 @@ class Ranking:
     def _batch(self) -> pa.Table:
         """Return the staged records and dead letters, by partition and offset."""
         parts, count = [_ROWS.empty_table()], 0
-        wanted = {*METADATA.names, *KEY_COLUMNS} - {"_raw"}
+        wanted = {*RECORD_METADATA.names, *KEY_COLUMNS} - {"_raw"}
         for file in self.staged:
             rows = dataset([file], self.schema).to_table([*wanted & {*self.schema.names}])
             parts.append(_records(rows, identities(rows), count + np.arange(len(rows))))

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from orderwire.kernel.names import decode
 from orderwire.kernel.parsing import UNREADABLE
@@ -16,6 +17,7 @@ from orderwire.persistence.names import split_key
 from orderwire.persistence.records import HEADER
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.kinds import Kind
+from orderwire.pipeline.typed.source_columns import Sourced
 from orderwire.pipeline.typed.sparkplug.births import (
     NAMESPACE,
     Birth,
@@ -109,7 +111,9 @@ class MetricRows:
             rows += found
             of_row += [at] * len(found)
         values = pa.array(rows, kinds.arrow_type(METRIC))
-        return Expanded(METRIC, values, np.array(of_row, np.int64), lossy, reasons)
+        return Expanded(
+            METRIC, values, np.array(of_row, np.int64), lossy, reasons, _sourced(values)
+        )
 
     def _rows(self, record: dict[str, Any]) -> tuple[list[_Row], bool]:
         if (lifecycle := self._lifecycle(record.get("key"))) is None:
@@ -139,6 +143,17 @@ class MetricRows:
             shared["birth_timestamp"] = moment(birth.sent_ms) if birth.sent_ms else None
         rows = [shared | row for row in message.rows(payload.metrics, "", sent, (False, False))]
         return rows or [shared | {"timestamp": sent}], message.complete
+
+
+def _sourced(rows: pa.StructArray) -> Sourced:
+    """A will's timestamp is from the start of its session. A command's number is not the node's."""
+    kind = rows.field("message_type")
+    is_offline = pc.and_kleene(pc.equal(kind, "STATE"), pc.invert(rows.field("boolean_value")))
+    is_will = pc.or_kleene(pc.equal(kind, "NDEATH"), is_offline)
+    times = [pc.if_else(is_will, None, rows.field(n)) for n in ("timestamp", "payload_timestamp")]
+    sequences = pc.if_else(pc.ends_with(kind, "CMD"), None, rows.field("seq"))
+    nodes = pc.binary_join_element_wise(rows.field("group_id"), rows.field("edge_node_id"), "/")
+    return Sourced(times, (pc.if_else(sequences.is_valid(), nodes, None), sequences))
 
 
 def _state_row(value: bytes) -> _Row:

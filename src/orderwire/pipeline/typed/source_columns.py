@@ -1,0 +1,144 @@
+"""The time and the number that a row has at its source: `SOURCE_COLUMNS`. Needs no Spark.
+
+`row_times` defines the precedence of times for all typed tables. Times are arrays of microseconds
+since 1970, in which a missing time is negative.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.persistence.records import DDS_SAMPLE_HEADER
+from orderwire.pipeline.typed.kinds import TIME
+from orderwire.pipeline.typed.name_columns import header_arrays
+
+_DDS_TIMESTAMP_HEADER = "dds-timestamp"
+_DDS_SAMPLE = r"^[0-9a-f]{32}:[0-9]{1,18}$"
+_GUID_DIGITS = 32
+_MISSING = -1
+_SECOND, _MILLISECOND = 1_000_000, 1_000
+_YEAR_2001 = 978_307_200 * _SECOND
+"""An earlier time counts from a simulation's start, or from a clock's reset to 1970 or 2000."""
+_YEAR_2020 = 1_577_836_800 * _SECOND
+"""A live clock that shows an earlier time is not set."""
+_YEAR_2262 = 9_214_646_400 * _SECOND
+"""Nanoseconds in 64 bits end in this year, so a later time is a placeholder or has a wrong unit."""
+_AHEAD_MAX = 3_600 * _SECOND
+
+
+class Sourced(NamedTuple):
+    """What the payloads of a format state about each row."""
+
+    times: Sequence[pa.Array]
+    """Columns of timestamps or microseconds, the preferred one first."""
+    numbers: tuple[pa.Array, pa.Array] | None = None
+    """The publishers and their sequence numbers."""
+
+
+def source_columns(
+    records: pa.RecordBatch,
+    fields: pa.Table,
+    stamps_ns: pa.Array,
+    timestamps_ms: pa.Array,
+    sourced: Sourced | None,
+) -> list[pa.Array]:
+    """Return `SOURCE_COLUMNS`, given each row's record, fields, `_stamp_ns` and `_timestamp_ms`."""
+    payload = [*map(_integers, sourced.times)] if sourced else _times_in_fields(fields)
+    record = [_integers(stamps_ns) // 1_000]
+    if "_log_time_ns" in records.schema.names:
+        record.append(_integers(records["_log_time_ns"]) // 1_000)
+    record.append(_scaled(timestamps_ms, _MILLISECOND))
+    numbers = (sourced and sourced.numbers) or _dds_numbers(records)
+    return [row_times(payload, _dds_times(records), record), *numbers]
+
+
+def row_times(
+    payload: Sequence[np.ndarray], published: np.ndarray, record: Sequence[np.ndarray]
+) -> pa.Array:
+    """Choose the first usable time of: the payload's, the DDS source timestamp, the record's.
+
+    Only the record's time follows a correction of the clock. It therefore replaces the others if
+    the DDS source timestamp shows that the publisher's clock was wrong. A timestamp that is merely
+    old shows nothing: a transient-local sample can be days old when a bridge receives it.
+    """
+    recorded = _first_usable(record)
+    is_unset = (published > 0) & (published < _YEAR_2020)
+    is_wrong = (recorded >= _YEAR_2020) & (is_unset | (published > recorded + _AHEAD_MAX))
+    times = np.where(is_wrong, recorded, _first_usable([*payload, published, recorded]))
+    return pa.array(times, TIME.type, mask=times < 0)
+
+
+def _first_usable(candidates: Sequence[np.ndarray]) -> np.ndarray:
+    """Prefer a calendar time to simulation time, and that to 0, which usually means unset."""
+    chosen = np.full(len(candidates[0]), _MISSING, np.int64)
+    for earliest in (_YEAR_2001, 1, 0):
+        for times in candidates:
+            np.copyto(
+                chosen, times, where=(chosen < 0) & (times >= earliest) & (times < _YEAR_2262)
+            )
+        if (chosen >= 0).all():
+            break
+    return chosen
+
+
+def _integers(values: pa.Array) -> np.ndarray:
+    integers: np.ndarray = values.cast(pa.int64()).fill_null(_MISSING).to_numpy()
+    return integers
+
+
+def _scaled(values: pa.Array, unit: int) -> np.ndarray:
+    """Convert to microseconds. A value out of range stays so, instead of overflowing."""
+    return _integers(values).clip(_MISSING, _YEAR_2262 // unit) * unit
+
+
+def _times_in_fields(fields: pa.Table) -> list[np.ndarray]:
+    """Recognise ROS messages and Debezium's envelopes by their fields, in any encoding."""
+    found = []
+    for stamp in (("header", "stamp"), ("stamp",)):
+        seconds = _integer_field(fields, *stamp, "sec")
+        nanoseconds = _integer_field(fields, *stamp, "nanosec")
+        if seconds is not None and nanoseconds is not None:
+            fraction = _integers(nanoseconds) // 1_000
+            is_valid = (fraction >= 0) & (fraction < _SECOND)
+            found.append(np.where(is_valid, _scaled(seconds, _SECOND) + fraction, _MISSING))
+    for envelope in ((), ("payload",)):
+        for name, unit in (("ts_us", 1), ("ts_ms", _MILLISECOND)):
+            if (changed := _integer_field(fields, *envelope, "source", name)) is not None:
+                found.append(_scaled(changed, unit))
+    return found
+
+
+def _integer_field(fields: pa.Table, column: str, *path: str) -> "pa.ChunkedArray | None":
+    if fields.schema.get_field_index(column) < 0:
+        return None
+    values = fields[column]
+    for name in path:
+        if not pa.types.is_struct(values.type) or values.type.get_field_index(name) < 0:
+            return None
+        values = pc.struct_field(values, name)
+    return values if pa.types.is_integer(values.type) else None
+
+
+def _header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:
+    """Return each record's header of this name; null unless it matches the pattern."""
+    rows, values = header_arrays(records, name)
+    if not len(rows):
+        return pa.nulls(len(records), pa.string())
+    is_valid = pc.match_substring_regex(values, pattern)
+    indexes = np.full(len(records), _MISSING)
+    indexes[rows.filter(is_valid).to_numpy()] = pc.indices_nonzero(is_valid).to_numpy()
+    return values.take(pa.array(indexes, mask=indexes < 0)).cast(pa.string())
+
+
+def _dds_times(records: pa.RecordBatch) -> np.ndarray:
+    texts = _header_texts(records, _DDS_TIMESTAMP_HEADER, r"^[0-8]?[0-9]{1,18}$")  # fits 63 bits
+    return _integers(texts) // 1_000
+
+
+def _dds_numbers(records: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
+    texts = _header_texts(records, DDS_SAMPLE_HEADER, _DDS_SAMPLE)
+    writers = pc.utf8_slice_codeunits(texts, 0, _GUID_DIGITS)
+    return writers, pc.utf8_slice_codeunits(texts, _GUID_DIGITS + 1).cast(pa.int64())
