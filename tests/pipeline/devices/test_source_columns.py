@@ -1,11 +1,14 @@
 """`_time` and a source's numbers, from records to a table, and beside fields of these names."""
 
 import json
+import tarfile
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pyarrow as pa
 import pytest
 from confluent_kafka import Producer
+from lake_harness.inline_spark import inline_spark
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 from registry_harness.tables import Table
@@ -35,6 +38,13 @@ def record(header=None, dds=None, written=None, kafka_ms=NOW // 10**6 + 900, fie
         headers.append((HEADER, encode_header(RecordHeader(1, 1, 1, "t", "orders", "r", written))))
     value = fields or {"header": None if header is None else {"stamp": stamp(header)}}
     return {"value": json.dumps(value), "headers": headers, "timestamp_ms": kafka_ms}
+
+
+def publish_keyed(table, key, value, headers=None):
+    producer = Producer({"bootstrap.servers": table.servers, "log_level": 0, "linger.ms": 0})
+    producer.list_topics(table.topic, 30)
+    producer.produce(table.topic, value, key, 0, headers=headers)
+    assert producer.flush(30) == 0
 
 
 TIMES = {
@@ -79,13 +89,10 @@ def test_the_precedence_of_times(tmp_path):
 @pytest.mark.parametrize("upsert", [False, True])
 def test_dds_headers_stay_with_their_rows_beside_dead_letters(table, upsert):
     samples = [f"{GUID}:1", f"{GUID}:2", None, b"\xff", f"{GUID}:{2**63}", f"{GUID}:{2**40}"]
-    producer = Producer({"bootstrap.servers": table.servers, "log_level": 0})
-    producer.list_topics(table.topic, 30)
     for at, sample in enumerate(samples):
         headers = {"dds-sample": sample, "dds-timestamp": str(NOW + at * S)}
         value = "{" if at == 1 else '{"header": "text", "stamp": {"sec": "a", "nanosec": 1}}'
-        producer.produce(table.topic, value, str(at), 0, headers=headers)
-    assert producer.flush(30) == 0
+        publish_keyed(table, str(at), value, headers)
     assert table.ingest(upsert=upsert) == (5, 1)
     assert table.column("_time") == [moment(NOW + at * S) for at in (0, 2, 3, 4, 5)]
     assert table.column("_publisher") == [GUID, None, None, None, GUID]
@@ -116,12 +123,9 @@ def test_a_field_of_a_new_table_keeps_its_name(table, options):
 
 
 def test_upserts_keep_a_field_named_time(table):
-    producer = Producer({"bootstrap.servers": table.servers, "log_level": 0})
-    producer.list_topics(table.topic, 30)
     for keys, text in (("ab", "noon"), ("b", "dusk")):
         for key in keys:
-            producer.produce(table.topic, json.dumps({"_time": [text]}), key, 0)
-        assert producer.flush(30) == 0
+            publish_keyed(table, key, json.dumps({"_time": [text]}))
         table.ingest(upsert=True)
     assert table.column("_time") == [["noon"], ["dusk"]]
     assert table.column("__time") == record_times(table)
@@ -162,3 +166,25 @@ def test_a_transform_passes_the_time_on(spark, table):
     table.ingest('{"n": 2}')
     assert table.column("n") == [1, 2]
     assert table.column("_time") == record_times(table)
+
+
+@pytest.mark.parametrize(
+    ("archive", "name"),
+    [
+        ("0.4.0/tables", "upserted"),
+        pytest.param("0.4.0/tables", "widened", marks=pytest.mark.release),
+        pytest.param("0.3.0/tables", "partitioned", marks=pytest.mark.release),
+        pytest.param("0.2.0/typed", "sales", marks=pytest.mark.release),
+    ],
+)
+def test_a_released_table_gains_the_time_for_new_rows(table, tmp_path, archive, name):
+    with tarfile.open(Path(__file__).parents[2] / f"compat/{archive}.tar.xz") as released:
+        released.extractall(tmp_path, filter="data")
+    (tmp_path / Path(archive).name / "lake").rename(table.lake.root)
+    before = table.lake.read_arrow(name).sort_by("id")
+    publish_keyed(table, "new", json.dumps({"id": 99, "stamp": stamp(NOW)}))
+    source = TopicSource(bootstrap=table.servers)
+    ingest_table(inline_spark(), source, table.lake, topics=table.topic, table=name)
+    after = table.lake.read_arrow(name).sort_by("id")
+    assert after["_time"].to_pylist() == [None] * len(before) + [moment(NOW)]
+    assert after.select(before.column_names).to_pylist()[:-1] == before.to_pylist()
