@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.ingestion.progress import Progress
     from orderwire.pipeline.lake import Lake
     from orderwire.pipeline.order.queries import causal_future, causal_past, replay_order
+    from orderwire.pipeline.queries.alignment import align
     from orderwire.pipeline.session import SessionSettings, spark_session
     from orderwire.pipeline.storage.maintenance import optimize, repair, status, vacuum
     from orderwire.pipeline.storage.upkeep import Maintenance
@@ -55,6 +56,7 @@ __all__ = [
     "TableIngested",
     "TopicChangedError",
     "TopicSource",
+    "align",
     "causal_future",
     "causal_past",
     "follow_audit",
@@ -83,6 +85,7 @@ _MODULES = (
     "bags.ingest",
     "fleet.ingest",
     "audit.follow",
+    "queries.alignment",
 )
 """Where the names are defined. Those that need no Spark come first."""
 
