@@ -1,4 +1,4 @@
-"""`orderwire lake`: inspect, compact, repair and vacuum the tables of a lake."""
+"""`orderwire lake`: query, inspect, compact, repair and vacuum the tables of a lake."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -14,6 +14,7 @@ from rich.table import Table
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.output import emit, emit_json, escape_controls, plain_console
+from orderwire.cli.querying import sql
 from orderwire.kernel import OrderwireError
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.lake import Lake
@@ -34,7 +35,10 @@ _TABLES = click.option(
 
 @click.group()
 def command() -> None:
-    """Inspect, compact, repair or vacuum a lake, or erase a device from it. Needs no Java."""
+    """Query, inspect or maintain a lake, or erase a device from it. Only `sql` needs Java."""
+
+
+command.add_command(sql.command)
 
 
 @command.command()

@@ -26,7 +26,7 @@ COMMANDS: Mapping[str, str] = {
     "doctor": "Check the installation, certificates, network and QoS.",
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",
     "lab": "Reproduce the papers' experiments with Spark.",
-    "lake": "Inspect, compact or vacuum a lake, or erase a device.",
+    "lake": "Query or maintain a lake, list its gaps, or erase a device.",
     "log": "Check and repair the logs of a stopped broker.",
     "metrics": "Compute latency, overhead and loss from a trace with Spark.",
     "participant": "Publish and subscribe in one process, with every option of a member.",

@@ -1,0 +1,1 @@
+"""`orderwire lake sql` and its output formats."""
