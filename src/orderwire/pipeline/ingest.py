@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
 
 from orderwire.persistence.names import any_name
+from orderwire.pipeline.account.watch import StatusWatch
 from orderwire.pipeline.checkpoints import CHECKPOINTS as CHECKPOINTS
 from orderwire.pipeline.checkpoints import application_of as application_of
 from orderwire.pipeline.checkpoints import end_offsets, release_after
@@ -132,10 +133,20 @@ def _start_query(
         checkpoint = Path(held.enter_context(TemporaryDirectory(prefix="orderwire-ingest-")))
     reset_folder(checkpoint)
 
+    status = None
+    if not log.trace:
+        status = StatusWatch(source, writer.planner, Wanted([log.topic]).id, ())
+        held.callback(status.close)
+
     def land(messages: DataFrame, batch: int) -> None:
         ends = end_offsets(checkpoint, batch, log.topic)
-        if ends != writer.offsets:
-            destination.land_frame(writer.next_batch(ends), messages)
+        if status:
+            status.read()
+        planned = writer.next_batch(ends)
+        if planned.ranges:
+            destination.land_frame(planned, messages)
+        if status:
+            status.save()
 
     starting = json.dumps({log.topic: writer.offsets})
     source = msgspec.structs.replace(source, starting=starting, starting_ms=None)

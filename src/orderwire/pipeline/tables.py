@@ -12,6 +12,9 @@ from orderwire.pipeline.source.arrow import HEADERS_TYPE
 from orderwire.trace.schema import arrow_schema
 from orderwire.verify.kernels.violations import VIOLATIONS
 
+DEAD_SUFFIX = "_dead_letters"
+"""Ends the name of a typed table's dead-letter table."""
+
 
 class TableSettings(msgspec.Struct, frozen=True, kw_only=True):
     """One table of the lake."""

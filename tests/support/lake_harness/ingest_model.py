@@ -12,7 +12,9 @@ from unittest.mock import patch
 from confluent_kafka import KafkaError, KafkaException
 
 from lake_harness.plant import Polls, expired_leases
+from lake_harness.recorders import totals
 from orderwire.pipeline import DataLossError, Lake, optimize, vacuum
+from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.errors import WriterConflictError
 from orderwire.pipeline.source.kafka_client import KafkaClient
 
@@ -159,3 +161,13 @@ class Model:
         lost, repeated = sorted(written - found), sorted(found - written)
         assert found == written, f"lost {lost}, repeated {repeated} after {' '.join(self.steps)}"
         assert self.expired.issuperset(self.skipped)
+        if self.plant.kind != "trace":
+            self.compare_account()
+
+    def compare_account(self):
+        lake = Lake(self.plant.root)
+        letters = sum(lake.rows(name) for name in lake.tables() if name.endswith("_dead_letters"))
+        report, lost = find_gaps(lake), len(self.skipped)
+        assert totals(report) == (self.plant.count - letters - lost, letters, lost, 0), self.steps
+        assert {gap.reason for gap in report.gaps if gap.state != "dead_letter"} <= {"expired"}
+        assert not report.warnings

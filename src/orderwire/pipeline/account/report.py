@@ -1,5 +1,6 @@
 """The gaps and totals of a lake or a log. Times are record times, in nanoseconds since 1970."""
 
+from math import inf
 from typing import Literal
 
 import msgspec
@@ -23,7 +24,20 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """None exactly if the state is `unknown`."""
     reason: str | None = None
     table: str = ""
-    """The table that lacks the samples, if that is known."""
+    """The table that lacks the samples. Empty for the tables of a fleet."""
+
+    @property
+    def bounds(self) -> tuple[float, float]:
+        """The start and the end, with infinity for an open one."""
+        return (
+            -inf if self.start_ns is None else self.start_ns,
+            inf if self.end_ns is None else self.end_ns,
+        )
+
+    def overlaps(self, start_ns: int | None, end_ns: int | None) -> bool:
+        """Return whether it has a time in this interval, whose ends may be open."""
+        start, end = self.bounds
+        return (start_ns is None or start_ns <= end) and (end_ns is None or start <= end_ns)
 
 
 class Coverage(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,6 +57,9 @@ class Coverage(msgspec.Struct, frozen=True, kw_only=True):
     pending: int
     has_status: bool
     """Without status records, samples that are missing after the last row go unnoticed."""
+    is_bridge: bool = False
+    has_stopped: bool = False
+    """Whether the source has stopped in order. Unlike a bridge, an application then misses none."""
 
 
 class GapReport(msgspec.Struct, frozen=True, kw_only=True):

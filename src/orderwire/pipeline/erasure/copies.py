@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from orderwire.persistence.names import topic_name
 from orderwire.pipeline.erasure.device import Device, Keys
 from orderwire.pipeline.erasure.history import overwrite, read_whole
-from orderwire.pipeline.fleet import destination, migration
+from orderwire.pipeline.fleet import layout, migration
 from orderwire.pipeline.ingestion.journal import Journal
 from orderwire.pipeline.ingestion.records import RECORDS, Records, decode_record
 from orderwire.pipeline.lake import Lake
@@ -81,6 +81,15 @@ def applications_of(root: Location, device: Device) -> set[str]:
     return {name for name in names if (topic := _topic_of(name)) and device.has_topic(topic)}
 
 
+def drop_earlier_accounts(lake: Lake, name: str) -> None:
+    """Remove the account from the superseded commit records that a vacuum keeps for their gaps."""
+    records = Records(lake, name)
+    for file in records.folder.glob("*.json"):
+        record = decode_record(file.read_bytes(), str(file))
+        if record.account and record.skipped and record.batch != records.newest():
+            put(file, msgspec.json.encode(replace(record, account=None)) + b"\n", sync=True)
+
+
 def forget_in_table(lake: Lake, name: str, device: Device, applications: Collection[str]) -> None:
     """Remove the device's topics from the commit records that a vacuum has kept."""
     for file in Records(lake, name).folder.glob("*.json"):
@@ -106,7 +115,7 @@ def forget_in_lake(lake: Lake, device: Device) -> None:
                 remove_folder(lock)
             else:
                 lock.unlink()
-    if ledger := migration.read_ledger(home := lake.root / destination.FOLDER):
+    if ledger := migration.read_ledger(home := lake.root / layout.FOLDER):
         ledger.topic_ids = _others(ledger.topic_ids, device)
         ledger.positions = _others(ledger.positions, device)
         ledger.skipped = [each for each in ledger.skipped if not device.has_topic(each.topic)]

@@ -45,6 +45,13 @@ class Device:
             return True
         return any(matches(topic, name) for matches in self._patterns)
 
+    def covers(self, name: str) -> bool:
+        """Like `has_topic`, but also true for a pattern whose topics are all the device's."""
+        shared = parse_shared(name)
+        pattern = shared[0] if shared else name
+        deep = "/".join("*" * bridged.LEVELS_MAX)
+        return all(self.has_topic(pattern.replace("**", levels)) for levels in ("*", deep))
+
     def columns(self, schema: pa.Schema) -> pa.Schema:
         """Return the columns that `rows` needs."""
         wanted = {"topic", "key", "value"} if is_undecoded(schema) else set(_METADATA)

@@ -1,7 +1,7 @@
 """Find a device's rows in all tables, and then replace the files that hold them."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -9,10 +9,14 @@ from functools import partial
 import pyarrow as pa
 from msgspec.structs import replace
 
+from orderwire.pipeline.account.arrivals import gathered
+from orderwire.pipeline.account.numbering import Collector
+from orderwire.pipeline.account.scans import as_records, record_columns
 from orderwire.pipeline.erasure import copies, history
+from orderwire.pipeline.erasure.account import AccountErasure
 from orderwire.pipeline.erasure.device import Device, field_of, is_undecoded
 from orderwire.pipeline.errors import LakeError, OptionError
-from orderwire.pipeline.fleet.destination import FOLDER, POSITION, STAGED
+from orderwire.pipeline.fleet.layout import FOLDER, POSITION, STAGED, home_of
 from orderwire.pipeline.ingestion.journal import RAW, Journal
 from orderwire.pipeline.ingestion.records import FleetBatch
 from orderwire.pipeline.ingestion.rows import tally_topics
@@ -60,23 +64,20 @@ def erase(
             if name + SUFFIX in erasures:
                 erasures[name + SUFFIX].keys = erasure.keys
         if not dry_run:
+            position = _Erasure(home_of(lake), POSITION, device, forget_offsets)
+            for erasure in (*erasures.values(), position):
+                erasure.prepare_account(erasures)
             # Dead letters come first, because a second run finds their keys only in their table.
             for erasure in reversed(erasures.values()):
                 erasure.run()
             remove_folder(lake.root / "_staging")
             remove_folder(lake.root / FOLDER / STAGED)
+            if position.lake.version(POSITION) is not None:
+                position.run()
     if forget_offsets and not dry_run:
         with lake.lock("fleet", "ingest of a fleet"):
-            if (home := _fleet_home(lake)).version(POSITION) is not None:
-                _Erasure(home, POSITION, device, forget_offsets).run()
             copies.forget_in_lake(lake, device)
     return {name: erasure.rows for name, erasure in erasures.items()}
-
-
-def _fleet_home(lake: Lake) -> Lake:
-    home = Lake(lake.root / FOLDER)
-    home.declare(POSITION)
-    return home
 
 
 def _check_columns(lake: Lake, names: Sequence[str], device: Device) -> None:
@@ -101,7 +102,7 @@ def _without_ingests(lake: Lake, names: Sequence[str]) -> Iterator[None]:
 def _check_finished(lake: Lake, names: Sequence[str]) -> None:
     """Raise LakeError if an ingest has work left that needs the files or the history."""
     advice = "run its ingest once, and then erase again"
-    last = Journal(home := _fleet_home(lake), POSITION).last
+    last = Journal(home := home_of(lake), POSITION).last
     if last and (home.root / STAGED / str(last.batch)).exists():
         raise LakeError(f"the fleet has an unfinished batch; {advice}")
     for name in names:
@@ -127,6 +128,9 @@ class _Erasure:
     """The files to replace."""
     keys: dict[str, set[bytes]] = field(default_factory=dict)
     """The keys of its upserted rows, by Kafka topic."""
+    numbers: Collector = field(default_factory=Collector)
+    """The records that its rows came from."""
+    account: AccountErasure = field(init=False)
 
     def find(self) -> None:
         """Count the rows, without changing anything."""
@@ -147,6 +151,35 @@ class _Erasure:
         if self.files:
             commits.check_removable(self.name, table)
 
+        self._find_numbers(table.columns)
+
+    def _find_numbers(self, stored: pa.Schema) -> None:
+        record = record_columns(is_typed=not is_undecoded(stored))
+        if any(
+            each.name in stored.names and stored.field(each.name).type != each.type
+            for each in record
+        ):
+            return  # a transform has replaced the metadata
+        others = [each for each in self.device.columns(stored) if each.name not in record.names]
+        partitions = self.lake.partitions(self.name)
+        for file in self.files:
+            for rows in file_batches(file, pa.schema([*record, *others]), partitions[file]):
+                found = rows.filter(self.device.rows(pa.table(rows), self.keys))
+                self.numbers.add(as_records(found.select(record.names)))
+
+    def prepare_account(self, erasures: Mapping[str, "_Erasure"]) -> None:
+        """Keep the rows that these erasures have found from becoming gaps in this account."""
+        if self.name.endswith(SUFFIX):
+            return
+        journal = Journal(self.lake, self.name)
+        self.account = AccountErasure(journal, self.device, forget_offsets=self.forget_offsets)
+        holdings = self.account.holdings
+        if holdings.states or self.name == RAW:
+            tables = {member.table for member in holdings.members}
+            own = [each for name, each in erasures.items() if name.removesuffix(SUFFIX) in tables]
+            rows = gathered(parcel for each in own for parcel in each.numbers.parcels())
+            self.account.prepare(rows, is_whole=tables <= erasures.keys())
+
     def run(self) -> None:
         """Erase what `find` has found."""
         lake, name = self.lake, self.name
@@ -158,6 +191,7 @@ class _Erasure:
                 self._commit(journal)
                 applications = self._forgotten_applications()
                 history.discard(lake, name, applications)
+                copies.drop_earlier_accounts(lake, name)
             maintenance.remove_expired(lake, name, maintenance.Retention(0, 0))
             if self.forget_offsets:
                 copies.forget_in_table(lake, name, self.device, applications)
@@ -189,7 +223,14 @@ class _Erasure:
         if fleet := journal.last.fleet:
             finished = fleet.tables | dict.fromkeys(fleet.staged, journal.last.batch)
             fleet = FleetBatch(fleet.per, finished, {})
-        journal.commit(rewrite, journal.claim(), states, replaces_rows=True, fleet=fleet)
+        journal.commit(
+            rewrite,
+            journal.claim(),
+            states,
+            replaces_rows=True,
+            account=self.account.account_after,
+            fleet=fleet,
+        )
 
     def _other_rows(self) -> list[Location]:
         """Write each file again without the device's rows."""

@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 
 from orderwire.kernel import names as bridged
 from orderwire.persistence.names import kafka_name
+from orderwire.pipeline.account import packing
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.records import APPLICATION, RECORDS, decode_record
 from orderwire.pipeline.storage.parts import file_batches
@@ -51,7 +52,13 @@ def _contains(file: Location, pattern: bytes) -> bool:
             APPLICATION,
             ".json",
         ):
-            content = msgspec.json.encode(decode_record(content, str(file)))  # it may be compressed
+            record = decode_record(content, str(file))  # it may be compressed
+            content = msgspec.json.encode(record)
+            if record.account and record.account.recent:
+                content += _unpacked(record.account.recent, file)
+        elif f"/{packing.FOLDER}/" in str(file):
+            with suppress(packing.CorruptAccountError):
+                content = _unpacked(content, file)
         return re.search(pattern, content) is not None
     try:
         with open_input(file) as opened:
@@ -61,6 +68,11 @@ def _contains(file: Location, pattern: bytes) -> bool:
         return any(pc.any(pc.match_substring_regex(values, pattern)).as_py() for values in texts)
     except pa.ArrowException as error:
         raise LakeError(f"cannot search {file} ({error}); restore or delete it") from None
+
+
+def _unpacked(content: bytes, file: Location) -> bytes:
+    """Return a part of an account as JSON."""
+    return msgspec.json.encode(packing.unpack(content, str(file), object))
 
 
 def _texts(values: pa.Array) -> Iterator[pa.Array]:

@@ -19,6 +19,7 @@ from pyspark.sql import SparkSession
 from orderwire.pipeline.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX, table_of
 from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
 from orderwire.pipeline.fleet import migration
+from orderwire.pipeline.fleet.layout import POSITION, STAGED, home_of
 from orderwire.pipeline.fleet.table import FleetTable
 from orderwire.pipeline.fleet.tasks import TABLES_MAX, Divide, Group, Staged, too_many_tables
 from orderwire.pipeline.ingestion import shares
@@ -44,7 +45,6 @@ from orderwire.schemas import Schema
 from orderwire.trace.locations import Location, remove_folder
 
 _LOG = logging.getLogger(__name__)
-FOLDER, POSITION, STAGED = "_fleet", "position", "staged"
 FIRST_ROWS = 500
 """Size of the first batch, whose records may be images. Later ones follow the records' size."""
 _NO_ROWS = pa.schema([("batch", pa.int64())])
@@ -64,8 +64,7 @@ class Fleet(Destination):
     planner: Planner = field(init=False)
 
     def __post_init__(self) -> None:
-        self._home = Lake(self.lake.root / FOLDER)
-        self._home.declare(POSITION)
+        self._home = home_of(self.lake)
         self._rows_max, self._upkeep = FIRST_ROWS, Upkeep()
         self._tables: dict[str, FleetTable] = {}
 
@@ -140,9 +139,9 @@ class Fleet(Destination):
         parts = shares.divide(client, batch.ranges, batch.fetched, cores, task_rows_min)
         task = Divide(folder, self.per == "type", self.planner.shared)
         tables: dict[str, dict[str, int]] = defaultdict(dict)
-        for report in shares.map_tasks(
-            self.spark, task, parts, in_driver=batch.fetched is not None
-        ):
+        reports = shares.map_tasks(self.spark, task, parts, in_driver=batch.fetched is not None)
+        batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]
+        for report, _ in reports:
             for group, (file, size) in report.items():
                 tables[self._table_of(group)][file.name] = size
             sync_files([file for file, _ in report.values() if isinstance(file, Path)])
@@ -215,7 +214,7 @@ class Fleet(Destination):
                         f"table {name} was deleted or restored, and lacks rows that were ingested; "
                         "pass --accept-deleted-rows to continue without them, or use another lake"
                     )
-                self.planner.must_commit = True
+                self.planner.must_commit = self.planner.ledger.has_lost_tables = True
             table.accept_changes()
 
     def _migrate(self, ledger: migration.Ledger) -> None:

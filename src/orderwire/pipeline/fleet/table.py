@@ -4,8 +4,10 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
+from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.failures import FAILURES
 from orderwire.pipeline.fleet import migration
+from orderwire.pipeline.fleet.layout import held_batch
 from orderwire.pipeline.ingestion.planner import open_journal
 from orderwire.pipeline.ingestion.progress import Totals
 from orderwire.pipeline.ingestion.records import APPLICATION
@@ -37,10 +39,7 @@ class FleetTable:
     @property
     def held(self) -> int | None:
         """The last batch of the fleet that the table holds."""
-        last = self.journal.last
-        if last and last.fleet_batch is not None:
-            return last.fleet_batch
-        return self.journal.lake.recorded(self.journal.table, migration.APPLICATION)
+        return held_batch(self.journal)
 
     def append(self, parts: Sequence[Stored], fleet_batch: int, *, in_driver: bool) -> None:
         """Commit the table's records of a batch, unless it has them."""
@@ -75,6 +74,10 @@ class FleetTable:
             append = partial(
                 landing.lake.append_files, landing.table, schema, lambda _: staged.files
             )
-            added = journal.commit(append, number, {}, dead_letters=staged.dead_letters, **fields)
+            # The fleet's position has the numbers. A table only counts its rows and dead letters.
+            account = partial(Ledger(journal).account_after, ())
+            added = journal.commit(
+                append, number, {}, account=account, dead_letters=staged.dead_letters, **fields
+            )
             self._totals.rows[landing.table] += added.rows
             self._totals.rows[landing.dead_table] += dead_letters.publish_last(journal)

@@ -12,6 +12,8 @@ import pyarrow as pa
 
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import reference_of
+from orderwire.pipeline.account.arrivals import Parcel
+from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.ingestion.shares import Share
 from orderwire.pipeline.lake_files import NOT_SHARED
@@ -53,16 +55,17 @@ class Divide:
     shared: frozenset[str]
     """The Kafka topics that are keyed by name."""
 
-    def __call__(self, share: Share) -> dict[Group, tuple[Location, int]]:
-        """Return each group's file and its size before compression."""
+    def __call__(self, share: Share) -> tuple[dict[Group, tuple[Location, int]], list[Parcel]]:
+        """Return each group's file and its size before compression, and the records' numbers."""
         if isinstance(self.folder, Path) and not self.folder.is_dir():
             raise LakeError(f"an executor cannot see {self.folder}. {NOT_SHARED}")
         paths: dict[Group, Location] = {}
         writers: dict[Group, Any] = {}
         sizes: dict[Group, int] = defaultdict(int)
         options = pa.ipc.IpcWriteOptions(compression="lz4")
+        arrivals = Collector()
         with ExitStack() as held:
-            for group, records in self._groups(share):
+            for group, records in self._groups(share, arrivals):
                 if group not in writers:
                     if len(writers) >= TABLES_MAX:
                         raise too_many_tables(group.topic or group.schema)
@@ -72,10 +75,11 @@ class Divide:
                     writers[group] = held.enter_context(writer)
                 writers[group].write_batch(records)
                 sizes[group] += records.nbytes
-        return {group: (path, sizes[group]) for group, path in paths.items()}
+        return {group: (path, sizes[group]) for group, path in paths.items()}, arrivals.parcels()
 
-    def _groups(self, share: Share) -> Iterator[tuple[Group, pa.RecordBatch]]:
+    def _groups(self, share: Share, arrivals: Collector) -> Iterator[tuple[Group, pa.RecordBatch]]:
         for records in Input(share, self.shared).records():
+            arrivals.add(records)
             headers: dict[int, bytes] = {}
             if self.by_schema:
                 found = header_arrays(records, SCHEMA_HEADER)

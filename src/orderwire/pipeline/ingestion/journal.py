@@ -18,6 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from orderwire.kernel.files import make_directories, sync_directory
+from orderwire.pipeline.account.segments import Account
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError
 from orderwire.pipeline.ingestion.lineage import EXPIRED, effective_record
 from orderwire.pipeline.ingestion.log import IngestLog
@@ -211,6 +212,7 @@ class Journal:
         *,
         verify: Callable[[], None] = lambda: None,
         replaces_rows: bool = False,
+        account: Callable[[Record, _Files], Account | None] = lambda *_: None,
         **fields: Any,
     ) -> Appended:
         """Commit a batch. Raises PipelineError.
@@ -221,6 +223,7 @@ class Journal:
             topics: The states that change.
             verify: Runs after the rows were written, and raises if they must not be committed.
             replaces_rows: Whether the table may shrink.
+            account: Returns the account after this record and these new files.
             fields: Further fields of the `Record`.
         """
         if self.last:
@@ -233,6 +236,7 @@ class Journal:
             self.check_fence()
             self.check_rows()
             record = self._completed(record, topics, files, replaces_rows)
+            record = replace(record, account=account(record, files))
             if not self.records.create(record):
                 raise self._fenced()
             self._unrecorded = None

@@ -5,22 +5,25 @@ continues from what the tables hold, because the outcome of the last commit may 
 """
 
 import logging
+import re
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from threading import Event
 from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
+from orderwire.pipeline.account.watch import StatusWatch
 from orderwire.pipeline.errors import DataLossError, InterferenceError, OptionError
 from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.failures import FAILURES
 from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
 from orderwire.pipeline.ingestion.failures import outage_of, restarting
+from orderwire.pipeline.ingestion.journal import EVENTS
 from orderwire.pipeline.ingestion.planner import Batch, Planner
 from orderwire.pipeline.ingestion.progress import Progress, Totals
 from orderwire.pipeline.ingestion.resume import Recovery, Resume
@@ -94,6 +97,7 @@ class _Feed(NamedTuple):
     selection: Selection
     planner: Planner
     destination: Destination
+    status: StatusWatch | None
 
 
 @dataclass
@@ -170,7 +174,12 @@ class Loop:
         planner = Planner(lake, table, brokers, self.recovery, self.totals)
         planner.shared = frozenset(catalog.shared if catalog else ())
         destination.open(planner)
-        return _Feed(selection, planner, destination)
+        status = None
+        if table != EVENTS:
+            patterns = [*selection.patterns, *map(re.escape, sorted(selection.named))]
+            status = StatusWatch(self.source, planner, wanted.id, patterns)
+            held.callback(status.close)
+        return _Feed(selection, planner, destination, status)
 
     def _poll(self, feeds: Sequence[_Feed]) -> None:
         """Commit everything that the topics hold now."""
@@ -188,7 +197,9 @@ class Loop:
         self._after_step(feeds)
 
     def _survey(self, feed: _Feed) -> None:
-        selection, planner, destination = feed
+        selection, planner, destination, status = feed
+        if status:
+            status.read()
         if plans := selection.survey(planner):
             destination.add_topics(plans)
         is_behind = bool(planner.backlog()[0])
@@ -201,7 +212,7 @@ class Loop:
 
     def _land_next(self, feed: _Feed) -> bool:
         """Commit the next batch of the backlog, and return whether there was one."""
-        selection, planner, destination = feed
+        selection, planner, destination, status = feed
         starts, ends = planner.backlog()
         if not starts:
             return False
@@ -210,6 +221,11 @@ class Loop:
             destination.land(planner.plan(destination.admit(starts, ends), may_fetch=may_fetch))
         except DataLossError as error:  # since the survey; the next one decides what to do
             raise InterferenceError(str(error)) from None
+        except FAILURES as error:
+            if status and not outage_of(error, has_connected=True):
+                with suppress(*FAILURES):
+                    status.save()  # so that the lake shows the backlog
+            raise
         selection.mark_started(planner)
         self._may_fetch = True
         return True
@@ -222,6 +238,9 @@ class Loop:
         if self._outage:
             _LOG.warning("the ingest continues after the outage")
         self._outage, self._has_connected = "", True
+        for feed in feeds:
+            if feed.status:
+                feed.status.save()
         if self.interval_s is not None:
             self._upkeep.run(each for feed in feeds for each in feed.destination.tables())
         self._report()

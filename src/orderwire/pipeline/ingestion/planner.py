@@ -9,6 +9,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from orderwire.pipeline.account.arrivals import Parcel
+from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.ingestion.brokers import Brokers, Fetched, Survey
 from orderwire.pipeline.ingestion.journal import Append, Journal
@@ -46,6 +48,8 @@ class Batch:
     """The records, if the driver has read them."""
     is_verified: bool = False
     """Whether they came directly after each partition's last ingested record."""
+    arrivals: list[Parcel] | None = None
+    """Their numbers, if the tasks have reported them. Otherwise the new files are read."""
 
     @property
     def topics(self) -> list[str]:
@@ -73,6 +77,7 @@ class Planner:
     ) -> None:
         self.brokers, self.recovery, self.totals = brokers, recovery, totals
         self.journal = open_journal(lake, table, recovery)
+        self.ledger = Ledger(self.journal)
         self.states: dict[str, IngestCommit] = {}
         self.unrecorded: set[str] = set()
         self.must_commit = self.journal.is_restored or bool(self.journal.removals)
@@ -206,7 +211,10 @@ class Planner:
     def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
         """Commit a batch under a claimed number; see `Journal.commit`."""
         journal, verify = self.journal, partial(self._verify, batch)
-        appended = journal.commit(append, number, batch.states, verify=verify, **more)
+        account = partial(self.ledger.account_after, batch.arrivals)
+        appended = journal.commit(
+            append, number, batch.states, verify=verify, account=account, **more
+        )
         for topic, state in batch.states.items():
             self.states[topic] = replace(journal.topics[topic], skipped=())
             self.totals.skipped += state.skipped

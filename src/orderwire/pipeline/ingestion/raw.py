@@ -117,7 +117,8 @@ class RawMessages(Destination):
         parts = shares.divide(client, batch.ranges, batch.fetched, self._cores)
         task = partial(shares.copy_records, folder)
         reports = shares.map_tasks(self.spark, task, parts, in_driver=batch.fetched is not None)
-        rows = {name: count for report in reports for name, count in report.items()}
+        rows = {name: count for written, _ in reports for name, count in written.items()}
+        batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]
         with self.lake.files_lock(RAW):
             planner.refresh()
             if journal.is_taken(number):

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.pipeline.account.segments import Account
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.state import IngestCommit, Skipped
 from orderwire.pipeline.lake import COMMIT_KEY, Lake
@@ -67,6 +68,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     fleet: FleetBatch | None = None
     fleet_batch: int | None = None
     """In a fleet's table: the last batch of the fleet that it holds."""
+    account: Account | None = None
 
 
 class _Versioned(msgspec.Struct):

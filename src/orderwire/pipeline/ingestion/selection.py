@@ -35,6 +35,12 @@ class Wanted(NamedTuple):
     may_appear: bool = False
     """Whether to wait for a named topic, as for those of a pattern."""
 
+    @property
+    def id(self) -> str:
+        """A digest of the names and the pattern."""
+        given = msgspec.json.encode([sorted(self.names), self.pattern])
+        return hashlib.sha256(given).hexdigest()[:32]
+
 
 class Selection:
     """The Kafka topics of one destination. Without a catalog, names are taken as they are."""
@@ -121,5 +127,4 @@ class Selection:
             self._is_marked = True
 
     def _marker(self, journal: Journal) -> Location:
-        given = msgspec.json.encode([sorted(self._wanted.names), self._wanted.pattern])
-        return journal.lake.path(journal.table) / STARTED / hashlib.sha256(given).hexdigest()[:32]
+        return journal.lake.path(journal.table) / STARTED / self._wanted.id

@@ -10,6 +10,8 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from orderwire.kernel.files import make_directories
+from orderwire.pipeline.account.arrivals import Parcel
+from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake_files import NOT_SHARED, TASKS_PER_CORE
 from orderwire.pipeline.source import offsets
@@ -117,11 +119,12 @@ def make_folder(folder: Location) -> None:
         make_directories(folder)
 
 
-def copy_records(folder: Location, share: Share) -> dict[str, int]:
-    """Write records as rows of `raw_messages`, and return the rows per file."""
+def copy_records(folder: Location, share: Share) -> tuple[dict[str, int], list[Parcel]]:
+    """Write records as rows of `raw_messages`. Return the rows per file, and their numbers."""
     if isinstance(folder, Path) and not folder.is_dir():
         raise LakeError(f"an executor cannot see {folder}. {NOT_SHARED}")
-    writer = PartWriter(folder)
+    writer, arrivals = PartWriter(folder), Collector()
     for records in share.read(TABLES["raw_messages"].schema):
         writer.write(pa.table(records))
-    return writer.close()
+        arrivals.add(records)
+    return writer.close(), arrivals.parcels()

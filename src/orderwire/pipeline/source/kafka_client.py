@@ -15,7 +15,7 @@ from typing import Any, Protocol, cast
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection
 from confluent_kafka import TopicPartition as ClientPartition
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # type: ignore[attr-defined]
 
 from orderwire.pipeline.errors import (
     BrokerUnavailableError,
@@ -176,6 +176,18 @@ class KafkaClient:
             if left:
                 time.sleep(MOVED_PAUSE_SECONDS)
         return {topic: spelled for topic, spelled in found.items() if spelled}
+
+    def compacted(self, topics: Iterable[str]) -> dict[str, bool]:
+        """Return whether each topic is compacted. Topics with unreadable settings are left out."""
+        if not (wanted := [ConfigResource(ResourceType.TOPIC, topic) for topic in topics]):
+            return {}
+        self._admin = admin = self._admin or AdminClient({**_ADMIN, **self._given})
+        futures = admin.describe_configs(wanted, request_timeout=REQUEST_SECONDS_MAX)
+        found = {}
+        for resource, future in futures.items():
+            with contextlib.suppress(KafkaException, KeyError):
+                found[resource.name] = "compact" in future.result()["cleanup.policy"].value
+        return found
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one, reading all ranges at once."""

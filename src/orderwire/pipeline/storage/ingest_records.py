@@ -3,27 +3,34 @@
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
+import msgspec
+
+from orderwire.pipeline.account.segments import Account, Segments
 from orderwire.pipeline.ingestion.journal import Journal
 from orderwire.pipeline.ingestion.lineage import effective_own_commit
 from orderwire.pipeline.ingestion.log import IngestCommit, decode_commit
-from orderwire.pipeline.ingestion.records import APPLICATION, RECORDS, Record, decode_record
+from orderwire.pipeline.ingestion.records import (
+    APPLICATION,
+    RECORDS,
+    VERSION,
+    Record,
+    Records,
+    decode_record,
+    decode_versioned,
+)
 from orderwire.pipeline.lake import Lake
 from orderwire.trace.locations import Location
 
 
-def ingested_offsets(lake: Lake, name: str) -> dict[str, dict[int, int]]:
-    """Return where the last ingest ended, per topic and partition."""
+def own_states(lake: Lake, name: str) -> dict[str, IngestCommit]:
+    """Return each topic's last commit by a release up to 0.4.0."""
     states = {}
     for folder in (lake.path(name) / RECORDS).glob(f"{APPLICATION}.*"):
         record = folder / f"{lake.recorded(name, folder.name)}.json"
         with suppress(FileNotFoundError):
             commit = decode_commit(record.read_bytes(), str(record))
             states[commit.topic] = commit
-    states |= Journal(lake, name).topics
-    return {
-        topic: {number: at.end for number, at in sorted(state.partitions.items())}
-        for topic, state in states.items()
-    }
+    return states
 
 
 def expired_records(lake: Lake, name: str, old: Collection[Location]) -> set[Location]:
@@ -58,6 +65,32 @@ def key_files(lake: Lake, name: str, records: Iterable[Location]) -> set[Locatio
             unmigrated |= {record.topic} - journal.topics.keys()
     files |= _key_files(effective_own_commit(journal.log(topic))[0] for topic in unmigrated)
     return {lake.path(name) / file for file in files}
+
+
+class _Accounted(msgspec.Struct):
+    """A `Record` without its topics, which take long to decode."""
+
+    batch: int
+    account: Account | None = None
+
+
+def unused_segments(
+    lake: Lake, name: str, stored: Iterable[Location], records: Iterable[Location], newest: int
+) -> set[Location]:
+    """Return the files of the account, up to batch `newest`, that none of these records names."""
+    folder = Segments(lake.path(name)).folder
+    own = (file for file in stored if file.parent == folder and file.stem.isdigit())
+    if not (unused := {file.name for file in own if int(file.stem) <= newest}):
+        return set()
+    # The listing may predate the newest record.
+    kept: list[Record | _Accounted | None] = [Records(lake, name).read(newest)]
+    for file in records:
+        if file.parent.name == APPLICATION and file.suffix == ".json":
+            kept.append(decode_versioned(file.read_bytes(), str(file), _Accounted, VERSION))
+    for record in kept:
+        if record and record.account:
+            unused -= {each for each, _ in record.account.files}
+    return {folder / each for each in unused}
 
 
 def _key_files(states: Iterable[IngestCommit | None]) -> set[str]:

@@ -9,7 +9,11 @@ from urllib.parse import unquote
 import msgspec
 from deltalake.exceptions import CommitFailedError
 
-from orderwire.pipeline.ingestion.log import RECORDS
+from orderwire.pipeline.account.holdings import Holdings
+from orderwire.pipeline.fleet import layout
+from orderwire.pipeline.ingestion.journal import Journal
+from orderwire.pipeline.ingestion.log import RECORDS, Skipped
+from orderwire.pipeline.ingestion.records import APPLICATION
 from orderwire.pipeline.lake import FILES_LOCK_SECONDS, Lake
 from orderwire.pipeline.storage import compaction, ingest_records
 from orderwire.pipeline.storage.map_evolution import rewrite_outdated
@@ -40,7 +44,9 @@ class TableStatus(msgspec.Struct, frozen=True):
     files: int
     bytes: int
     offsets: dict[str, dict[int, int]]
-    """Where the last ingest ended, per topic and partition."""
+    """Where the last ingest ended, per topic and partition. A fleet's tables share theirs."""
+    skipped: tuple[Skipped, ...] = ()
+    """The records that ingests have left out on request."""
 
 
 class Optimized(msgspec.Struct, frozen=True):
@@ -69,9 +75,16 @@ class Vacuumed(msgspec.Struct, frozen=True):
 def status(lake: Lake, name: str) -> TableStatus:
     """Describe a table from its log."""
     table = lake.existing(name)
-    files, offsets = table.files.values(), ingest_records.ingested_offsets(lake, name)
-    size = sum(file["size_bytes"] for file in files)
-    return TableStatus(table.version(), lake.rows(name, table.version()), len(files), size, offsets)
+    files, journal = table.files.values(), Journal(lake, name)
+    if not journal.topics and layout.held_batch(journal) is not None:
+        journal = Journal(layout.home_of(lake), layout.POSITION)
+    holdings = Holdings(journal)
+    offsets = {
+        topic: {number: at.end for number, at in sorted(state.partitions.items())}
+        for topic, state in holdings.states.items()
+    }
+    rows, size = lake.rows(name, table.version()), sum(file["size_bytes"] for file in files)
+    return TableStatus(table.version(), rows, len(files), size, offsets, tuple(holdings.skipped()))
 
 
 def optimize(lake: Lake, name: str, target_bytes: int | None = None) -> Optimized:
@@ -137,6 +150,10 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
         indexes = {file for file in stored if file.parent.parent.parent == keys_folder}
         if indexes := {file for file in indexes if age(file.parent) >= 0}:
             files |= indexes - ingest_records.key_files(lake, name, all_records - records)
+        if (newest := table.transaction_version(APPLICATION)) is not None:
+            files |= ingest_records.unused_segments(
+                lake, name, stored, all_records - records, newest
+            )
 
         log_files = log.expired(oldest)
         if not dry_run:

@@ -18,11 +18,12 @@ from orderwire.pipeline.ingestion.records import APPLICATION
 from orderwire.pipeline.ingestion.writer import TopicWriter
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
+from orderwire.pipeline.tables import DEAD_SUFFIX
 from orderwire.pipeline.typed.advice import warn_of_dead_letters
 from orderwire.pipeline.typed.task import DEAD_LETTERS
 from orderwire.trace.locations import parquet_dataset
 
-SUFFIX = "_dead_letters"
+SUFFIX = DEAD_SUFFIX
 
 
 def publish_last(journal: Journal) -> int:

@@ -12,6 +12,7 @@ import pyarrow as pa
 from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 
+from orderwire.pipeline.account.arrivals import Parcel
 from orderwire.pipeline.errors import (
     DeadLetterLimitError,
     LakeError,
@@ -76,6 +77,7 @@ class _Rows:
     dead_letters: dict[str, int]
     upserts: list[Upserts] = field(default_factory=list)
     keys: dict[str, KeyOrder] = field(default_factory=dict)
+    arrivals: list[Parcel] = field(default_factory=list)
 
 
 @dataclass(kw_only=True)
@@ -222,6 +224,8 @@ class TypedTable(Landing, Destination):
                 rows = _Rows(
                     staged.kind, task.schema(staged.kind), staged.files, staged.dead_letters
                 )
+                rows.arrivals = [each for report in staged.reports for each in report.arrivals]
+            batch.arrivals = rows.arrivals
             for topic in topics:
                 typed = TypedBatch(number, {}, None, upsert=upsert, keys=rows.keys.get(topic))
                 planner.include(batch, topic, typed=typed)
@@ -294,6 +298,7 @@ class TypedTable(Landing, Destination):
             merged.dead_letters |= rows.dead_letters
             merged.upserts += rows.upserts
             merged.keys |= rows.keys
+            merged.arrivals += rows.arrivals
         return merged
 
     def _latest(
@@ -314,6 +319,7 @@ class TypedTable(Landing, Destination):
                 break
             again |= chosen.missing
         rows = _Rows(kind, task.schema(kind), [], dead, keys={topic: chosen.state})
+        rows.arrivals = [each for report in reports for each in report.arrivals]
         if len(chosen.rows):
             unindexed = not ends and not chosen.state.complete
             upserts = Upserts(self.target, topic, tuple(map(str, files)), unindexed, chosen.rows)

@@ -43,6 +43,11 @@ class Input:
     apart: bool = False
     """Whether decoding depends on the topic, so that a batch must not mix topics."""
 
+    @property
+    def is_new(self) -> bool:
+        """Whether the records come from the log, so that the account must count them."""
+        return isinstance(self.origin, Share)
+
     def records(self) -> Iterator[pa.RecordBatch]:
         """See `Stored.records`."""
         for batch in filter(len, self.origin.read(RECORD)):

@@ -11,6 +11,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.pipeline.account.arrivals import Parcel
+from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake_files import NOT_SHARED
 from orderwire.pipeline.order.columns import order_columns
@@ -119,6 +121,8 @@ class Decoded:
     """The columns, with their types, that would have changed a value of such a writer."""
     notes: Counter[str] = field(default_factory=Counter)
     """What the decoder and `DecodeTask.changes` have counted."""
+    arrivals: list[Parcel] = field(default_factory=list)
+    """The numbers of its records, if the part has a true attribute `is_new`."""
 
 
 @dataclass(frozen=True)
@@ -163,10 +167,12 @@ class DecodeTask:
         decoder, kinds = PayloadDecoder(self.kind, declared_only=self.declared_only), [self.kind]
         grouper, declared, notes = Grouper(self.schemas), False, Counter[str]()
         rows = PartitionWriter(self.folder, () if self.upsert else self.partition_by)
-        dead = PartWriter(self.dead_letter_folder)
+        dead, arrivals = PartWriter(self.dead_letter_folder), Collector()
         notation = self.kind.notation or Notation()
         bytes_max = EXPANDED_BYTES if self.expand or notation.csv_fields else BATCH_BYTES
         for batch in (part for each in self._read(wanted) for part in sliced(each, bytes_max)):
+            if getattr(wanted, "is_new", False):
+                arrivals.add(batch)
             records = self._with_tombstones(batch)
             if notation.csv_fields and not self.upsert:
                 records = _one_per_line(records, notation)
@@ -239,7 +245,15 @@ class DecodeTask:
             day = [_day(timestamps_ms)] if DATE.name in self.partition_by else []
             rows.write(pa.table([*own, *metadata, raw, *decoded_keys, *day, *extra], schema))
         found = frozenset(grouper.missing), tuple(decoder.writers), frozenset(decoder.inexact)
-        return Decoded(kinds, declared, rows.close(), dead.close(), *found, notes + decoder.notes)
+        return Decoded(
+            kinds,
+            declared,
+            rows.close(),
+            dead.close(),
+            *found,
+            notes + decoder.notes,
+            arrivals.parcels(),
+        )
 
     def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
         """Make empty values without a schema null, as MQTT clears a retained message with one.

@@ -1,0 +1,115 @@
+"""Spans of many series in one array, so that a union takes no step of Python per span."""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from orderwire.pipeline.account import packing
+from orderwire.pipeline.account.spans import SUMMARIES, Numbers, Series, Span
+
+SERIES, FIRST, LAST, FIRST_MS, LAST_MS, FIRST_OFFSET, LAST_OFFSET, RECORDS = range(8)
+FIELDS = 8
+SPANS_AT_ONCE = 200_000
+_INTEGER = np.dtype("<i8")
+
+
+class Arrivals(NamedTuple):
+    """The same content as `Numbers`."""
+
+    series: Sequence[Series]
+    fields: np.ndarray
+    """A column per span: the index of its series, and then the fields of `Span`."""
+
+    @classmethod
+    def of(cls, numbers: Numbers) -> "Arrivals":
+        """Convert lists of spans."""
+        spans = [(at, *span) for at, own in enumerate(numbers.values()) for span in own]
+        return cls(list(numbers), np.array(spans, np.int64).reshape(-1, FIELDS).T)
+
+    @property
+    def size(self) -> int:
+        """The number of spans."""
+        return int(self.fields.shape[1])
+
+    def numbers(self) -> dict[Series, list[Span]]:
+        """Return lists of spans. Those of a union are sorted."""
+        found: dict[Series, list[Span]] = {}
+        for at, *span in self.fields.T.tolist():
+            found.setdefault(self.series[at], []).append(Span(*span))
+        return found
+
+    def encode(self) -> bytes:
+        """Return the stored form, which has the differences between consecutive spans."""
+        differences = np.diff(self.fields, prepend=0).astype(_INTEGER, copy=False)
+        return packing.pack((self.series, differences.tobytes()))
+
+    @classmethod
+    def decode(cls, content: bytes, origin: str) -> "Arrivals":
+        """Reverse `encode`. Raises LakeError."""
+        series, differences = packing.unpack(content, origin, tuple[list[Series], bytes])
+        return cls(series, np.frombuffer(differences, _INTEGER).reshape(FIELDS, -1).cumsum(axis=1))
+
+
+NOTHING = Arrivals.of({})
+
+
+def union(parts: Iterable[Arrivals]) -> Arrivals:
+    """Sort the spans of each series, and join those that overlap or touch."""
+    if not (filled := [part for part in parts if part.size]):
+        return NOTHING
+    indexes: dict[Series, int] = {}
+    owners = []
+    for part in filled:
+        own = [indexes.setdefault(each, len(indexes)) for each in part.series]
+        owners.append(np.array(own)[part.fields[SERIES]])
+    owner = np.concatenate(owners)
+    fields = np.concatenate([part.fields for part in filled], axis=1)
+    # With starts and ends sorted separately, a hole lies wherever a start exceeds the previous end.
+    by_first, by_last = np.lexsort((fields[FIRST], owner)), np.lexsort((fields[LAST], owner))
+    owner = owner[by_first]
+    has_holes = np.array([each.kind not in SUMMARIES for each in indexes])[owner[1:]]
+    is_apart = fields[FIRST][by_first[1:]] - 1 > fields[LAST][by_last[:-1]]
+    starts, ends = groups((owner[1:] != owner[:-1]) | (is_apart & has_holes))
+    result = fields.take(by_first[starts], axis=1)
+    for field in (LAST, LAST_MS, LAST_OFFSET):
+        result[field] = fields[field][by_last[ends]]
+    result[SERIES] = owner[starts]
+    result[RECORDS] = np.add.reduceat(fields[RECORDS][by_first], starts)
+    return Arrivals(list(indexes), result)
+
+
+def groups(differs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the first and last index of each group, given which items differ from the next."""
+    cuts = np.flatnonzero(differs)
+    return np.concatenate(([0], cuts + 1)), np.concatenate((cuts, [len(differs)]))
+
+
+class Parcel(NamedTuple):
+    """Arrivals on their way from a task to the driver. Large ones are encoded."""
+
+    first_ms: int
+    content: Arrivals | bytes
+
+    @classmethod
+    def of(cls, arrivals: Arrivals) -> "Parcel":
+        """Wrap at least one span."""
+        content = arrivals.encode() if arrivals.size > SPANS_AT_ONCE // 10 else arrivals
+        return cls(int(arrivals.fields[FIRST_MS, 0]), content)
+
+
+def gathered(parcels: Iterable[Parcel]) -> Arrivals:
+    """Return the union.
+
+    One partition of a keyed stream has almost a span per record. In the order of time, the other
+    partitions fill its holes before they take much memory.
+    """
+    parts, waiting = [NOTHING], 0
+    for _, content in sorted(parcels, key=lambda parcel: parcel.first_ms):
+        parts.append(
+            Arrivals.decode(content, "a task's result") if isinstance(content, bytes) else content
+        )
+        waiting += parts[-1].size
+        if waiting > max(4 * SPANS_AT_ONCE, parts[0].size):
+            parts, waiting = [union(parts)], 0
+    return union(parts)

@@ -1,0 +1,100 @@
+"""Compares an ingest's account with its tables, and reads them only if the two may differ."""
+
+from collections.abc import Iterable
+
+from orderwire.pipeline.account.arrivals import NOTHING, Arrivals, union
+from orderwire.pipeline.account.evidence import Withheld
+from orderwire.pipeline.account.holdings import Holdings, changed
+from orderwire.pipeline.account.ledger import rebuilt
+from orderwire.pipeline.account.packing import CorruptAccountError
+from orderwire.pipeline.account.scans import (
+    DataFile,
+    RunTasks,
+    scan,
+    scan_dead_letters,
+    scan_staged,
+)
+from orderwire.pipeline.account.segments import Account, Segments, load_erased
+from orderwire.pipeline.account.streams import NOT_INGESTED
+from orderwire.pipeline.errors import InterferenceError
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.tables import DEAD_SUFFIX
+from orderwire.trace.locations import files_under, locate
+
+
+class Contents:
+    """Reads its attributes when it is created. Raises PipelineError or FileNotFoundError.
+
+    Attributes:
+        arrived (Numbers): See `Evidence`.
+        withheld (list[Withheld]): See `Evidence`.
+        rows (Numbers | None): See `Evidence`.
+        changes (list[Account]): The accounts of the tables that other programs have changed.
+        warnings (list[str]): What the account cannot show.
+    """
+
+    def __init__(self, holdings: Holdings, run: RunTasks, *, recompute: bool) -> None:
+        self.warnings: list[str] = []
+        self._data: list[DataFile] = []
+        self._letters: list[str] = []
+        account = holdings.account()
+        arrivals = self._recorded(holdings, account)
+        staged = holdings.staged_files()
+        accounts = [account if staged is not None else changed(account)]
+        accounts += [self._list_files(member) for member in holdings.members]
+        self.changes = [each for each in accounts if each.changed_ms is not None]
+        waiting, letters = scan_staged(staged or ()), scan_dead_letters(self._letters, run)
+        rows = None
+        if not account.is_derived and (recompute or self.changes or arrivals is None):
+            rows = scan(self._data, run)
+        if arrivals is None:
+            stored = union([NOTHING if rows is None else rows, waiting, *letters.values()])
+            arrivals = rebuilt(holdings, account, stored)
+            if account.is_derived:
+                self.warnings.append("its account begins with its next ingest")
+        self.arrived = union([arrivals, load_erased(holdings.root)]).numbers()
+        self.withheld = [Withheld("pending", NOT_INGESTED, waiting.numbers())]
+        for reason, each in letters.items():
+            self.withheld.append(Withheld("dead_letter", reason, each.numbers()))
+        self.rows = None if rows is None else rows.numbers()
+
+    def _recorded(self, holdings: Holdings, account: Account) -> Arrivals | None:
+        if not holdings.has_account:
+            return None
+        try:
+            return Segments(holdings.root).load(account)
+        except CorruptAccountError as error:
+            holdings.journal.check_fence()
+            self.warnings.append(f"{error}, so the account was rebuilt from the rows")
+            return None
+
+    def _list_files(self, member: Holdings) -> Account:
+        """Add a table's intact files, and return its account as these show it."""
+        account, lake = member.account(), member.lake
+        # Dead letters come first, because a retry moves them into the table.
+        letters, data = member.dead_letter_files(), member.data_files()
+        damaged = _damaged(lake, member.table, [file.path for file in data])
+        if letters:
+            damaged |= _damaged(lake, member.table + DEAD_SUFFIX, letters)
+        self._data += [file for file in data if file.path not in damaged]
+        self._letters += sorted(letters.keys() - damaged)
+        if damaged:
+            self.warnings.append(f"data file {min(damaged)} is missing or truncated")
+        if damaged or sum(letters.values()) < account.dead_letters:
+            return changed(account)
+        return account
+
+
+def _damaged(lake: Lake, table: str, paths: Iterable[str]) -> set[str]:
+    """Return the files that are missing, or have another size than the table's log says."""
+    sizes = {str(path): size for path, (size, _) in files_under(lake.path(table)).items()}
+    logged, damaged = lake.statistics(table), set()
+    for path in paths:
+        if path in sizes:
+            if path in logged and logged[path]["size_bytes"] != sizes[path]:
+                damaged.add(path)
+        elif not locate(path).exists():  # it may be linked, or outside the table's folder
+            if path not in logged and lake.version(table) is not None:
+                raise InterferenceError(f"{path} was deleted while it was being read; run again")
+            damaged.add(path)
+    return damaged

@@ -1,0 +1,126 @@
+"""From evidence to gaps and totals. It does no I/O, and needs neither Arrow nor Spark."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.runs import Source
+from orderwire.pipeline.account.evidence import Evidence, announced_streams
+from orderwire.pipeline.account.publishers import refined
+from orderwire.pipeline.account.report import Coverage, Gap, GapReport
+from orderwire.pipeline.account.sources import SourceAccount
+from orderwire.pipeline.account.spans import NO_TIME, Numbers, Series, Span, joined
+from orderwire.pipeline.account.topics import Ingested, TopicAccount
+
+
+def derive(evidence: Evidence) -> GapReport:
+    """Return the gaps and the coverage of the Kafka topics in `evidence.logs`."""
+    evidence = _with_one_name_per_stream(evidence)
+    series, announced = defaultdict(list), defaultdict(list)
+    for each in evidence.arrived:
+        series[each.kafka_topic].append(each)
+    for stream in announced_streams(evidence.sources).values():
+        announced[stream.status.kafka_topic].append(stream)
+    topics = {
+        name: TopicAccount(name, evidence, series[name], announced[name]) for name in evidence.logs
+    }
+    gaps = [hole.gap() for topic in topics.values() for hole in topic.holes]
+    ingested = [each for topic in topics.values() for each in topic.ingested]
+    since_ms = {name: topic.since_ms for name, topic in topics.items()}
+    for source in evidence.sources:
+        account = SourceAccount(source, evidence, since_ms)
+        gaps += account.gaps()
+        ingested += account.covered()
+    gaps = in_order(_with_publishers(gaps, evidence, topics))
+    return GapReport(gaps=tuple(gaps), coverage=_coverage(ingested, gaps, evidence.sources))
+
+
+def in_order(gaps: Iterable[Gap]) -> list[Gap]:
+    """Sort gaps by source, topic and time."""
+    return sorted(gaps, key=lambda gap: (gap.source, gap.topic, gap.bounds, gap.table, gap.state))
+
+
+def _with_one_name_per_stream(evidence: Evidence) -> Evidence:
+    """Only the id identifies a stream. Some of its records may lack the prefix, for example."""
+    first_seen: dict[tuple[str, int], Series] = {}
+
+    def renamed(numbers: Numbers) -> Numbers:
+        found: dict[Series, Sequence[Span]] = {}
+        for series, spans in numbers.items():
+            key = series
+            if series.kind == "stream":
+                key = first_seen.setdefault((series.kafka_topic, series.stream), series)
+            found[key] = joined([*found[key], *spans]) if key in found else spans
+        return found
+
+    return replace(
+        evidence,
+        arrived=renamed(evidence.arrived),
+        withheld=[each._replace(numbers=renamed(each.numbers)) for each in evidence.withheld],
+        rows=None if evidence.rows is None else renamed(evidence.rows),
+    )
+
+
+def _with_publishers(
+    gaps: Iterable[Gap], evidence: Evidence, topics: Mapping[str, TopicAccount]
+) -> list[Gap]:
+    names = {
+        (kafka_topic, stream.series.source): stream.source
+        for kafka_topic, topic in topics.items()
+        if not evidence.logs[kafka_topic].is_compacted
+        for stream in topic.streams
+    }
+    publishers: dict[str, dict[tuple[str, str], list[Span]]] = defaultdict(dict)
+    for series, spans in evidence.arrived.items():
+        if series.kind == "publisher" and (name := names.get((series.kafka_topic, series.source))):
+            publishers[name].setdefault((series.topic, series.publisher), []).extend(spans)
+    by_source = defaultdict(list)
+    for gap in gaps:
+        by_source[gap.source].append(gap)
+    for name in by_source.keys() & publishers.keys():
+        by_source[name] = refined(name, by_source[name], publishers[name])
+    return [gap for own in by_source.values() for gap in own]
+
+
+def _coverage(
+    ingested: Iterable[Ingested], gaps: Sequence[Gap], sources: Sequence[Source]
+) -> tuple[Coverage, ...]:
+    bridges = {each.name for each in sources if any(run.identity.kind for run in each.runs)}
+    states: dict[str, set[str]] = defaultdict(set)
+    for source in sources:
+        states[source.name].update(run.heartbeat.state for run in source.current)
+    counts: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+    times: dict[tuple[str, str], list[int]] = defaultdict(list)
+    reporting, unreported = set(), set()
+    for each in ingested:
+        key = each.source, each.topic
+        counts[key]["rows"] += each.rows
+        if known := [time for time in each.times_ms if time != NO_TIME]:
+            times[key] += [min(known) * NS_PER_MS, (max(known) + 1) * NS_PER_MS - 1]
+        if each.has_status:
+            reporting.add(each.source)
+        else:
+            unreported.add(key)
+    for gap in gaps:
+        if gap.count is not None:
+            key = gap.source, gap.topic
+            counts[key][gap.state] += gap.count
+            times[key] += [time for time in (gap.start_ns, gap.end_ns) if time is not None]
+    return tuple(
+        Coverage(
+            source=source,
+            topic=topic,
+            start_ns=min(times[source, topic], default=None),
+            end_ns=max(times[source, topic], default=None),
+            announced=count.total(),
+            rows=count["rows"],
+            dead_letters=count["dead_letter"],
+            lost=count["lost"],
+            pending=count["pending"],
+            has_status=source in reporting and (source, topic) not in unreported,
+            is_bridge=source in bridges,
+            has_stopped=states[source] == {"stopped"},
+        )
+        for (source, topic), count in sorted(counts.items())
+    )

@@ -1,0 +1,128 @@
+"""What gaps are derived from."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from orderwire.persistence.names import parse_shared
+from orderwire.persistence.status.records import Drop, StreamStatus
+from orderwire.persistence.status.runs import Source
+from orderwire.pipeline.account.report import Gap, State
+from orderwire.pipeline.account.spans import Numbers, Span
+
+
+@dataclass(frozen=True)
+class TopicLog:
+    """How far one Kafka topic has been read."""
+
+    positions: Mapping[int, int] = field(default_factory=dict)
+    ends: Mapping[int, int] | None = None
+    """The end offsets, from after the status records were read."""
+    is_compacted: bool = False
+    is_deleted: bool = False
+
+    @property
+    def lag(self) -> int:
+        """The offsets before `ends` that have not been read."""
+        ends = (self.ends or {}).items()
+        return sum(max(0, end - self.positions.get(number, 0)) for number, end in ends)
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether nothing more can arrive of what the status records show as acknowledged."""
+        return self.is_deleted or (self.ends is not None and not self.lag)
+
+
+class Withheld(NamedTuple):
+    """Records that have arrived, and are kept elsewhere than in their table."""
+
+    state: State
+    reason: str
+    numbers: Numbers
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evidence:
+    """What is known about some Kafka topics. Anything about other topics is ignored."""
+
+    logs: Mapping[str, TopicLog]
+    arrived: Numbers
+    withheld: Sequence[Withheld] = ()
+    rows: Numbers | None = None
+    """What the tables hold now, if they were read."""
+    sources: Sequence[Source] = ()
+    read_ms: int = 0
+    """When the status records were read."""
+    selects: Callable[[str], bool] = lambda _: False
+    """Whether a topic, or all of a pattern, would be read if it had records."""
+
+
+class Announced(NamedTuple):
+    """What the status records show about a stream."""
+
+    source: str
+    status: StreamStatus
+    drops: Sequence[Drop]
+    began_ns: int | None
+    """None if only a later run has reported the stream."""
+    covered_ns: int
+    is_finished: bool
+    """Whether no run can append to it any more."""
+
+
+def announced_streams(sources: Iterable[Source]) -> dict[int, Announced]:
+    """Return the streams by id. A source that ACLs can protect overrides one that they cannot."""
+    found = {}
+    for source in sorted(sources, key=lambda each: each.is_stable):
+        drops, covered, active = defaultdict(list), {}, set()
+        for run in source.runs:
+            for drop in run.drops():
+                drops[drop.stream].append(drop)
+            successor = source.successors.get(run.id)
+            is_replaced = successor is not None and successor.confirmed_ns is not None
+            for stream in run.streams():
+                if not stream.inherited:
+                    covered[stream.id] = run.covered_ns
+                if run.heartbeat.state != "stopped" and not is_replaced:
+                    active.add(stream.id)
+        for stream in source.streams().values():
+            found[stream.id] = Announced(
+                source.name,
+                stream,
+                drops[stream.id],
+                began_ns=stream.first_ns if stream.id in covered else None,
+                covered_ns=covered.get(stream.id, stream.last_ns),
+                is_finished=stream.id not in active and stream.held <= stream.acknowledged,
+            )
+    return found
+
+
+def shown_topic(stream_topic: str) -> str:
+    """Return a stream's topic, or its pattern without the name of the shared Kafka topic."""
+    shared = parse_shared(stream_topic)
+    return stream_topic if shared is None else shared[0]
+
+
+class Hole(NamedTuple):
+    """A gap that still has its numbers. Its span has the times and offsets of its neighbours."""
+
+    source: str
+    topic: str
+    span: Span
+    state: State
+    samples: int
+    reason: str | None = None
+
+    def gap(self) -> Gap:
+        """Return it as it is reported."""
+        start_ns, end_ns = self.span.interval()
+        return Gap(
+            source=self.source,
+            topic=self.topic,
+            start_ns=start_ns,
+            end_ns=end_ns,
+            state=self.state,
+            count=None if self.state == "unknown" else self.samples,
+            reason=self.reason,
+        )

@@ -1,0 +1,71 @@
+"""Selects the part of a report that concerns some sources, topics and times."""
+
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from functools import cache
+
+from msgspec.structs import replace
+
+from orderwire.kernel.names import EMPTY, escape, overlap
+from orderwire.persistence.names import topic_name
+from orderwire.pipeline.account.report import GapReport
+
+_WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
+
+
+def select(
+    report: GapReport,
+    *,
+    sources: Iterable[str] | str = (),
+    topics: Iterable[str] | str = (),
+    start_ns: int | None = None,
+    end_ns: int | None = None,
+) -> GapReport:
+    """Keep what may concern the selection; see `find_gaps`."""
+    names = [sources] if isinstance(sources, str) else list(sources)
+    given = [topics] if isinstance(topics, str) else topics
+    patterns = {spelling for each in given for spelling in _spellings(each)}
+
+    @cache
+    def has_source(source: str) -> bool:
+        return not names or any(source == name or fnmatchcase(source, name) for name in names)
+
+    @cache
+    def has_topic(source: str, topic: str) -> bool:
+        if not patterns or any(overlap(each, topic) for each in patterns):
+            return True
+        prefixes = [source] if source else known_sources
+        return any(overlap(f"{prefix}/{each}", topic) for each in relative for prefix in prefixes)
+
+    @cache
+    def is_theirs(topic: str) -> bool:
+        return any(overlap(topic, each.topic) for each in coverage)
+
+    known_sources = {each.source for each in report.coverage if each.source}
+    # Otherwise `robot1/imu` would also select the pattern `robot2/**`, as `robot2/robot1/imu`.
+    roots = {each.topic.partition("/")[0] for each in report.coverage if each.source}
+    relative = [
+        spelling
+        for spelling in patterns
+        if (topic_name(spelling) or spelling).removeprefix(f"{EMPTY}/").split("/")[0] not in roots
+    ]
+    coverage = [
+        each
+        for each in report.coverage
+        if has_source(each.source) and has_topic(each.source, each.topic)
+    ]
+    gaps = [
+        gap
+        for gap in report.gaps
+        if gap.overlaps(start_ns, end_ns) and has_topic(gap.source, gap.topic)
+        if has_source(gap.source) or (not gap.source and is_theirs(gap.topic))
+    ]
+    return replace(report, gaps=tuple(gaps), coverage=tuple(coverage))
+
+
+def _spellings(pattern: str) -> set[str]:
+    """Return what a name or pattern in Kafka, Orderwire, MQTT or ROS 2 may mean."""
+    levels = [_WILDCARDS.get(level) or escape(level) or EMPTY for level in pattern.split("/")]
+    if pattern.startswith("/"):
+        return {"/".join(levels), "/".join(levels[1:])}
+    return {"/".join(levels), topic_name(pattern) or pattern}

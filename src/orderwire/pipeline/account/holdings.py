@@ -1,0 +1,168 @@
+"""What the tables of one ingest hold now, and whether that is what the ingest left there."""
+
+from collections.abc import Iterator
+from functools import cached_property
+from time import time_ns
+
+from msgspec.structs import replace
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.pipeline.account.scans import DataFile
+from orderwire.pipeline.account.segments import Account
+from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.fleet import layout, migration
+from orderwire.pipeline.ingestion.journal import Journal
+from orderwire.pipeline.ingestion.lineage import effective_own_commit, effective_record
+from orderwire.pipeline.ingestion.log import decode_commit
+from orderwire.pipeline.ingestion.records import APPLICATION, RECORDS, Record, decode_record
+from orderwire.pipeline.ingestion.state import IngestCommit, Skipped
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.storage.ingest_records import own_states
+from orderwire.pipeline.tables import DEAD_SUFFIX
+from orderwire.trace.locations import Location
+
+
+class Holdings:
+    """A journal's table, or a fleet's position with its tables. Every member raises LakeError.
+
+    Attributes:
+        record (Record | None): The commit that describes the table, also after a restore.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self.journal, self.lake, self.table = journal, journal.lake, journal.table
+        self.root = self.lake.path(self.table)
+        self.record: Record | None = journal.last
+        self._removals = journal.removals
+        if not journal.is_typed:
+            version = self.lake.version(self.table) or 0
+            try:
+                self.record, self._removals = effective_record(journal.records, version)
+            except LakeError:  # its ingest continues from the rows, and so does the account
+                self.record = None
+
+    @property
+    def has_account(self) -> bool:
+        """Whether the table has been committed to since accounts were introduced."""
+        return self.record is not None and self.record.account is not None
+
+    def account(self) -> Account:
+        """Return the recorded account or an empty one, with the changes by other programs since."""
+        record, removals = self.record, self._removals
+        account = record.account if record else None
+        expected = record.rows if record else 0
+        if account is None:
+            typed = [state.typed for state in self.states.values() if state.typed]
+            is_derived = any(each.upsert or each.record for each in typed)
+            letters = self.lake.rows(self._dead_table) if self._dead_table else 0
+            letters += sum(self._unpublished().values())
+            account = Account(
+                is_derived=is_derived or bool(record and record.kind), dead_letters=letters
+            )
+        if record is None and self.states:
+            rows = (state.table_rows.get(self.table, 0) for state in self.states.values())
+            expected = 0 if account.is_derived else max(rows)
+            removals = self.lake.removals(self.table, 0)[0]
+        removed = max(0, expected - self.lake.rows(self.table))
+        return changed(account, removed) if removals or removed else account
+
+    @cached_property
+    def states(self) -> dict[str, IngestCommit]:
+        """The position of each topic, whichever release has recorded it."""
+        journal, states = self.journal, {}
+        if ledger := self._fleet_ledger():
+            states = ledger.states()
+        for topic, newest in own_states(self.lake, self.table).items():
+            if topic not in journal.topics:
+                state = effective_own_commit(journal.log(topic))[0] if journal.is_typed else newest
+                states |= {topic: state} if state else {}
+        if journal.is_typed or self.record == journal.last or self.record is None:
+            return states | journal.topics
+        for record in reversed(list(journal.records.basis(self.record))):
+            states |= record.topics
+        return states
+
+    def skipped(self) -> Iterator[Skipped]:
+        """Yield the gaps in all stored commit records that the positions have passed."""
+        ledger = self._fleet_ledger()
+        found = set(ledger.skipped if ledger else ())
+        for folder in (self.root / RECORDS).glob("*") if self.states else ():
+            decode = decode_record if folder.name == APPLICATION else decode_commit
+            for file in folder.glob("[0-9]*.json"):
+                try:
+                    content = file.read_bytes()
+                except FileNotFoundError:  # a vacuum keeps those with gaps
+                    continue
+                if b'"skipped":[{' in content:
+                    found.update(decode(content, str(file)).skipped)
+        for each in sorted(found, key=lambda gap: (gap.topic, gap.partition, gap.start)):
+            state = self.states.get(each.topic)
+            position = state.partitions.get(each.partition) if state else None
+            if position and each.end <= position.end:
+                yield each
+
+    def _fleet_ledger(self) -> migration.Ledger | None:
+        return migration.read_ledger(self.lake.root) if layout.is_position(self.journal) else None
+
+    @cached_property
+    def members(self) -> list["Holdings"]:
+        """The tables that have the rows: a fleet's, or else this one."""
+        if not layout.is_position(self.journal):
+            return [self]
+        lake, names = Lake(self.lake.root.parent), []
+        if self.record and self.record.fleet:
+            names = sorted({*self.record.fleet.tables, *self.record.fleet.staged})
+        elif self._fleet_ledger():
+            names = [name for name in lake.tables() if not name.endswith(DEAD_SUFFIX)]
+            names = [n for n in names if lake.recorded(n, migration.APPLICATION) is not None]
+        for name in names:
+            lake.declare(name)
+        return [Holdings(Journal(lake, name)) for name in names]
+
+    def staged_files(self) -> list[Location] | None:
+        """Return what a fleet's tables have yet to take; None if one lacks a batch for good."""
+        if self.record is None or (fleet := self.record.fleet) is None:
+            return []
+        folder, files = self.lake.root / layout.STAGED / str(self.record.batch), []
+        for member in self.members:
+            held = layout.held_batch(member.journal)
+            held = -1 if held is None else held
+            if held < fleet.tables.get(member.table, -1):
+                return None
+            if held < self.record.batch:
+                files += [folder / name for name in fleet.staged.get(member.table, ())]
+        return files if not files or folder.exists() else None
+
+    def data_files(self) -> list[DataFile]:
+        """Return the files of the table's newest version."""
+        partitions = self.lake.partitions(self.table).items()
+        return [DataFile(path, self.journal.is_typed, values) for path, values in partitions]
+
+    def dead_letter_files(self) -> dict[str, int]:
+        """Return the rows per file, including the files that are not in their table yet."""
+        unpublished = self._unpublished()
+        stored = self.lake.statistics(self._dead_table) if self._dead_table else {}
+        return unpublished | {path: file["num_records"] or 0 for path, file in stored.items()}
+
+    def _unpublished(self) -> dict[str, int]:
+        record, table = self.record, self._dead_table
+        if record is None or not record.dead_letters:
+            return {}
+        published = self.lake.recorded(table, APPLICATION)
+        if published is not None and published >= record.batch:
+            return {}
+        folder = self.lake.batch_folder(table, APPLICATION, record.batch)
+        return {str(folder / name): rows for name, rows in record.dead_letters.items()}
+
+    @cached_property
+    def _dead_table(self) -> str:
+        if not self.journal.is_typed:
+            return ""
+        self.lake.declare(self.table + DEAD_SUFFIX)
+        return self.table + DEAD_SUFFIX
+
+
+def changed(account: Account, removed_rows: int = 0) -> Account:
+    """Note that another program may have removed rows."""
+    removed_rows += account.removed_rows
+    return replace(account, changed_ms=time_ns() // NS_PER_MS, removed_rows=removed_rows)

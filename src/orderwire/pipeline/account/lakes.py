@@ -1,0 +1,190 @@
+"""The gaps of a lake. Needs no Java."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+
+from msgspec.structs import replace
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.names import kafka_name
+from orderwire.persistence.status.fold import StatusFold
+from orderwire.pipeline.account import packing
+from orderwire.pipeline.account.contents import Contents
+from orderwire.pipeline.account.derive import derive, in_order
+from orderwire.pipeline.account.evidence import Evidence, TopicLog
+from orderwire.pipeline.account.filters import select
+from orderwire.pipeline.account.holdings import Holdings
+from orderwire.pipeline.account.readings import Reading, Readings, status_folder
+from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.scans import RunTasks
+from orderwire.pipeline.account.topics import DELETED
+from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError
+from orderwire.pipeline.fleet import layout
+from orderwire.pipeline.ingestion.journal import RAW, Journal
+from orderwire.pipeline.ingestion.records import RECORDS
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source.names import matcher
+from orderwire.pipeline.tables import TABLES
+
+READ_ATTEMPTS_MAX = 4
+"""The maintenance of a running ingest may delete a file that is about to be read."""
+
+
+def find_gaps(
+    lake: Lake,
+    *,
+    sources: Iterable[str] | str = (),
+    topics: Iterable[str] | str = (),
+    start_ns: int | None = None,
+    end_ns: int | None = None,
+) -> GapReport:
+    """Return what the lake is missing of the topics that it ingests. Needs no Spark session.
+
+    It reads the account that each ingest keeps, and the dead letters. It reads a table's rows only
+    if another program has changed the table, or no ingest has given it an account yet.
+
+    Args:
+        lake: The lake. Its ingests may be running.
+        sources: Only these bridges or participants. `*` and `?` are wildcards.
+        topics: Only what may concern these names or patterns, with or without a bridge's prefix.
+        start_ns: Only the gaps that end at or after this time, in nanoseconds since 1970.
+        end_ns: Only the gaps that start at or before this time.
+
+    Raises:
+        PipelineError: The lake does not exist, or cannot be read.
+    """
+    sources = [sources] if isinstance(sources, str) else list(sources)
+    topics = [topics] if isinstance(topics, str) else list(topics)
+    selected = [
+        select(report, sources=sources, topics=topics, start_ns=start_ns, end_ns=end_ns)
+        for report in table_reports(lake)
+    ]
+    return combined([each for each in selected if each.coverage or each.gaps] or selected)
+
+
+def ingests_of(lake: Lake) -> Iterator[tuple[Lake, str]]:
+    """Yield the tables that may hold the position of an ingest of topics, other than traces."""
+    for name in sorted(each.name for each in lake.root.glob("*")):
+        folder = lake.root / name
+        if name == layout.FOLDER:
+            yield layout.home_of(lake), layout.POSITION
+        elif name == RAW:
+            yield lake, name
+        elif name not in TABLES and any((folder / n).is_dir() for n in (RECORDS, packing.FOLDER)):
+            lake.declare(name)
+            yield lake, name
+
+
+def table_reports(lake: Lake, run: RunTasks = map, *, recompute: bool = False) -> list[GapReport]:
+    """Return a report for each ingest's table, and one for a fleet. Raises PipelineError."""
+    if not lake.root.is_dir():
+        raise LakeError(f"there is no lake at {lake.root}; check the path, or ingest a topic first")
+    reports = []
+    for home, table in ingests_of(lake):
+        for attempt in range(1, READ_ATTEMPTS_MAX + 1):
+            try:
+                reports.append(_table_report(home, table, run, recompute))
+                break
+            except (FileNotFoundError, FencedError, InterferenceError) as error:
+                if attempt == READ_ATTEMPTS_MAX:
+                    raise LakeError(f"cannot read the account of table {table}: {error}") from None
+    return reports
+
+
+def combined(reports: Sequence[GapReport]) -> GapReport:
+    """Return one report for several."""
+    coverage = [each for report in reports for each in report.coverage]
+    return GapReport(
+        gaps=tuple(in_order(gap for report in reports for gap in report.gaps)),
+        coverage=tuple(sorted(coverage, key=lambda each: (each.source, each.topic, each.table))),
+        as_of_ns=min((each.as_of_ns for each in reports if each.as_of_ns), default=None),
+        warnings=tuple(dict.fromkeys(each for report in reports for each in report.warnings)),
+    )
+
+
+def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> GapReport:
+    # The status comes first, so that a running ingest has passed its end offsets.
+    stores = [Readings(folder) for folder in status_folder(lake.path(table)).glob("*")]
+    readings = sorted((store.load() for store in stores), key=lambda each: -each.serial)
+    holdings = Holdings(Journal(lake, table))
+    if not (readings or holdings.states or table == RAW):
+        return GapReport()  # one of a fleet's tables
+    contents = Contents(holdings, run, recompute=recompute)
+    left = {*holdings.states, *(series.kafka_topic for series in contents.arrived)} - {""}
+    left.update(topic for reading in readings for topic in reading.logs)
+    parts: list[GapReport] = []
+    for reading in readings:  # each topic takes the newest reading that has it
+        if (topics := left & reading.logs.keys()) or not parts:
+            parts.append(_derived(topics, reading, holdings, contents))
+            left -= topics
+    report = combined([*parts, _derived(left, Reading(), holdings, contents)])
+    warnings = [*contents.warnings, *report.warnings]
+    warnings += [store.corruption for store in stores if store.corruption]
+    name = "" if layout.is_position(holdings.journal) else table
+    subject = f"table {name}" if name else "the fleet's tables"
+    return replace(
+        report,
+        gaps=tuple(replace(g, table=name) for g in (*report.gaps, *_unlocated(report, contents))),
+        coverage=tuple(replace(each, table=name) for each in report.coverage),
+        warnings=tuple(f"{subject}: {warning}" for warning in warnings),
+    )
+
+
+def _derived(
+    topics: Iterable[str], reading: Reading, holdings: Holdings, contents: Contents
+) -> GapReport:
+    logs = {}
+    for topic in sorted(topics):
+        state, surveyed = holdings.states.get(topic), reading.logs.get(topic)
+        is_compacted = surveyed.is_compacted if surveyed else None
+        if is_compacted is None:  # compaction is then the only known cause of unused offsets
+            is_compacted = holdings.has_account or not contents.changes
+        logs[topic] = TopicLog(
+            {number: at.end for number, at in state.partitions.items()} if state else {},
+            surveyed.ends if surveyed else None,
+            is_compacted,
+            surveyed is not None and surveyed.is_deleted,
+        )
+    if not logs and not reading.serial:
+        return GapReport()
+    matchers = [matcher(pattern) for pattern in reading.patterns]
+    evidence = Evidence(
+        logs=logs,
+        arrived=contents.arrived,
+        withheld=contents.withheld,
+        rows=contents.rows,
+        sources=StatusFold(reading.topics).sources(),
+        read_ms=reading.read_ms,
+        selects=cache(lambda name: any(each(kafka_name(name), name) for each in matchers)),
+    )
+    report, warnings = derive(evidence), []
+    if reading.problem:
+        warnings.append(f"the ingest cannot read status records ({reading.problem})")
+    if silent := {each.source for each in report.coverage if each.source and not each.has_status}:
+        others = f" and {len(silent) - 1} more" if len(silent) > 1 else ""
+        warnings.append(
+            f"status records of source {min(silent)}{others} are missing, so only losses before a "
+            "later row show. They need Orderwire 0.5, and access to the topics _orderwire_status*"
+        )
+    return replace(report, as_of_ns=reading.read_ms * NS_PER_MS or None, warnings=tuple(warnings))
+
+
+def _unlocated(report: GapReport, contents: Contents) -> Iterator[Gap]:
+    """Yield a gap if another program has removed rows, and the others do not show which."""
+    changes = contents.changes
+    if contents.rows is not None:
+        is_located = any(gap.reason == DELETED for gap in report.gaps)
+        changes = [each for each in changes if each.removed_rows and not is_located]
+    if not changes:
+        return
+    end_ns = max(each.changed_ms or 0 for each in changes) * NS_PER_MS
+    for topic in sorted({each.topic for each in report.coverage} or {"**"}):
+        yield Gap(
+            source="",
+            topic=topic,
+            start_ns=None,
+            end_ns=end_ns,
+            state="unknown",
+            count=None,
+            reason=DELETED,
+        )

@@ -1,0 +1,154 @@
+"""Keeps a table's account up to date with its commits."""
+
+import logging
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from time import time_ns
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.pipeline.account.arrivals import (
+    FIRST,
+    LAST,
+    NOTHING,
+    RECORDS,
+    Arrivals,
+    Parcel,
+    gathered,
+    union,
+)
+from orderwire.pipeline.account.holdings import Holdings, changed
+from orderwire.pipeline.account.packing import CorruptAccountError
+from orderwire.pipeline.account.scans import DataFile, scan
+from orderwire.pipeline.account.segments import Account, Segments
+from orderwire.pipeline.account.spans import NO_TIME, Series, Span
+from orderwire.pipeline.ingestion.journal import EVENTS, Journal
+from orderwire.pipeline.ingestion.records import Record
+from orderwire.pipeline.ingestion.state import IngestCommit, Skipped
+from orderwire.trace.locations import locate, parquet_dataset
+
+_LOG = logging.getLogger(__name__)
+_States = Mapping[str, IngestCommit]
+
+
+class Ledger:
+    """The writer's side of one journal's account."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._segments = Segments(journal.lake.path(journal.table))
+        self.has_lost_tables = False
+        """Set by a fleet that continues although one of its tables was deleted or restored."""
+
+    def account_after(
+        self, parcels: Sequence[Parcel] | None, record: Record, files: Iterable[str]
+    ) -> Account | None:
+        """Return what a commit must record. Without `parcels`, its new files are read."""
+        journal = self._journal
+        if journal.table == EVENTS:  # the audit finds what a trace lacks
+            return None
+        if parcels is None:
+            arrivals = scan([DataFile(path, journal.is_typed) for path in files])
+        else:
+            arrivals = gathered(parcels)
+        holdings = Holdings(journal)
+        account = self._counted(holdings, record)
+        new = [_summarized(arrivals, record.topics)]
+        if holdings.has_account:
+            topics = {t: state for t, state in record.topics.items() if t not in journal.topics}
+            try:
+                return self._added(account, [*new, _starts(topics)], record)
+            except CorruptAccountError as error:
+                journal.check_fence()
+                _LOG.warning("%s; rebuilding the account from the rows", error)
+        stored = NOTHING if account.is_derived else scan(_all_files(holdings))
+        new += [rebuilt(holdings, account, stored), _starts(record.topics)]
+        return self._added(replace(account, files=(), recent=b""), new, record)
+
+    def _counted(self, holdings: Holdings, record: Record) -> Account:
+        account = changed(holdings.account()) if self.has_lost_tables else holdings.account()
+        letters = account.dead_letters + sum(record.dead_letters.values())
+        if record.retried:
+            files = list(holdings.dead_letter_files())
+            stored = parquet_dataset(files, pa.schema([("topic", pa.string())]))
+            letters -= stored.count_rows(filter=pc.field("topic").isin(record.retried))
+        upserts = any(state.typed and state.typed.upsert for state in record.topics.values())
+        is_derived = account.is_derived or upserts or record.kind is not None
+        return replace(account, dead_letters=letters, is_derived=is_derived)
+
+    def _added(self, account: Account, new: list[Arrivals], record: Record) -> Account:
+        if record.skipped:
+            known = [self._segments.load(account), *new]
+            new = [*new, _expired(record.skipped, known)]
+        return self._segments.added(account, new, record.batch)
+
+
+def rebuilt(holdings: Holdings, account: Account, stored: Arrivals) -> Arrivals:
+    """Return the arrivals of a table without an account, given its rows and dead letters."""
+    states = holdings.states
+    expired = _expired(holdings.skipped(), [stored])
+    if account.is_derived:
+        return union([_starts(states, at_end=True), expired])
+    if holdings.journal.is_typed:  # the table may also have the rows of a bag or a fleet
+        numbers = stored.numbers().items()
+        stored = Arrivals.of(
+            {s: own for s, own in numbers if s.kafka_topic in states or not s.kafka_topic}
+        )
+    fields = stored.fields.copy()
+    fields[RECORDS] = fields[LAST] - fields[FIRST] + 1  # a record may have several rows
+    return union([_summarized(stored._replace(fields=fields), states), _starts(states), expired])
+
+
+def _all_files(holdings: Holdings) -> list[DataFile]:
+    if holdings.journal.is_typed and not holdings.states:
+        return []
+    files = []
+    for member in holdings.members:
+        letters = [path for path in member.dead_letter_files() if locate(path).exists()]
+        files += [*member.data_files(), *(DataFile(path, is_typed=False) for path in letters)]
+    if files:
+        _LOG.info("reading %d files once, to begin the account of %s", len(files), holdings.root)
+    return files
+
+
+def _summarized(arrivals: Arrivals, states: _States) -> Arrivals:
+    """Keep only the number and the range of each partition's plain records."""
+    series = list(arrivals.series)
+    for at, each in enumerate(series):
+        if each.kind == "offsets":
+            state = states.get(each.kafka_topic)
+            log = zlib.crc32(state.topic_id.encode()) if state and state.topic_id else 0
+            series[at] = Series("plain", each.kafka_topic, each.partition, log)
+    return arrivals._replace(series=series)
+
+
+def _starts(states: _States, *, at_end: bool = False) -> Arrivals:
+    now_ms, starts = time_ns() // NS_PER_MS, {}
+    for topic, state in states.items():
+        for partition, position in state.partitions.items():
+            if offset := position.end if at_end else position.first:
+                starts[Series("start", topic, partition)] = [Span(offset, offset, now_ms, now_ms)]
+    return Arrivals.of(starts)
+
+
+def _expired(skipped: Iterable[Skipped], known: Iterable[Arrivals]) -> Arrivals:
+    """Give each range of offsets the times of the plain records around it, if there are any."""
+    if not (gaps := list(skipped)):
+        return NOTHING
+    plain: dict[tuple[str, int], list[Span]] = {}
+    for arrivals in known:
+        for series, spans in arrivals.numbers().items():
+            if series.kind in ("plain", "offsets"):
+                plain.setdefault((series.kafka_topic, series.partition), []).extend(spans)
+    expired: dict[Series, list[Span]] = {}
+    for gap in gaps:
+        spans = plain.get((gap.topic, gap.partition), [])
+        before = [span.last_ms for span in spans if span.last < gap.start]
+        after = [span.first_ms for span in spans if span.first >= gap.end]
+        times = max(before, default=NO_TIME), min(after, default=time_ns() // NS_PER_MS)
+        series = Series("expired", gap.topic, gap.partition)
+        expired.setdefault(series, []).append(Span(gap.start, gap.end - 1, *times))
+    return Arrivals.of(expired)

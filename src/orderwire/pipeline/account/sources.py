@@ -1,0 +1,108 @@
+"""The gaps that only status records show: drops without a number, and times without a recorder."""
+
+from collections.abc import Iterator, Mapping
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.kernel.names import overlap
+from orderwire.persistence.names import kafka_name
+from orderwire.persistence.status.runs import Run, Source
+from orderwire.pipeline.account.evidence import Evidence, shown_topic
+from orderwire.pipeline.account.report import Gap
+from orderwire.pipeline.account.topics import Ingested
+
+
+class SourceAccount:
+    """One source's part in the topics that are read."""
+
+    def __init__(
+        self, source: Source, evidence: Evidence, since_ms: Mapping[str, int | None]
+    ) -> None:
+        """`since_ms` has the `TopicAccount.since_ms` of each Kafka topic."""
+        self._source, self._evidence, self._since_ms = source, evidence, since_ms
+        self._written = {
+            (shown_topic(stream.topic), stream.kafka_topic)
+            for run in source.runs
+            for stream in run.streams()
+        }
+        self._written |= {
+            (pattern, run.identity.kafka_topic)
+            for run in source.runs
+            for pattern in run.identity.patterns
+            if run.identity.kafka_topic
+        }
+        self._overlaps: dict[str, list[tuple[str, str]]] = {}
+
+    def gaps(self) -> Iterator[Gap]:
+        """Yield the gaps of all its runs."""
+        for run in self._source.runs:
+            for drop in run.drops():
+                if not drop.stream or drop.count is None:
+                    start_ns, end_ns = sorted((drop.start_ns, drop.end_ns))
+                    topics = [shown_topic(drop.topic)] if drop.topic else _topics_of(run)
+                    yield from self._gaps(topics, start_ns, end_ns, drop.count, drop.reason)
+        for run, start_ns, until_ns, cause in self._source.uncovered():
+            reason = cause
+            if cause == "stopped" and until_ns is None:
+                continue  # the account ends here
+            if cause == "running":
+                if run.is_online(self._evidence.read_ms):
+                    continue
+                reason = "offline"
+            yield from self._gaps(_topics_of(run), start_ns, until_ns, None, reason)
+
+    def covered(self) -> Iterator[Ingested]:
+        """Yield the time of each run for each of its topics, including the silent ones."""
+        for run in self._source.runs:
+            for pattern in _topics_of(run):
+                for topic, kafka_topic in self._overlapping(pattern):
+                    if kafka_topic not in self._evidence.logs:
+                        continue
+                    start_ms = run.heartbeat.started_ns // NS_PER_MS
+                    start_ms = max(start_ms, self._since_ms[kafka_topic] or start_ms)
+                    if start_ms <= (end_ms := run.covered_ns // NS_PER_MS):
+                        yield Ingested(self._source.name, topic, 0, (start_ms, end_ms), True)
+
+    def _overlapping(self, pattern: str) -> list[tuple[str, str]]:
+        """Return the topics or patterns of its streams that overlap one, with the Kafka topics."""
+        if pattern not in self._overlaps:
+            found = [each for each in self._written if overlap(pattern, each[0])]
+            self._overlaps[pattern] = sorted(found)
+        return self._overlaps[pattern]
+
+    def _gaps(
+        self, patterns: list[str], start_ns: int, end_ns: int | None, count: int | None, reason: str
+    ) -> Iterator[Gap]:
+        topics = [topic for each in patterns for topic in self._read_part(each, end_ns)]
+        if topics != patterns:
+            count = None  # some of the samples may belong to topics that are not read
+        elif count is not None and len(topics) > 1:
+            topics = ["**"]
+        for topic in dict.fromkeys(topics):
+            yield Gap(
+                source=self._source.name,
+                topic=topic,
+                start_ns=start_ns,
+                end_ns=end_ns,
+                state="unknown" if count is None else "lost",
+                count=count,
+                reason=reason,
+            )
+
+    def _read_part(self, pattern: str, end_ns: int | None) -> list[str]:
+        """Return a pattern if all of it was being read by this time, or else the part that was."""
+        if not (written := self._overlapping(pattern)):
+            if kafka_name(pattern) not in self._evidence.logs:
+                return [pattern] if self._evidence.selects(pattern) else []
+            written = [(pattern, kafka_name(pattern))]
+        read = [topic for topic, kafka_topic in written if self._was_read(kafka_topic, end_ns)]
+        return [pattern] if len(read) == len(written) else read
+
+    def _was_read(self, kafka_topic: str, time_ns: int | None) -> bool:
+        if kafka_topic not in self._evidence.logs:
+            return False
+        since_ms = self._since_ms[kafka_topic]
+        return since_ms is None or time_ns is None or time_ns >= since_ms * NS_PER_MS
+
+
+def _topics_of(run: Run) -> list[str]:
+    return sorted(run.identity.patterns or {shown_topic(each.topic) for each in run.streams()})

@@ -1,0 +1,213 @@
+"""The gaps of one Kafka topic. Its offsets explain some holes in its streams, and show others."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.names import topic_name
+from orderwire.pipeline.account.evidence import Announced, Evidence, Hole
+from orderwire.pipeline.account.spans import (
+    NO_OFFSET,
+    NO_TIME,
+    Kind,
+    Series,
+    Span,
+    joined,
+    size_of,
+    within,
+    without,
+)
+from orderwire.pipeline.account.streams import NOT_INGESTED, Stream
+
+DELETED = "deleted"
+_OFFSET_MAX = 2**63 - 1
+
+
+class Ingested(NamedTuple):
+    """The samples of a stream or a partition that have rows, and the times that it covers."""
+
+    source: str
+    topic: str
+    rows: int
+    times_ms: Sequence[int]
+    has_status: bool
+
+
+class TopicAccount:
+    """Derives its attributes when it is created.
+
+    Attributes:
+        holes (list[Hole]): What has no row.
+        ingested (list[Ingested]): What has.
+        streams (list[Stream]): The topic's streams.
+        since_ms (int | None): Earlier samples precede the start position.
+    """
+
+    def __init__(
+        self,
+        kafka_topic: str,
+        evidence: Evidence,
+        series: Iterable[Series],
+        announced: Iterable[Announced],
+    ) -> None:
+        self._kafka_topic, self._evidence = kafka_topic, evidence
+        self._log = evidence.logs[kafka_topic]
+        self._series: dict[Kind, list[Series]] = defaultdict(list)
+        for each in series:
+            self._series[each.kind].append(each)
+        self.since_ms = min((span.first_ms for span in self._spans("start")), default=None)
+        self.streams = self._streams(announced)
+        self.holes = [hole for stream in self.streams for hole in stream.holes()]
+        self.ingested: list[Ingested] = []
+        self._add_expired()
+        self._add_unread()
+        if self._log.is_compacted:
+            self._remove_compacted()
+        for stream in self.streams:
+            self._add_stream(stream)
+        for each in self._series["plain"]:
+            self._add_plain(each)
+        if self.since_ms is not None:
+            self.since_ms = min([self.since_ms, *(s.first_ms for s in self._spans("stream"))])
+
+    def _spans(self, *kinds: Kind) -> list[Span]:
+        series = (each for kind in kinds for each in self._series[kind])
+        return [span for each in series for span in self._evidence.arrived[each]]
+
+    def _streams(self, announced: Iterable[Announced]) -> list[Stream]:
+        by_id = {each.status.id: each for each in announced}
+        series = {
+            stream: Series("stream", self._kafka_topic, 0, stream, each.status.topic)
+            for stream, each in by_id.items()
+        }
+        series |= {each.stream: each for each in self._series["stream"]}
+        return [
+            Stream(each, self._evidence.arrived, by_id.get(stream), self._log, self.since_ms)
+            for stream, each in series.items()
+        ]
+
+    @property
+    def _name(self) -> str:
+        """A name or pattern that covers all of the Kafka topic."""
+        names = {stream.topic for stream in self.streams}
+        if len(names) > 1:
+            return "**"
+        return names.pop() if names else topic_name(self._kafka_topic) or self._kafka_topic
+
+    def _add_expired(self) -> None:
+        """Give expired offsets to the holes that can have been there, and report the others."""
+        for series in self._series["expired"]:
+            for expired in self._evidence.arrived[series]:
+                left, holes = expired.size, []
+                for hole in sorted(self.holes, key=lambda each: _offsets(each.span).last):
+                    room = size_of(within([_offsets(hole.span)], [expired]))
+                    is_unexplained = hole.state != "unknown" and hole.reason in (None, NOT_INGESTED)
+                    taken = min(hole.samples, room, left) if is_unexplained else 0
+                    left -= taken
+                    if taken:
+                        holes.append(hole._replace(state="lost", samples=taken, reason="expired"))
+                    if taken < hole.samples:
+                        holes.append(hole._replace(samples=hole.samples - taken))
+                if left:
+                    holes.append(Hole("", self._name, expired, "lost", left, "expired"))
+                self.holes = holes
+
+    def _add_unread(self) -> None:
+        """Report the offsets after the position, as far as no stream has announced them."""
+        if not (lag := self._log.lag):
+            return
+        times = [span.last_ms for span in self._spans("stream", "plain")]
+        span = Span(0, 0, min(times, default=NO_TIME))
+        if self._log.is_deleted:
+            tails = [hole for hole in self.holes if hole.span.last_offset == NO_OFFSET]
+            lag -= sum(hole.samples for hole in tails if hole.reason is None)
+            unread = Hole("", self._name, span, "lost", lag, "topic_deleted")
+        else:
+            lag -= sum(hole.samples for hole in self.holes if hole.state == "pending")
+            unread = Hole("", self._name, span, "pending", lag, NOT_INGESTED)
+        if lag > 0:
+            self.holes.append(unread)
+
+    def _remove_compacted(self) -> None:
+        """A compacted record leaves an unused offset, and one that never arrived does not."""
+        unused = sum(self._log.positions.values()) - size_of(self._spans("expired"))
+        unused -= sum(span.first for span in self._spans("start"))
+        unused -= sum(span.records for span in self._spans("stream", "plain"))
+        if unused <= 0:
+            return
+        certain, doubtful = [], []
+        for hole in self.holes:
+            room = 0
+            if hole.state == "lost" and hole.reason is None:
+                offsets = _offsets(hole.span, sum(self._log.positions.values()))
+                room = max(0, min(hole.samples, offsets.size))
+            if room:
+                doubtful.append(hole._replace(samples=room))
+            if room < hole.samples:
+                certain.append(hole._replace(samples=hole.samples - room))
+        self.holes = certain
+        if (lost := sum(hole.samples for hole in doubtful) - unused) > 0:
+            names = {(hole.source, hole.topic) for hole in doubtful}
+            source, topic = names.pop() if len(names) == 1 else ("", self._name)
+            span = _around([hole.span for hole in doubtful])
+            self.holes.append(Hole(source, topic, span, "lost", lost))
+
+    def _add_stream(self, stream: Stream) -> None:
+        source, topic = stream.source, stream.topic
+        holes, absent = self._without_rows(stream.series, stream.spans, source, topic)
+        holes += [Hole(source, topic, span, "lost", span.size, DELETED) for span in absent]
+        self.holes += holes
+        times = [time for span in stream.spans for time in (span.first_ms, span.last_ms)]
+        if not times and stream.series.erased() in self._evidence.arrived:
+            return  # it was erased
+        if announced := stream.announced:
+            times.append(announced.covered_ns // NS_PER_MS)
+            if not stream.spans and self.since_ms is not None and times[0] < self.since_ms:
+                return
+        rows = size_of(stream.spans) - sum(hole.samples for hole in holes)
+        self.ingested.append(Ingested(source, topic, rows, times, announced is not None))
+
+    def _add_plain(self, series: Series) -> None:
+        (whole,) = self._evidence.arrived[series]
+        offsets = Series("offsets", series.kafka_topic, series.partition)
+        spans = without([whole], self._evidence.arrived.get(offsets._replace(kind="expired"), ()))
+        name = self._name
+        holes, absent = self._without_rows(offsets, spans, "", name)
+        # Transaction markers and the records of streams take offsets too.
+        if not (others := max(0, size_of(spans) - whole.records)):
+            holes += [Hole("", name, span, "lost", span.size, DELETED) for span in absent]
+        elif (deleted := size_of(absent) - others) > 0:
+            holes.append(Hole("", name, _around(absent), "lost", deleted, DELETED))
+        self.holes += holes
+        rows = whole.records - sum(hole.samples for hole in holes)
+        self.ingested.append(Ingested("", name, rows, (whole.first_ms, whole.last_ms), False))
+
+    def _without_rows(
+        self, series: Series, spans: Sequence[Span], source: str, topic: str
+    ) -> tuple[list[Hole], list[Span]]:
+        """Return the numbers that are withheld, and those that are nowhere in the lake."""
+        evidence, holes = self._evidence, []
+        for state, reason, numbers in evidence.withheld:
+            if series in numbers:
+                found = within(numbers[series], spans)
+                holes += [Hole(source, topic, span, state, span.size, reason) for span in found]
+                spans = without(spans, found)
+        if evidence.rows is None:
+            return holes, []
+        erased = evidence.arrived.get(series.erased(), ())
+        return holes, without(spans, joined([*evidence.rows.get(series, ()), *erased]))
+
+
+def _offsets(hole: Span, end: int = _OFFSET_MAX) -> Span:
+    """Return the offsets between a hole's neighbours."""
+    before = end if hole.last_offset == NO_OFFSET else hole.last_offset
+    if before <= hole.first_offset:  # the topic was recreated
+        return Span(0, before - 1)
+    return Span(hole.first_offset + 1, before - 1)
+
+
+def _around(spans: Sequence[Span]) -> Span:
+    """Return a span with the earliest and the latest time of these."""
+    times = [time for span in spans for time in (span.first_ms, span.last_ms)]
+    return Span(0, 0, min(times), max(times))

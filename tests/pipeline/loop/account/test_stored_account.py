@@ -1,0 +1,101 @@
+"""Stored accounts, and lakes of releases without one. Run this file to store the fixture."""
+
+import tarfile
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from lake_harness.plant import Plant
+from lake_harness.recorders import Recorder, at, listed, totals
+from released import unpack
+
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.persistence.status.records import Drop
+from orderwire.pipeline import Lake, LakeError
+from orderwire.pipeline.account import packing
+from orderwire.pipeline.account.lakes import combined, find_gaps, table_reports
+from orderwire.pipeline.account.ledger import Ledger
+from orderwire.pipeline.erasure.device import Device
+from orderwire.pipeline.erasure.erase import erase
+
+FIXTURE = Path(__file__).with_name("account-1.tar.xz")
+
+
+def test_version_1_is_read(tmp_path):
+    with tarfile.open(FIXTURE) as archive:
+        archive.extractall(tmp_path, filter="data")
+    report = find_gaps(Lake(tmp_path))
+    assert listed(report) == [
+        ("lost", 7, "queue", 0, 1),
+        *(("lost", 1, None, n, n + 2) for n in range(1, 199, 2)),
+        ("pending", 4, "at_source", 201, 205),
+    ]
+    assert (totals(report), report.warnings) == ((102, 0, 106, 4), ())
+    assert combined(table_reports(Lake(tmp_path), recompute=True)) == report
+
+
+def test_a_later_version_is_refused():
+    with patch.object(packing, "VERSION", 2):
+        content = packing.pack([])
+    with pytest.raises(LakeError, match=r"format version 2.*upgrade Orderwire"):
+        packing.unpack(content, "file", list)
+
+
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [
+        ("0.1.0", "files"),
+        ("0.2.0", "typed"),
+        ("0.3.0", "tables"),
+        ("0.4.0", "fleet"),
+        ("0.4.0", "tables"),
+    ],
+)
+def test_released_lakes_lack_only_their_dead_letters(release, name, tmp_path):
+    roots = {log.parents[1] for log in unpack(name, tmp_path, release).rglob("_delta_log")}
+    assert roots
+    for lake in map(Lake, roots):
+        report = find_gaps(lake)
+        assert not report.has_losses, report.gaps
+        assert totals(report)[0] > 0
+        if name == "fleet":
+            letters = lake.rows("text_dead_letters")
+            assert totals(report)[:2] == (sum(map(lake.rows, lake.tables())) - letters, letters)
+
+
+@pytest.mark.parametrize("kind", ["raw", "upsert", "fleet"])
+def test_a_table_without_an_account_gets_one(servers, tmp_path, kind):
+    with closing(Plant(servers, tmp_path, kind)) as plant:
+        robot = Recorder(plant)
+        robot.write(1, 2, 4)
+        with patch.object(Ledger, "account_after", return_value=None):
+            plant.ingest()
+        earlier = [] if kind == "upsert" else [("lost", 1, None, 2, 4)]
+        assert listed(find_gaps(Lake(tmp_path))) == earlier
+        robot.write(5, 7)
+        plant.ingest()
+        assert listed(find_gaps(Lake(tmp_path))) == [*earlier, ("lost", 1, None, 5, 7)]
+
+
+def capture(folder):
+    with (
+        BrokerProcess.start(folder / "broker") as broker,
+        closing(Plant(broker.address, folder / "lake", "typed")) as plant,
+    ):
+        robot = Recorder(plant, shared=True)
+        robot.write(*range(1, 200, 2))
+        robot.write(200, sensor="flow")
+        plant.ingest()
+        erase(Lake(plant.root), ["plant"], Device([], [f"{robot.source}/flow"], []))
+        robot.write(201)
+        robot.announce(205, 201, drops=[Drop("", "queue", at(0), at(1), 7)])
+        plant.ingest()
+    with tarfile.open(FIXTURE, "w:xz") as archive:
+        archive.add(folder / "lake/plant", "plant")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        capture(Path(scratch))
