@@ -11,6 +11,7 @@ from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 from rich.table import Table
 
+from orderwire.cli.incidents import gaps
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.output import emit, emit_json, escape_controls, plain_console
@@ -38,6 +39,7 @@ def command() -> None:
     """Query, inspect or maintain a lake, or erase a device from it. Only `sql` needs Java."""
 
 
+command.add_command(gaps.command)
 command.add_command(sql.command)
 
 

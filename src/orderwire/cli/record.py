@@ -8,10 +8,13 @@ import msgspec
 
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.options.paths import OVERWRITE, check_output
+from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.output import EXIT_GOOD, emit_json, progress
 from orderwire.cli.pubsub import adopt_writers, joined, report_incompatible, subscribe
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.mcap_files import McapRecorder
+from orderwire.cli.shell.names import bridged_name
+from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.paths import local_path
 from orderwire.participant import Fifo, Order, Sample
 from orderwire.participant.recording import Recorder, RecordingError
@@ -40,6 +43,22 @@ _RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
 @click.option(
     "--seconds", type=click.FloatRange(min=0, min_open=True), help="Stop after this many seconds."
 )
+@click.option(
+    "--start",
+    "start_ns",
+    metavar="TIME",
+    callback=time_ns,
+    help=f"Save the log from this time on, by default until now. {TIME_HELP}",
+)
+@click.option(
+    "--end", "end_ns", metavar="TIME", callback=time_ns, help="Save the log before this time."
+)
+@click.option(
+    "--scan-all",
+    is_flag=True,
+    help="Search every record for the window, instead of relying on status records and on the "
+    "brokers' time index.",
+)
 @OVERWRITE
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as a JSON object.")
 def command(
@@ -50,12 +69,29 @@ def command(
     seconds: float | None,
     as_json: bool,
     overwrite: bool = False,
+    start_ns: int | None = None,
+    end_ns: int | None = None,
+    scan_all: bool = False,
 ) -> None:
     """Record received samples in FILE, which ends in .mcap or .arrow. Only MCAP keeps schemas.
 
     Stops on Ctrl-C, after --count samples or after --seconds. Use `orderwire replay` to publish
     the recording again. Without --order it adopts, and records, each writer's order.
+
+    With --start or --end it saves that window of the persistent topics from the log instead, in
+    replay order, and ends. It exits with status 1 if part of the window has expired or is missing.
     """
+    if start_ns is not None or end_ns is not None:
+        if count is not None or seconds is not None:
+            raise click.UsageError("--count and --seconds cannot be combined with --start or --end")
+        with optional_imports():
+            from orderwire.cli.incidents.window import save_window
+            from orderwire.incidents.excerpt import Request
+
+        request = Request([bridged_name(each) for each in patterns], start_ns, end_ns, scan_all)
+        raise SystemExit(save_window(joining, file, request, overwrite=overwrite, as_json=as_json))
+    if scan_all:
+        raise click.UsageError("--scan-all needs --start or --end")
 
     async def work(stop: asyncio.Event) -> int:
         order = joining.chosen_order()

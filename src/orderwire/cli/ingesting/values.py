@@ -1,12 +1,13 @@
 """Callbacks that convert the values of options."""
 
 import re
-from datetime import UTC, datetime
 
 import click
 from click.core import ParameterSource
 
 from orderwire.cli.options.config_file import CONFIG_PATH, text_of
+from orderwire.cli.options.times import time_ns
+from orderwire.kernel import NS_PER_MS
 
 _UNITS_MS = {
     "ms|milliseconds?": 1,
@@ -27,21 +28,10 @@ def interval_ms(_context: click.Context, _option: click.Parameter, text: str | N
     raise click.BadParameter(f"{text!r} is not a positive interval, such as 500ms, 30s, 5m or 1h")
 
 
-def time_ms(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+def time_ms(context: click.Context, option: click.Parameter, text: str | None) -> int | None:
     """Read a time as milliseconds since 1970."""
-    if text is None:
-        return None
-    try:
-        if re.fullmatch(r"\d{12,15}|0", text):
-            return int(text)
-        if re.fullmatch(r"\d{4}-\d\d-\d\d([T ].+)?", text):
-            moment = datetime.fromisoformat(text)
-            return max(0, round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000))
-    except ValueError:
-        pass
-    raise click.BadParameter(
-        f"{text!r} is neither a time such as 2024-03-09T10:00:00Z nor milliseconds since 1970"
-    )
+    found = time_ns(context, option, text)
+    return None if found is None else round(found / NS_PER_MS)
 
 
 def units(

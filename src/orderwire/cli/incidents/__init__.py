@@ -1,0 +1,1 @@
+"""`orderwire lake gaps`, and `orderwire record` with a time window."""

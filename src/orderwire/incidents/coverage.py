@@ -1,0 +1,103 @@
+"""The parts of a requested time window about which an account says nothing."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from orderwire.kernel.names import overlap
+from orderwire.pipeline.account.report import Coverage, Gap, GapReport
+
+BEFORE, AFTER = "before_account", "after_account"
+
+
+def unknown(source: str, topic: str, start_ns: int | None, end_ns: int | None, reason: str) -> Gap:
+    """Return a gap of unknown size."""
+    return Gap(
+        source=source,
+        topic=topic,
+        start_ns=start_ns,
+        end_ns=end_ns,
+        state="unknown",
+        count=None,
+        reason=reason,
+    )
+
+
+def beyond_sources(report: GapReport, start_ns: int | None, end_ns: int | None) -> list[Gap]:
+    """Return the window's times before and after the status records of each source.
+
+    An application publishes nothing while it is off, whereas a bridge's robot or plant may. A
+    bridge that first started after the window was not part of the fleet yet.
+    """
+    offline = {
+        (gap.source, gap.table)
+        for gap in report.gaps
+        if gap.state == "unknown" and gap.end_ns is None
+    }
+    gaps = []
+    for each in _recorded(report.coverage):
+        for gap in _outside([each], start_ns, end_ns):
+            if gap.reason == BEFORE:
+                matters = each.is_bridge and gap.end_ns == each.start_ns
+            else:
+                has_input = each.is_bridge or not each.has_stopped
+                matters = has_input and (each.source, each.table) not in offline
+            if matters:
+                gaps.append(gap)
+    return list(dict.fromkeys(gaps))
+
+
+def beyond_account(report: GapReport, start_ns: int | None, end_ns: int | None) -> list[Gap]:
+    """Return `beyond_sources`, and the window's times outside the coverage of all sources."""
+    gaps = beyond_sources(report, start_ns, end_ns)
+    reported = {gap.reason for gap in gaps}
+    if any(gap.state == "unknown" and gap.end_ns is None for gap in report.gaps):
+        reported.add(AFTER)
+    # Stopped applications are known to have been silent until the status was last read.
+    silent_until_ns = report.as_of_ns if all(it.has_stopped for it in report.coverage) else None
+    outside = _outside(report.coverage, start_ns, end_ns, silent_until_ns)
+    return gaps + [gap for gap in outside if gap.reason not in reported]
+
+
+def _recorded(coverage: Sequence[Coverage]) -> Iterator[Coverage]:
+    """Yield the coverage with status records, except that of topics within a covered pattern.
+
+    The latter only counts the drops of one name in a shared Kafka topic.
+    """
+    patterns = defaultdict(list)
+    for each in coverage:
+        if "*" in each.topic:
+            patterns[each.source, each.table].append(each)
+    for each in coverage:
+        wider = (it for it in patterns[each.source, each.table] if _includes(it, each))
+        if each.has_status and (each.rows or not any(wider)):
+            yield each
+
+
+def _includes(pattern: Coverage, other: Coverage) -> bool:
+    def duration_ns(each: Coverage) -> int:
+        return (each.end_ns or 0) - (each.start_ns or 0)
+
+    return duration_ns(pattern) > duration_ns(other) and overlap(pattern.topic, other.topic)
+
+
+def _outside(
+    coverage: Sequence[Coverage],
+    start_ns: int | None,
+    end_ns: int | None,
+    silent_until_ns: int | None = None,
+) -> Iterator[Gap]:
+    """An open side of the window ends where the coverage does."""
+    given = [each for each in (start_ns, end_ns) if each is not None]
+    times = [at for each in coverage for at in (each.start_ns, each.end_ns) if at is not None]
+    if not given or not coverage:
+        return
+    source, topic = (coverage[0].source, coverage[0].topic) if len(coverage) == 1 else ("", "**")
+    if not times:
+        yield unknown(source, topic, start_ns, end_ns, AFTER)
+        return
+    first_ns, last_ns = min(times), max(*times, silent_until_ns or 0)
+    if min(given) < first_ns:
+        until_ns = first_ns if end_ns is None else min(first_ns, end_ns)
+        yield unknown(source, topic, start_ns, until_ns, BEFORE)
+    if max(given) > last_ns:
+        yield unknown(source, topic, max(last_ns, start_ns or 0), end_ns, AFTER)

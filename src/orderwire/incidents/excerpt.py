@@ -1,0 +1,182 @@
+"""The samples and the gaps of one time window of the log."""
+
+import sqlite3
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from typing import NamedTuple
+
+from confluent_kafka import KafkaException
+from msgspec.structs import replace
+
+from orderwire.incidents.coverage import beyond_account, beyond_sources, unknown
+from orderwire.incidents.scan import Scan
+from orderwire.incidents.span import Span
+from orderwire.incidents.stage import Stage
+from orderwire.incidents.topics import Selection
+from orderwire.kernel import NS_PER_MS, NS_PER_S
+from orderwire.participant.samples import Sample
+from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas
+from orderwire.persistence.status.follower import StatusFollower
+from orderwire.persistence.status.runs import Run, Source
+from orderwire.pipeline.account.report import Gap
+from orderwire.pipeline.errors import BrokerUnavailableError, PipelineError, UnknownTopicError
+from orderwire.pipeline.source.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
+from orderwire.pipeline.source.names import Catalog
+from orderwire.pipeline.source.offsets import refuse_unanswered
+
+END_WAIT_S = 60
+"""A window that ends within this time is awaited. Of a later one, the rest is a gap."""
+STATUS_WAIT_S = 15
+"""How long after the window's end a connected source may take to log a status that covers it."""
+_POLL_S = 0.2
+
+
+class Request(NamedTuple):
+    """What to take out of the log. The window reaches from the beginning until now by default."""
+
+    patterns: Sequence[str]
+    start_ns: int | None = None
+    end_ns: int | None = None
+    scan_all: bool = False
+
+
+class Excerpt(NamedTuple):
+    """A window of the log."""
+
+    samples: Iterator[Sample]
+    """In replay order."""
+    gaps: list[Gap]
+    warnings: list[str]
+    end_ns: int
+    unread: int
+    """Later records that were not searched. No status record places any of them in the window."""
+
+
+@contextmanager
+def read_window(
+    config: Mapping[str, str], request: Request, on_wait: Callable[[str], None]
+) -> Iterator[Excerpt]:
+    """Read a window with these librdkafka properties. Raises OrderwireError."""
+    span = Span(request.start_ns or 0, _await_end(request.end_ns, on_wait))
+    reading = {"isolation.level": "read_committed", "check.crcs": "true", **config}
+    try:
+        with (
+            closing(KafkaClient(reading.items())) as client,
+            closing(StatusFollower(config)) as statuses,
+        ):
+            catalog = Catalog(client)
+            _await_status(statuses, Selection(request.patterns, catalog), span.end_ns, on_wait)
+            # The log is examined after the status, so that it has all acknowledged samples.
+            catalog.refresh()
+            selection = Selection(request.patterns, catalog)
+            sources = statuses.fold.sources()
+            _require_topics(selection, sources, config["bootstrap.servers"])
+            partitions = client.partitions(list(selection.kafka_topics()))
+            refuse_unanswered(partitions, bounds := client.bounds(partitions))
+            with closing(Stage(partitions)) as stage:
+                scan = Scan(client, LogSchemas({"log_level": 0, **config}), selection, span, stage)
+                streams = [each for source in sources for each in source.streams().values()]
+                scan.run(bounds, streams, everything=request.scan_all)
+                gaps = _gaps(request, span, selection, scan, sources)
+                warnings = _warnings(scan, statuses.unreadable)
+                if statuses.unreadable:
+                    gaps.append(unknown("", "**", request.start_ns, span.end_ns, "status_missing"))
+                yield Excerpt(stage.samples(), gaps, warnings, span.end_ns, scan.unread)
+    except KafkaException as error:
+        raise BrokerUnavailableError(
+            f"cannot read from {config['bootstrap.servers']}: {error.args[0].str()}"
+        ) from None
+    except sqlite3.Error as error:
+        raise PipelineError(
+            f"cannot keep the window in a temporary file: {error}; set TMPDIR to a folder with "
+            "enough space"
+        ) from None
+
+
+def _await_end(end_ns: int | None, on_wait: Callable[[str], None]) -> int:
+    """Return the time up to which the window can be read."""
+    now_ns = time.time_ns()
+    if end_ns is None or end_ns > now_ns + END_WAIT_S * NS_PER_S:
+        return now_ns
+    if end_ns > now_ns:
+        on_wait("waiting for the end of the window")
+        time.sleep((end_ns - now_ns) / NS_PER_S)
+    return end_ns
+
+
+def _await_status(
+    statuses: StatusFollower, selection: Selection, end_ns: int, on_wait: Callable[[str], None]
+) -> None:
+    has_waited = False
+    while True:
+        statuses.read(REQUEST_SECONDS_MAX)
+        now_ns = time.time_ns()
+        awaited = [
+            source.name
+            for source in statuses.fold.sources()
+            for run in source.current
+            if run.covered_ns < end_ns and run.is_online(now_ns // NS_PER_MS)
+            if any(map(selection.matches, _topics_of(run)))
+        ]
+        if not awaited or now_ns > end_ns + STATUS_WAIT_S * NS_PER_S:
+            return
+        if not has_waited:
+            has_waited = True
+            on_wait(f"waiting for the next status record of {awaited[0]}")
+        time.sleep(_POLL_S)
+
+
+def _topics_of(run: Run) -> list[str]:
+    return [*run.identity.patterns, *(stream.topic for stream in run.streams())]
+
+
+def _require_topics(selection: Selection, sources: Sequence[Source], servers: str) -> None:
+    announced = [stream.topic for source in sources for stream in source.streams().values()]
+    if unmatched := selection.unmatched(announced):
+        raise UnknownTopicError(
+            f"no topic in the log of {servers} matches {unmatched[0]!r}. Only persistent topics "
+            "are logged; `orderwire topic list` shows them"
+        )
+
+
+def _gaps(
+    request: Request, span: Span, selection: Selection, scan: Scan, sources: Sequence[Source]
+) -> list[Gap]:
+    start_ns, end_ns = request.start_ns, span.end_ns
+    names = {log: "**" if "*" in it else it for log, it in selection.kafka_topics().items()}
+    # A Kafka topic that was deleted, or is not created yet, lacks all its samples.
+    announced = {stream.kafka_topic for source in sources for stream in source.streams().values()}
+    whole = scan.account.report(sources, announced | names.keys())
+    gaps = [it for it in whole.gaps if it.overlaps(start_ns, end_ns - 1)]
+    report = replace(
+        whole,
+        gaps=tuple(each for each in gaps if selection.matches(each.topic)),
+        coverage=tuple(each for each in whole.coverage if selection.matches(each.topic)),
+        as_of_ns=end_ns,
+    )
+    # An empty file is complete only if some writer is known to have been silent.
+    beyond = beyond_sources if scan.samples else beyond_account
+    gaps = [*report.gaps, *beyond(report, start_ns, end_ns)]
+    for log, until_ns in scan.expired().items():
+        gaps.append(unknown("", names[log], start_ns, until_ns, "expired"))
+    gaps += [unknown("", names[log], start_ns, end_ns, "compacted") for log in scan.compacted()]
+    gaps += [unknown("", it, start_ns, end_ns, "no_schema") for it in sorted(scan.without_schema)]
+    if request.end_ns is not None and request.end_ns > end_ns:
+        gaps.append(unknown("", "**", end_ns, request.end_ns, "future"))
+    return gaps
+
+
+def _warnings(scan: Scan, unreadable: Mapping[str, str]) -> list[str]:
+    warnings = [f"cannot read {topic}: {reason}" for topic, reason in unreadable.items()]
+    if scan.without_schema:
+        warnings.append(
+            f"samples were saved without their schemas: {SCHEMAS_TOPIC} lacks them, or this client "
+            "may not read that topic"
+        )
+    if scan.without_status:
+        warnings.append(
+            f"writers of the Kafka topic {min(scan.without_status)} log no status, so a "
+            "loss before the log may go unnoticed"
+        )
+    return warnings

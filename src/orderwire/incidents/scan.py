@@ -1,0 +1,247 @@
+"""Finds the records of a window, and reads little else.
+
+Record times do not increase with offsets: a spool uploads old samples after other writers' new
+ones. The brokers' time index therefore only gives a first range of each partition. That range
+grows until the sequence numbers show that no record of the window lies outside it.
+"""
+
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from itertools import groupby
+
+import msgspec
+from msgspec.structs import force_setattr
+
+from orderwire.incidents.span import Edges, Span
+from orderwire.incidents.stage import Stage
+from orderwire.incidents.topics import Selection
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
+from orderwire.participant.persistent.decoding import entries_of
+from orderwire.participant.samples import Sample
+from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, MergeLimits
+from orderwire.persistence.records import HEADER, RecordHeader, decode_header_cached
+from orderwire.persistence.schemas import LogSchemas
+from orderwire.persistence.status.records import StreamStatus
+from orderwire.pipeline.account.window import Window
+from orderwire.pipeline.source.kafka_client import KafkaClient, Polled
+from orderwire.pipeline.source.offsets import Bounds, OffsetRange, TopicPartition, refuse_unanswered
+
+MARGIN_NS = NS_PER_S
+"""Records this close to the window pass on their causes, as the writers' clocks may differ."""
+FIRST_STEP = 16
+"""Records by which a range first grows. Each further step is four times the previous one."""
+SHORT_RECORDS = 100_000
+SHORT_BYTES = 64 << 20
+"""A remainder of the log within both limits is always read."""
+_PLAIN = -1
+"""The stream of plain records, until the stage gives each partition its own."""
+
+
+class _Range(msgspec.Struct):
+    """The offsets of a partition that have been read, within its watermarks."""
+
+    low: int
+    start: int
+    end: int
+    high: int
+    records: int = 0
+    size: int = 0
+    oldest: tuple[int, int] | None = None
+    """Offset and time of the first record in the range."""
+    passed: tuple[int, int] | None = None
+    """Time and offset of the latest record after the window, since the last staged record."""
+
+
+class _Schemas:
+    def __init__(self, log: LogSchemas, span: Span) -> None:
+        self._log = log
+        self._span = span
+        self.lacking: set[str] = set()
+
+    def attach(self, sample: Sample, header: bytes) -> None:
+        if self._span.has(sample.stamp):
+            force_setattr(sample, "schema", self._log.of_header(header))
+            if sample.schema is None:
+                self.lacking.add(sample.topic)
+
+
+class Scan:
+    """Passes the window's records to a stage, and all sequence numbers to an account."""
+
+    def __init__(
+        self,
+        client: KafkaClient,
+        schemas: LogSchemas,
+        selection: Selection,
+        span: Span,
+        stage: Stage,
+    ) -> None:
+        self.account = Window()
+        self.samples = 0
+        self.without_status: set[str] = set()
+        """Kafka topics with records that no status announces."""
+        self._client = client
+        self._schemas = _Schemas(schemas, span)
+        self._matches = selection.matches
+        self._names = selection.kafka_topics()
+        self._span = span
+        self._near = span.widened(MARGIN_NS)
+        self._stage = stage
+        self._edges: dict[str, dict[int, Edges]] = {log: {} for log in self._names}
+        self._ranges: dict[TopicPartition, _Range] = {}
+        self._fresh_merge = Merge(lambda cause: True, MergeLimits())
+
+    def run(self, bounds: Bounds, announced: Iterable[StreamStatus], *, everything: bool) -> None:
+        """Read what is needed, or `everything`. The status must be older than the watermarks."""
+        for status in announced:
+            if status.kafka_topic in self._edges and self._matches(status.topic):
+                self._edges[status.kafka_topic][status.id] = Edges(self._span, status)
+        if everything:
+            for where, (low, high) in bounds.items():
+                self._ranges[where] = _Range(low, low, high, high)
+        elif bounds:
+            starts = self._offsets_at(self._near.start_ns, bounds)
+            ends = self._offsets_at(self._near.end_ns, bounds)
+            for where, (low, high) in bounds.items():
+                # One more record on each side usually shows the edges, and the oldest time.
+                start, end = max(low, starts[where] - 1), min(high, ends[where] + 1)
+                self._ranges[where] = _Range(low, start, end, high)
+        self._read([OffsetRange(*where, it.start, it.end) for where, it in self._ranges.items()])
+        step = FIRST_STEP
+        while self._read(self._later(step)) | self._read(self._earlier(step)):
+            step *= 4
+
+    @property
+    def unread(self) -> int:
+        """The offsets after the ranges that were read."""
+        return sum(each.high - each.end for each in self._ranges.values())
+
+    @property
+    def without_schema(self) -> set[str]:
+        """The topics whose samples refer to a schema that the log did not return."""
+        return self._schemas.lacking
+
+    def expired(self) -> dict[str, int]:
+        """Return the time up to which each Kafka topic may have deleted records of the window."""
+        found: dict[str, int] = {}
+        for (log, _), each in self._ranges.items():
+            oldest_ns = self._span.end_ns if each.oldest is None else each.oldest[1]
+            is_cut = 0 < each.low == each.start and oldest_ns >= self._span.start_ns
+            if is_cut and not self._has_all_starts(log):
+                found[log] = max(found.get(log, 0), min(oldest_ns, self._span.end_ns))
+        return found
+
+    def compacted(self) -> list[str]:
+        """Return the Kafka topics in which compaction has removed some of the offsets read."""
+        sparse = {log for (log, _), it in self._ranges.items() if it.records < it.end - it.start}
+        policies = self._client.compacted(sparse) if sparse else {}
+        return sorted(log for log, is_compacted in policies.items() if is_compacted)
+
+    def _has_all_starts(self, log: str) -> bool:
+        """Whether status records from before the window show that none of it was deleted."""
+        streams = self._edges[log].values()
+        if log in self.without_status or any(each.needs_earlier for each in streams):
+            return False
+        return any(each.status and each.status.first_ns < self._span.start_ns for each in streams)
+
+    def _offsets_at(self, time_ns: int, bounds: Bounds) -> dict[TopicPartition, int]:
+        found = self._client.offsets_for_times(dict.fromkeys(bounds, max(0, time_ns // NS_PER_MS)))
+        refuse_unanswered(bounds, found)
+        return {
+            where: high if found[where] < 0 else min(found[where], high)
+            for where, (_, high) in bounds.items()
+        }
+
+    def _later(self, step: int) -> list[OffsetRange]:
+        """Extend the ranges that may end too early, and return the additions."""
+        logs = {log for log, it in self._edges.items() if any(e.needs_later for e in it.values())}
+        is_short = self._is_remainder_short()
+        added = []
+        for where, each in self._ranges.items():
+            start = each.end
+            if is_short or where.topic in self.without_status or not self._edges[where.topic]:
+                each.end = each.high
+            elif where.topic in logs:
+                each.end = min(each.high, each.end + step)
+            added.append(OffsetRange(*where, start, each.end))
+        return added
+
+    def _earlier(self, step: int) -> list[OffsetRange]:
+        """Extend the ranges that may start too late, and return the additions."""
+        logs = {log for log, it in self._edges.items() if any(e.needs_earlier for e in it.values())}
+        added = []
+        for where, each in self._ranges.items():
+            if where.topic in logs:
+                end, each.start = each.start, max(each.low, each.start - step)
+                added.append(OffsetRange(*where, each.start, end))
+        return added
+
+    def _is_remainder_short(self) -> bool:
+        size = sum((it.high - it.end) * it.size / (it.records or 1) for it in self._ranges.values())
+        return self.unread <= SHORT_RECORDS and size <= SHORT_BYTES
+
+    def _read(self, ranges: Sequence[OffsetRange]) -> bool:
+        """Read the ranges; return `False` if all are empty."""
+        if not (wanted := [each for each in ranges if each.start < each.end]):
+            return False
+        with closing(self._client.read_many(wanted)) as batches:
+            for batch in batches:
+                for where, records in groupby(batch, lambda it: (it.topic(), it.partition())):
+                    self._add(TopicPartition(*where), list(records))
+        return True
+
+    def _add(self, where: TopicPartition, records: Sequence[Polled]) -> None:
+        read = self._ranges[where]
+        read.records += len(records)
+        read.size += sum(map(len, records))
+        near = []
+        for record in records:
+            offset, time_ns = record.offset(), self._account_for(where, record)
+            if read.oldest is None or offset < read.oldest[0]:
+                read.oldest = offset, time_ns
+            if time_ns >= self._near.end_ns:
+                if read.passed is None or time_ns > read.passed[0]:
+                    read.passed = time_ns, offset
+            elif time_ns >= self._near.start_ns:
+                near.append(record)
+                if read.passed is not None:
+                    self._stage.add(where, _placeholder(*read.passed))
+                    read.passed = None
+        name = self._names[where.topic]
+        for entry in entries_of(
+            near, self._fresh_merge, self._matches, _PLAIN, name, Instant(0), self._schemas
+        ):
+            if entry.sample is not None and not self._span.has(entry.sample.stamp):
+                entry.sample = None
+            self.samples += entry.sample is not None
+            self._stage.add(where, entry)
+
+    def _account_for(self, where: TopicPartition, record: Polled) -> int:
+        """Count a record's sequence number, and return its record time."""
+        header = _header_of(record)
+        if header is None or not header.belongs(*where):
+            self.without_status.add(where.topic)
+            return record.timestamp()[1] * NS_PER_MS
+        if self._matches(header.topic):
+            streams = self._edges[where.topic]
+            if header.stream not in streams:
+                streams[header.stream] = Edges(self._span)
+                self.without_status.add(where.topic)
+            streams[header.stream].add(header)
+            self.account.add(header)
+        return header.stamp
+
+
+def _header_of(record: Polled) -> RecordHeader | None:
+    try:
+        pairs = record.headers()
+    except (UnicodeDecodeError, SystemError):  # a name is not UTF-8
+        return None
+    if not pairs or pairs[0][0] != HEADER:
+        return None
+    return decode_header_cached(pairs[0][1] or b"")
+
+
+def _placeholder(time_ns: int, offset: int) -> Entry:
+    """Represent the records before a late upload, whose times decide when a replay reaches it."""
+    return Entry(_PLAIN, offset + 1, "", "", time_ns, (), ENTRY_BYTES, offset, None)

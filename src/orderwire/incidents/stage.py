@@ -1,0 +1,151 @@
+"""Keeps the records of a window on disk, and returns them in replay order."""
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from itertools import count
+
+import msgspec
+
+from orderwire.kernel import Instant
+from orderwire.participant.samples import Sample
+from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
+from orderwire.persistence.records import PARTITION, Cause
+from orderwire.pipeline.source.offsets import TopicPartition
+from orderwire.schemas import Schema
+
+QUEUED_ENTRIES = 16_384
+"""The partitions share this many entries in memory. Payloads are loaded one at a time."""
+_BATCH_MIN = 16
+_TABLES = """
+PRAGMA journal_mode = OFF;
+CREATE TABLE samples (data BLOB);
+CREATE TABLE entries (part INT, position INT, data BLOB, PRIMARY KEY (part, position))
+WITHOUT ROWID;
+"""
+
+
+class _Stored(msgspec.Struct, array_like=True, gc=False):
+    topic: str
+    data: bytes
+    stamp: int
+    key: bytes | None
+    headers: dict[str, bytes]
+    schema: int
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_entry = msgspec.msgpack.Decoder(Entry).decode
+_decode_stored = msgspec.msgpack.Decoder(_Stored).decode
+
+
+class Stage:
+    """A temporary database, which disappears with the process. Methods raise `sqlite3.Error`."""
+
+    def __init__(self, partitions: Iterable[TopicPartition]) -> None:
+        self._numbers = {where: number for number, where in enumerate(sorted(partitions))}
+        self._schemas: dict[Schema | None, int] = {}
+        self._firsts: dict[int, tuple[int, str]] = {}
+        """Stream → its lowest sequence number here, and its topic."""
+        self._lasts: dict[int, int] = {}
+        self._database = sqlite3.connect("")
+        self._database.executescript(_TABLES)
+
+    def close(self) -> None:
+        """Delete the database."""
+        self._database.close()
+
+    def add(self, where: TopicPartition, entry: Entry) -> None:
+        """Store a record. One without a sample only affects the order of the others."""
+        row, size = None, entry.size
+        if (sample := entry.sample) is not None:
+            schema = self._schemas.setdefault(sample.schema, len(self._schemas))
+            headers = dict(sample.headers)
+            data = _encode(
+                _Stored(sample.topic, sample.data, sample.stamp, sample.key, headers, schema)
+            )
+            row = self._database.execute("INSERT INTO samples VALUES (?)", (data,)).lastrowid
+            size -= len(sample.data)
+        data = _encode(msgspec.structs.replace(entry, sample=row, size=size))
+        self._database.execute(
+            "INSERT INTO entries VALUES (?, ?, ?)", (self._numbers[where], entry.offset, data)
+        )
+        if (stream := entry.stream) > 0:
+            first = entry.sequence, entry.topic
+            self._firsts[stream] = min(first, self._firsts.get(stream, first))
+            self._lasts[stream] = max(entry.sequence, self._lasts.get(stream, 0))
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield each sample once, with its record time and its number in its stream."""
+        schemas = list(self._schemas)
+        for entry in self._replay():
+            if entry.sample is None:
+                continue
+            query = "SELECT data FROM samples WHERE rowid = ?"
+            stored = _decode_stored(self._database.execute(query, (entry.sample,)).fetchone()[0])
+            stamp = Instant(stored.stamp)
+            yield Sample(
+                topic=stored.topic,
+                data=stored.data,
+                source=entry.source,
+                number=entry.sequence if entry.stream > 0 else entry.offset,
+                stamp=stamp,
+                arrived=stamp,
+                delivered=stamp,
+                key=stored.key,
+                headers=stored.headers,
+                replayed=True,
+                schema=schemas[stored.schema],
+            )
+
+    def _replay(self) -> Iterator[Entry]:
+        """Run a reader's merge. No record can arrive any more, so its timeouts pass at once."""
+        limits = MergeLimits()
+        merge = self._new_merge(limits)
+        ends = {partition: partition.end for partition in merge.partitions}
+        clock = count(0, limits.cause_timeout_ns)
+        while True:
+            for number, partition in enumerate(merge.partitions):
+                partition.rewound = False
+                if not partition.queue and partition.fetched < partition.end:
+                    self._fill(number, partition)
+            released = merge.take(QUEUED_ENTRIES, limits.held_bytes)
+            yield from released
+            if not released and all(each.position >= each.end for each in merge.partitions):
+                if not merge.blocked:
+                    return
+                merge.probed(next(clock), ends)
+
+    def _new_merge(self, limits: MergeLimits) -> Merge:
+        merge = Merge(lambda cause: True, limits)
+        query = "SELECT part, max(position) + 1 FROM entries GROUP BY part"
+        ends = dict(self._database.execute(query))
+        homes: dict[str, Partition] = {}
+        for where, number in self._numbers.items():
+            partition = merge.add_partition(0, ends.get(number, 0), homes.get(where.topic))
+            if where.partition == PARTITION:
+                homes[where.topic] = partition
+        for stream, (first, topic) in self._firsts.items():
+            merge.resume(stream, first - 1, topic)
+        merge.attached = True
+        return merge
+
+    def _fill(self, number: int, partition: Partition) -> None:
+        rows = self._database.execute(
+            "SELECT data FROM entries WHERE part = ? AND position >= ? ORDER BY position LIMIT ?",
+            (number, partition.fetched, max(_BATCH_MIN, QUEUED_ENTRIES // len(self._numbers))),
+        )
+        entries = [_decode_entry(data) for (data,) in rows]
+        for entry in entries:
+            if entry.stream < 0:
+                entry.stream = partition.plain
+            if entry.causes:
+                entry.causes = self._staged(entry.causes)
+        partition.extend(entries, entries[-1].offset + 1)
+
+    def _staged(self, causes: Iterable[Cause]) -> tuple[Cause, ...]:
+        """Limit causes to the stored records, so that no record waits for any other."""
+        return tuple(
+            cause._replace(sequence=min(cause.sequence, self._lasts[cause.stream]))
+            for cause in causes
+            if cause.stream in self._lasts
+        )

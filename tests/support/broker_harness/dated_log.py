@@ -1,0 +1,66 @@
+"""Appends the records and the status of bridges, with times that a test chooses."""
+
+import time
+from datetime import UTC, datetime
+from itertools import count
+
+from broker_harness.persistent_topics import produce
+
+from orderwire.persistence.names import kafka_name
+from orderwire.persistence.records import HEADER, RecordHeader, encode_header
+from orderwire.persistence.status.records import (
+    Heartbeat,
+    Identity,
+    Page,
+    StreamStatus,
+    encode_status,
+    status_key,
+)
+from orderwire.persistence.status.topics import status_topic
+
+ORIGIN_S = int(time.time()) - 7_200
+_IDS = count(1)
+
+
+def ns(second):
+    return ORIGIN_S * 10**9 + round(second * 10**9)
+
+
+def iso(second):
+    return f"{datetime.fromtimestamp(ORIGIN_S + second, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
+
+
+def window(start, end):
+    return "--start", iso(start), "--end", iso(end)
+
+
+class DatedRun:
+    """One run of a bridge with one stream, which has a sample at each of these seconds."""
+
+    def __init__(self, brokers, source, topic, seconds, kind="mqtt"):
+        self.brokers, self.source, self.topic, self.kind = brokers, source, topic, kind
+        self.seconds, self.id, self.log = list(seconds), next(_IDS), kafka_name(topic)
+
+    def upload(self, without=(), causes=()):
+        records = []
+        for number, second in enumerate(self.seconds, 1):
+            names = self.topic, self.log, self.source
+            header = RecordHeader(1, self.id, number, *names, ns(second), causes)
+            record = {"value": b'{"second": %g}' % second, "timestamp": ns(second) // 10**6}
+            if second not in without:
+                records.append(record | {"headers": {HEADER: encode_header(header)}})
+        produce(self.brokers, self.log, records)
+        return self
+
+    def report(self, start, end, state="stopped", spooled=0, drops=()):
+        last, times = len(self.seconds), (ns(self.seconds[0]), ns(self.seconds[-1]))
+        stream = StreamStatus(self.id, self.topic, self.log, last, last - spooled, last, *times)
+        identity = Identity(self.source, self.kind, (self.topic,) if self.kind else ())
+        status = (
+            Page(self.id, 1, 0, (stream,), tuple(drops), identity),
+            Heartbeat(self.id, 1, state, ns(start), ns(end), 1),
+        )
+        logged = {"timestamp": ns(end) // 10**6}
+        records = [{"key": status_key(it), "value": encode_status(it), **logged} for it in status]
+        produce(self.brokers, status_topic(self.source), records)
+        return self
