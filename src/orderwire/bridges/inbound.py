@@ -36,6 +36,7 @@ from orderwire.participant.persistent.writer import PREPARE_S, PersistentWriter
 from orderwire.participant.topics import Pattern
 from orderwire.participant.transient.writer import TransientWriter
 from orderwire.participant.writer import RETRY_PAUSE_S
+from orderwire.persistence.names import split_key
 from orderwire.persistence.records import PREFIX_HEADER
 from orderwire.schemas import Schema
 
@@ -144,10 +145,15 @@ class Inbound:
         self._log_accepts = False
         self._flushing = asyncio.Lock()
 
+    def full_name(self, name: str) -> str:
+        """Return a topic's name with the prefix."""
+        if self._prefix and not is_name(name := self._prefix + name):
+            return topic_name(self._prefix + decode(name.removeprefix(self._prefix)))
+        return name
+
     def channel(self, name: str, durability: Durability, schema: Schema | None = None) -> Channel:
         """Describe a topic. `durability` is the other system's; the user's choice overrides it."""
-        if self._prefix and not is_name(name := self._prefix + name):
-            name = topic_name(self._prefix + decode(name.removeprefix(self._prefix)))
+        name = self.full_name(name)
         if not self.shares_log:
             return self._describe(name, durability, schema)
         for pattern in self._patterns:
@@ -236,7 +242,7 @@ class Inbound:
             if self.source_waits:
                 return False
             text = f"dropping messages of {channel.topic.name!r} while the spool is full"
-            self._report.drop("in", "spool_full", text)
+            self._lose(channel, key, "spool_full", text)
         except BufferFullError:
             return False
         except PersistenceError as error:
@@ -244,7 +250,7 @@ class Inbound:
             self._fail(channel.appends, error)
             return not again and self._write(channel, data, key, headers, keep)
         except PermissionDeniedError as error:
-            self._report.drop("in", "denied", f"dropping messages: {error}")
+            self._lose(channel, key, "denied", f"dropping messages: {error}")
         except MessageTooLargeError as error:
             return self._too_large(error, channel, (data, key, headers), again)
         except LocalProtocolError as error:
@@ -252,13 +258,20 @@ class Inbound:
             if isinstance(error, MembershipLostError | ClosedError) or not self._open:
                 raise
             text = f"dropping messages of {channel.topic.name!r}: {error}"
-            self._report.drop("in", "invalid", text)
+            self._lose(channel, key, "invalid", text)
         else:
             self._events["in", "forwarded"] += not again
             if (appends := channel.appends) is not None:
                 appends.unflushed.append((data, key, headers))
                 self._unflushed[appends] = None
         return True
+
+    def _lose(self, channel: Channel, key: bytes | None, reason: str, text: str) -> None:
+        """Count a message as dropped. In a shared Kafka topic, its key has its name."""
+        name = split_key(key)[0] if self.shares_log else channel.name
+        may_have_waited = self.backlog or self._holding
+        since_s = self._report.recording.stored_s if may_have_waited else None
+        self._report.lose(name, reason, text, since_s=since_s)
 
     def _too_large(
         self, error: LocalProtocolError, channel: Channel, write: Write, again: bool
@@ -269,7 +282,7 @@ class Inbound:
         text = f"oversized messages of {channel.topic.name!r} {fate}"
         if isinstance(channel.topic.durability, Persistent):
             return self._write_unlogged(channel, write, "too_large", text, again)
-        self._report.drop("in", "too_large", text)
+        self._lose(channel, write[1], "too_large", text)
         return True
 
     def _write_refused(self, channel: Channel, refusal: Refusal, write: Write) -> bool:
@@ -283,7 +296,7 @@ class Inbound:
     ) -> bool:
         """Deliver a persistent topic's message only live, and count it as dropped, once."""
         if self.shares_log:  # a writer of a pattern must be persistent
-            self._report.drop("in", reason, text)
+            self._lose(channel, write[1], reason, text)
             return True
         if channel.oversize is None:
             channel.oversize = Channel(replace(channel.topic, durability=Volatile()))
@@ -291,7 +304,7 @@ class Inbound:
         if not self._write(channel.oversize, *write, True, again):
             return False
         if self._report.dropped.total() == before:
-            self._report.drop("in", reason, text)
+            self._lose(channel, write[1], reason, text)
         return True
 
     def _open_writer(self, channel: Channel) -> Writer:
@@ -362,6 +375,7 @@ class Inbound:
                     await self._retry()
                     await self._drain_present()
                     await self._flush_appends()
+            self._report.recording.stored_s = self._flushed_at
 
     async def _flush_appends(self) -> None:
         """Wait until the written messages may be acknowledged, or their append has failed."""
@@ -392,7 +406,8 @@ class Inbound:
         if channel.writer is appends.writer:
             self.close(channel)
         missing = error.unacknowledged - len(appends.unflushed)
-        self._report.drop("in", "not_logged", _not_logged(channel), max(0, missing))
+        text, since_s = _not_logged(channel), self._report.recording.stored_s
+        self._report.lose(channel.name, "not_logged", text, max(0, missing), since_s)
         self._holding[channel] = channel.refusal = channel.refusal or Refusal()
         channel.refusal.fail(str(error), appends.unflushed[max(0, -missing) :])
         appends.unflushed.clear()
@@ -402,8 +417,10 @@ class Inbound:
         due = []
         for channel, refusal in list(self._holding.items()):
             if refusal.delays_others(self._log_accepts):
+                for _, key, _ in refusal.held:
+                    self._lose(channel, key, "not_logged", _not_logged(channel))
+                refusal.drop()
                 del self._holding[channel]
-                self._report.drop("in", "not_logged", _not_logged(channel), refusal.drop())
             elif time.monotonic() >= refusal.retry_at:
                 if channel.writer is None:
                     self._open_writer(channel)
@@ -434,6 +451,18 @@ class Inbound:
             await asyncio.sleep(interval_s)
             if spool is None or time.monotonic() >= self._flushed_at + interval_s:
                 await self.flush()
+
+    def drop_pending(self) -> None:
+        """Count `pending` as dropped, when the bridge stops or joins again."""
+        text = "messages were still waiting for slow readers or the log"
+        if self.source_waits:  # it may deliver them again, so the status leaves their time unknown
+            self._report.drop("in", "stopped", text, self.pending)
+            return
+        for channel, _, key, _, _ in self.backlog:
+            self._lose(channel, key, "stopped", text)
+        for channel, refusal in self._holding.items():
+            for _, key, _ in refusal.held:
+                self._lose(channel, key, "stopped", text)
 
     @property
     def pending(self) -> int:

@@ -57,9 +57,7 @@ class Refusal:
         denied = "uthorization failed" in self._reason or "not authorized" in self._reason
         return not denied and len(self.held) + self._dropped >= HELD_MESSAGES_MAX
 
-    def drop(self) -> int:
-        """Discard the held messages and return their number."""
-        count = len(self.held)
-        self._dropped += count
+    def drop(self) -> None:
+        """Discard the held messages."""
+        self._dropped += len(self.held)
         self.held.clear()
-        return count

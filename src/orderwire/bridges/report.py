@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Literal, TypeAlias
 
 from orderwire.aio.monitoring.families import Family, by, counter, gauge
+from orderwire.bridges.recording import Recording
 
 _LOG = logging.getLogger(__name__)
 
@@ -31,6 +32,7 @@ class Report:
         """Messages by direction and event, such as `forwarded`, `looped` or `late`."""
         self.dropped: Counter[tuple[Direction, str]] = Counter()
         """Messages that the bridge had received and could not pass on, by direction and reason."""
+        self.recording = Recording()
         self._incompatible = self._gaps = 0
         self._stalls: Counter[str] = Counter()
         self._connected: dict[str, bool] = {"orderwire": False}
@@ -50,6 +52,16 @@ class Report:
         if count:
             self.dropped[direction, reason] += count
             self.warn(text)
+
+    def lose(
+        self, topic: str, reason: str, text: str, count: int = 1, since_s: float | None = None
+    ) -> None:
+        """Like `drop` for incoming messages, and also report them in the status records.
+
+        The count must be exact, and no later run may get the messages again. See `Recording.add`.
+        """
+        self.drop("in", reason, text, count)
+        self.recording.add(topic, reason, count, since_s)
 
     def gap(self, text: str) -> None:
         """Count and log a loss of an unknown number of messages."""

@@ -515,6 +515,10 @@ class Participant(Subscribing, Requesting, Spooling):
             async with asyncio.timeout(LINGER_S):
                 for reader in list(self._readers):
                     await reader.stopped()
+        await self._flush_writers_at_exit()
+        await self._persistent.stop_status()
+
+    async def _flush_writers_at_exit(self) -> None:
         if (spool := self._persistent.spool) is not None:
             try:
                 await asyncio.wait_for(self._settle(), LINGER_S)

@@ -78,6 +78,7 @@ class DdsAdapter(Adapter):
         self._quiet_at = 0.0
         self._unacknowledged = 0
         self.report.set_connected("dds", False)
+        self.report.recording.delay_s += merge_s
 
     async def run(self, inbound: Inbound) -> None:
         """See `Adapter.run`."""
@@ -137,7 +138,7 @@ class DdsAdapter(Adapter):
             held = len(self._incoming.merge.release(math.inf))
             report.drop("in", "stopped", "samples were still being merged", held)
             if self._stopping:
-                self._progress.stop(self._incoming.writers())
+                self._progress.stop(self._incoming.writers(), self._incoming.writers_with_losses())
             self._known.save()
             self._holding.cancel()
             self._outgoing.stop()
@@ -203,6 +204,7 @@ class DdsAdapter(Adapter):
         if (has_peers and has_topics) or time.monotonic() >= self._discovered_at:
             report_peers(self.report, self._domain_id, has_peers=has_peers, has_topics=has_topics)
             self.report.set_connected("dds", True)
+            self.report.recording.connected()
 
     def _take(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> int:
         node.receiver.yield_if_busy()

@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections import deque
 from collections.abc import Iterable
 from operator import length_hint
 
@@ -22,7 +23,9 @@ from orderwire.bridges.dds.receiver import Taken
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.inbound import Channel, Inbound
 from orderwire.bridges.report import Report
+from orderwire.kernel import NS_PER_S
 from orderwire.participant.durability import TransientLocal, Volatile
+from orderwire.persistence.records import DDS_SAMPLE_HEADER
 from orderwire.schemas import Schema
 
 TIMESTAMP = "dds-timestamp"
@@ -62,6 +65,8 @@ class Incoming:
         self._readers = Readers(node, known, report)
         self._sources: dict[int, Source] = {}
         self._channels: dict[tuple[str, Schema], Channel] = {}
+        self._checked_s = deque([time.monotonic()], maxlen=2)
+        """The last checks. It takes two to find that a sample has expired."""
         self.has_found = False
         """Whether a selected topic has had a DDS writer or reader."""
         for profile in known.profiles:
@@ -220,7 +225,7 @@ class Incoming:
                 "the network lost them, or their writer overwrote them; raise the writer's history "
                 "depth, or net.core.rmem_max on this host"
             )
-            self._count_lost(source, lost, why)
+            self._count_lost(source, lost, why, timestamp)
         not_taken = max(0, min(arrived - writer.accounted, sequence - source.sequence) - 1)
         writer.accounted = max(writer.accounted, arrived)
         if endpoint.has_lifespan:
@@ -229,13 +234,22 @@ class Incoming:
             profile = endpoint.profile
             first = sequence - not_taken
             self._progress.first_sample(
-                endpoint.guid, first, has_history=profile.durable, is_exact=not profile.exclusive
+                endpoint.guid,
+                first,
+                has_history=profile.durable,
+                is_exact=not profile.exclusive,
+                name=source.channel.name,
             )
 
-    def _count_lost(self, source: Source, count: int, why: str) -> None:
+    def _count_lost(self, source: Source, count: int, why: str, timestamp: int = 0) -> None:
+        """`timestamp` is that of the sample after the lost ones, if there is one."""
         self._report.events["in", "lost"] += count
         text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
-        self._report.drop("in", "lost", text, count)
+        since_s = self._report.recording.opened_s
+        if source.sequence:  # either clock may be wrong, so the greater age counts
+            age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
+            since_s = max(source.found_at, min(time.monotonic() - age_s, self._checked_s[-1]))
+        self._report.lose(source.channel.name, "lost", text, count, since_s)
 
     def release(self, now_s: float) -> None:
         """Write the samples that are due."""
@@ -246,7 +260,11 @@ class Incoming:
             for source, data, key, timestamp, sequence in due:
                 source.released = sequence
                 if not backlog or self._reserve(source.channel.name, len(data)):
-                    headers = {TIMESTAMP: b"%d" % timestamp, VIA: source.via}
+                    headers = {
+                        TIMESTAMP: b"%d" % timestamp,
+                        DDS_SAMPLE_HEADER: source.number_format % sequence,
+                        VIA: source.via,
+                    }
                     write(source.channel, data, key, headers)
         except BaseException:
             text = "samples were still being merged"
@@ -261,7 +279,7 @@ class Incoming:
             self._shares.add(topic, size)
             return True
         text = f"dropping samples of {topic!r}: too many wait for the log or for slow readers"
-        self._report.drop("in", "overflow", text)
+        self._report.lose(topic, "overflow", text)
         return False
 
     def writers(self) -> Writers:
@@ -270,6 +288,14 @@ class Incoming:
             each.endpoint.guid: (each.endpoint.profile.topic, each.released)
             for each in self._sources.values()
             if each.left_at is None or each.released < each.sequence
+        }
+
+    def writers_with_losses(self) -> set[str]:
+        """Return the writers of which samples after the last released one may count as dropped."""
+        return {
+            each.endpoint.guid
+            for each in self._sources.values()
+            if each.reader.not_taken or each.released < each.sequence
         }
 
     def check(self, now_s: float, linger_s: float) -> None:
@@ -295,7 +321,9 @@ class Incoming:
                         f"{source.reader.profile.topic!r} because of its {policy}"
                     )
         for reader in self._readers.by_id.values():
-            reader.count_losses(self._report)
+            name = self._inbound.full_name(self._naming.topic(reader.profile.topic) or "")
+            reader.count_losses(self._report, name, self._checked_s[0])
+        self._checked_s.append(now_s)
         topics = {each.reader.profile.topic for each in self._sources.values()}
         waiting = {each.reader.profile.topic for each in self._sources.values() if not each.started}
         self._readers.trim(topics - waiting)
@@ -327,6 +355,8 @@ class Incoming:
                     f"a writer of {profile.topic!r} left after {life_s:.1f} s, and no sample of it "
                     "reached the bridge; if it published any, let it wait for all its subscribers"
                 )
+                name = source.channel.name
+                self._report.recording.add(name, "short_lived_writer", None, source.found_at)
         elif (source.waits or never_matched) and not profile.exclusive:
             # Cyclone discards what a full reader has refused when its writer leaves.
             discarded = writer.with_data - source.sequence

@@ -4,13 +4,13 @@ A domain has no identity: every robot may use the id 0. A record therefore lists
 that belong to its domain, and any one of them identifies it.
 """
 
-import contextlib
 import hashlib
-import os
 import socket
 from collections import OrderedDict
 from collections.abc import Iterable
-from pathlib import Path
+
+from orderwire.bridges.host import hardware_addresses
+from orderwire.bridges.host import network_namespace as _network_namespace
 
 ORIGINS_MAX = 65_536
 """Names of other participants and bridges that are remembered."""
@@ -55,16 +55,4 @@ def _origin(*parts: object) -> bytes:
 
 def _host_names() -> list[str]:
     """Return the hardware's MAC addresses, then the host name, which cloned robots may share."""
-    addresses = []
-    for device in Path("/sys/class/net").glob("*/device"):
-        with contextlib.suppress(OSError):
-            if (device.parent / "addr_assign_type").read_text().strip() == "0":  # permanent
-                addresses.append((device.parent / "address").read_text().strip())
-    return [*sorted(each for each in addresses if each.strip("0:")), socket.gethostname()]
-
-
-def _network_namespace() -> int:
-    try:
-        return os.stat("/proc/self/ns/net").st_ino
-    except OSError:
-        return 0
+    return [*hardware_addresses(), socket.gethostname()]

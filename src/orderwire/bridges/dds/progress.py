@@ -6,14 +6,19 @@ The file may be older than the log, so after a kill the count is an upper bound.
 import asyncio
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, Self, TypeAlias
 
+from msgspec import field
+from msgspec.structs import replace
+
+from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges.dds.receiver import WRITERS_MAX
 from orderwire.bridges.dds.state_files import Checked, read_state, write_state
 from orderwire.bridges.report import Report
+from orderwire.kernel import NS_PER_S
 from orderwire.kernel.parsing import UNREADABLE
 
 FILE = "dds-writers.json"
@@ -25,6 +30,29 @@ Writers: TypeAlias = dict[str, tuple[str, int]]
 """GUID → DDS topic and sequence number."""
 
 
+class Moment(NamedTuple):
+    """A time that another process can interpret, even after the wall clock was set."""
+
+    boot: str
+    uptime_ns: int
+    wall_ns: int
+
+    @classmethod
+    def of(cls, monotonic_s: float) -> Self:
+        """Convert a value of `time.monotonic()`."""
+        clock, age_ns = GroupClock(), round((time.monotonic() - monotonic_s) * NS_PER_S)
+        return cls(clock.boot_id, clock.monotonic_ns() - age_ns, clock.wall_ns() - age_ns)
+
+    def monotonic_s(self) -> float:
+        """Reverse `of`."""
+        clock = GroupClock()
+        if self.boot and self.boot == clock.boot_id:
+            age_ns = clock.monotonic_ns() - self.uptime_ns
+        else:
+            age_ns = clock.wall_ns() - self.wall_ns
+        return time.monotonic() - age_ns / NS_PER_S
+
+
 class Saved(Checked, frozen=True):
     """The content of the file."""
 
@@ -33,6 +61,8 @@ class Saved(Checked, frozen=True):
     """Whether the run has reported its totals."""
     dropped: int
     writers: Writers
+    exact_since: dict[str, Moment] = field(default_factory=dict)
+    """The writers of which no later sample is stored or counted, and when reading them ended."""
 
 
 class Progress:
@@ -45,6 +75,7 @@ class Progress:
         self._stored: Writers = {}
         self._inherited: set[str] = set()
         """Writers of the previous run from which no sample has come."""
+        self._exact_since: dict[str, Moment] = {}
         self._was_killed = False
         self._is_unreadable = False
         """If so, the earlier samples of a writer may well have been stored."""
@@ -67,16 +98,18 @@ class Progress:
             return
         self._stored = {k: v for k, v in saved.writers.items() if is_selected(v[0])}
         self._inherited, self._was_killed = set(self._stored), not saved.stopped
+        self._exact_since = saved.exact_since
         if self._was_killed:
             text = f"the previous run was killed after it had dropped {saved.dropped} samples"
             self._report.drop("in", "before_kill", text, saved.dropped)
 
     def first_sample(
-        self, guid: str, sequence: int, *, has_history: bool, is_exact: bool = True
+        self, guid: str, sequence: int, *, has_history: bool, is_exact: bool = True, name: str = ""
     ) -> None:
         """Account for a writer's samples before the first one that this process has received.
 
         The count is not exact under exclusive ownership, where another writer may have been owner.
+        `name` is that of the topic in Orderwire.
         """
         if guid in self._seen:  # the receiver counts across a rejoin
             return
@@ -91,6 +124,11 @@ class Progress:
             self._report.drop("in", "restart", f"{text}while the bridge was down", missed)
         elif missed > 0 and not (has_history or self._is_unreadable):
             self._report.events["in", "earlier"] += missed
+        if missed > 0 and last and is_exact and guid in self._exact_since:
+            since_s = self._exact_since[guid].monotonic_s()
+            self._report.recording.add(name, "restart", missed, since_s)
+        elif missed > 0:
+            self._report.recording.postpone_start()
 
     async def keep_saving(
         self,
@@ -109,11 +147,18 @@ class Progress:
             await asyncio.wrap_future(self._disk.submit(self._write, saved))
             await asyncio.sleep(interval_s)
 
-    def stop(self, present: Writers) -> None:
-        """Record that this run ends in order."""
-        if self._path is not None:
-            self._report_absent(present)
-            self._disk.submit(self._write, self._update(present, stopped=True)).result()
+    def stop(self, present: Writers, inexact: Container[str] = ()) -> None:
+        """Record that this run ends in order. Later samples of `inexact` writers may be counted."""
+        if self._path is None:
+            return
+        self._report_absent(present)
+        ended = Moment.of(self._report.recording.ended_s or time.monotonic())
+        since = {guid: at for guid, at in self._exact_since.items() if guid in self._inherited}
+        for guid in present:
+            if guid not in self._inherited and guid not in inexact:
+                since[guid] = ended
+        saved = replace(self._update(present, stopped=True), exact_since=since)
+        self._disk.submit(self._write, saved).result()
 
     def _report_absent(self, present: Writers) -> None:
         if self._was_killed and (absent := self._inherited - present.keys()):

@@ -23,8 +23,11 @@ class Reader:
         """Samples with a lifespan that have arrived and were never taken."""
         self._not_owner = self._rejected = self._expired = 0
 
-    def count_losses(self, report: Report) -> None:
-        """Report the samples that Cyclone has received, and has not kept until they were taken."""
+    def count_losses(self, report: Report, name: str, since_s: float) -> None:
+        """Report the samples that Cyclone has received, and has not kept until they were taken.
+
+        `name` is that of the topic in Orderwire. They have arrived after `since_s`.
+        """
         topic = self.profile.topic
         if self.profile.exclusive:  # Cyclone's "lost" are the samples that it has filtered
             not_owner = self.entity.get_sample_lost_status().total_count
@@ -34,12 +37,12 @@ class Reader:
             rejected = self.entity.get_sample_rejected_status().total_count
             if self.writers:  # otherwise they were copies of another reader's samples
                 text = f"dropping best-effort samples of {topic!r}: too many wait"
-                report.drop("in", "overflow", text, rejected - self._rejected)
+                report.lose(name, "overflow", text, rejected - self._rejected, since_s)
             self._rejected = rejected
         expired = self.not_taken - self._not_owner - self._rejected
         if expired > self._expired:
             text = f"samples of {topic!r} expired while the bridge was busy; raise their lifespan"
-            report.drop("in", "expired", text, expired - self._expired)
+            report.lose(name, "expired", text, expired - self._expired, since_s)
             self._expired = expired
 
 

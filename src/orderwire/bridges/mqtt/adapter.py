@@ -36,7 +36,7 @@ from orderwire.bridges.mqtt.properties import (
     properties_of,
 )
 from orderwire.bridges.mqtt.sessions import Sessions
-from orderwire.bridges.mqtt.sparkplug import NAMESPACE, SKIPPED, Sequences
+from orderwire.bridges.mqtt.sparkplug import NAMESPACE, Sequences
 from orderwire.bridges.mqtt.subscription import Subscription
 from orderwire.bridges.names import topic_name
 from orderwire.kernel import NS_PER_S, MessageTooLargeError
@@ -235,6 +235,7 @@ class MqttAdapter(Adapter):
             self.report.warn(f"the MQTT server keeps the session for only {kept_s} s")
         self._has_connected = self._subscribed = True
         self.report.set_connected("mqtt", True)
+        self.report.recording.connected()
         state = "resumed" if connection.session_present else "new"
         session = f", {state} session {self._server.client_id}" if lasts else ""
         _LOG.info("connected to %s with %s%s", self._address, connection.protocol.value, session)
@@ -291,6 +292,7 @@ class MqttAdapter(Adapter):
 
     def _disconnect(self) -> None:
         if self._connection is not None:
+            self.report.recording.disconnected(self._connection.read_at)
             self._connection.close()
         self._connection, self._window = None, 0
         self._due = []
@@ -315,7 +317,7 @@ class MqttAdapter(Adapter):
             self.report.events["in", "duplicate"] += 1
         elif message.problem:
             text = f"dropping malformed messages of {message.topic!r}: {message.problem}"
-            self.report.drop("in", "invalid", text)
+            self.report.lose(inbound.full_name(topic_name(message.topic)), "invalid", text)
         else:
             topic = message.topic
             if route := self._routes[topic] if topic in self._routes else self._route(topic):
@@ -357,8 +359,8 @@ class MqttAdapter(Adapter):
     ) -> None:
         inbound, key, payload = self._inbound, None, message.payload
         self._has_received = True
-        if NAMESPACE in message.topic and (gap := self._sequences.check(message, time.monotonic())):
-            headers = headers | {SKIPPED: gap}
+        if NAMESPACE in message.topic:
+            headers = headers | self._sequences.headers(message, time.monotonic())
         if connection.protocol is Protocol.V5:
             looped = False
             if own := message.properties and headers_of(message.properties):

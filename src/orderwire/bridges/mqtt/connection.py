@@ -5,6 +5,7 @@ import contextlib
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from enum import Enum
@@ -92,6 +93,8 @@ class Connection:
             reconnect_on_failure=False,
             manual_ack=True,
         )
+        self.read_at = time.monotonic()
+        """When data last arrived. A broken connection may go unnoticed for a while."""
         client: Any = self.client
         client.max_inflight_messages = 0  # the caller limits them
         if protocol is Protocol.V311_BRIDGE:
@@ -284,6 +287,8 @@ class Connection:
         except Exception as error:
             self._end(error)
             self.pause()
+        if not self.closed.done():
+            self.read_at = time.monotonic()
         stream = self.client.socket()
         if not self._paused and isinstance(stream, ssl.SSLSocket) and stream.pending():
             self._loop.call_soon(self._read)

@@ -6,7 +6,9 @@ An edge node numbers its messages and those of its devices from 0 to 255, across
 import logging
 import math
 import re
+import time
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -14,7 +16,9 @@ import msgspec
 from orderwire.bridges.mqtt.packets import Message, read_varint
 from orderwire.bridges.report import Report
 from orderwire.kernel.files import write_atomically
+from orderwire.kernel.names import topic_name
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.records import SPARKPLUG_SEQ_HEADER
 
 _LOG = logging.getLogger(__name__)
 
@@ -40,6 +44,7 @@ class _Saved(msgspec.Struct):
     version: int = 1
 
 
+@lru_cache(1)  # for the header, and for the check
 def sequence_number(payload: bytes) -> int | None:
     """Read `seq` from the top level of a payload, so that the bridge needs no Protobuf library."""
     at = 0
@@ -70,6 +75,20 @@ class Sequences:
         """None if the node's next message cannot be checked."""
         self._awaited: dict[str, dict[int, float]] = {}
         """By node, the skipped numbers and when they count as lost."""
+        self._seen_s: dict[str, float] = {}
+        """When each node's last message arrived."""
+        self._skipped_since_s: dict[str, float] = {}
+        """The same, for the message before its oldest awaited one."""
+
+    def headers(self, message: Message, now_s: float) -> dict[str, bytes]:
+        """Check a message of the Sparkplug namespace, and return its additional headers."""
+        headers = {}
+        number = sequence_number(message.payload) if _NUMBERED.fullmatch(message.topic) else None
+        if number is not None:
+            headers[SPARKPLUG_SEQ_HEADER] = b"%d" % number
+        if skipped := self.check(message, now_s):
+            headers[SKIPPED] = skipped
+        return headers
 
     def check(self, message: Message, now_s: float) -> bytes | None:
         """Return the header `SKIPPED` of a message, if it needs one."""
@@ -78,6 +97,9 @@ class Sequences:
         node = f"{topic['group']}/{topic['id']}"
         if not self._is_checked(node):
             return None
+        if node not in self._awaited:
+            self._skipped_since_s[node] = self._seen_s.get(node, now_s)
+        self._seen_s[node] = now_s
         number, last = sequence_number(message.payload), self._last.get(node)
         is_next = last is not None and number == (last + 1) % _MODULUS
         if (message.retain or message.dup) and not is_next:  # it may be of any age
@@ -105,6 +127,8 @@ class Sequences:
         if len(self._checked) >= NODES_MAX:
             self._report.warn(f"only the first {NODES_MAX} Sparkplug nodes are checked for losses")
             return False
+        recording = self._report.recording
+        recording.delay_s = max(recording.delay_s, REORDER_S)
         group, _, name = node.rpartition("/")
         topics = [f"{group}/{kind}/{name}" for kind in ("NBIRTH", "NDATA")]
         # No device is named +, so only a wildcard selects it.
@@ -147,17 +171,22 @@ class Sequences:
         self._count_lost(node, len(awaited) - len(remaining))
 
     def _count_lost(self, node: str, count: int) -> None:
+        if not count:
+            return
         text = (
             f"messages of the Sparkplug node {node!r} did not reach the bridge: its seq has a gap; "
             "request a rebirth to get the current values"
         )
-        self._report.drop("in", "lost", text, count)
+        group, _, name = topic_name(node).rpartition("/")
+        pattern = f"{self._report.recording.prefix}{group}/*/{name}/**"
+        self._report.lose(pattern, "lost", text, count, self._skipped_since_s[node])
 
     def load(self, directory: Path) -> None:
         """Continue after a stop. The file is removed, because a kill would leave it out of date."""
         path = directory / FILE
         try:
             content = path.read_bytes()
+            saved_s = time.monotonic() - max(0.0, time.time() - path.stat().st_mtime)
             path.unlink()
             saved = msgspec.json.decode(content, type=_Saved)
         except FileNotFoundError:
@@ -167,6 +196,7 @@ class Sequences:
             return
         if saved.version == 1:
             self._last = {**saved.last, **self._last}
+            self._seen_s = dict.fromkeys(saved.last, saved_s) | self._seen_s
 
     def save(self, directory: Path) -> None:
         """Let the next run count what is published until it starts."""

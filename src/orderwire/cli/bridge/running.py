@@ -3,7 +3,6 @@
 import asyncio
 import functools
 import logging
-import secrets
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +15,8 @@ from orderwire.bridges.adapter import Adapter, Selection
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.outbound import Outbound, send_log
 from orderwire.bridges.report import Report
-from orderwire.cli.bridge.spooling import with_default_spool
+from orderwire.cli.bridge.naming import default_name
+from orderwire.cli.bridge.spooling import source_options, with_default_spool
 from orderwire.cli.options.joining import Joining, tell_drop
 from orderwire.cli.options.persistence import (
     BRIDGE_RECORD_MIB,
@@ -41,6 +41,7 @@ from orderwire.kernel.names import is_name
 from orderwire.participant import Dropped, Fifo, Participant, Reader, SelectiveTotal
 from orderwire.participant.durability import Persistent, Position, TransientLocal, Volatile
 from orderwire.participant.metrics import participant_families, spool_families
+from orderwire.participant.persistent.status.run import BridgeRole
 
 _LOG = logging.getLogger(__name__)
 
@@ -183,12 +184,14 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
         raise click.UsageError("--kafka-topic cannot be combined with a total order")
     log_to_stderr()
     logging.getLogger("orderwire.bridges").setLevel(logging.INFO)
+    kind = str(click.get_current_context().command.name)
+    name = _participant_name(kind, joining, flow)
     if flow.durability == "persistent" and not (flow.no_spool or joining.spool):
         joining = with_default_spool(joining, [flow.prefix + each for each in flow.patterns_in])
 
     async def work(stop: asyncio.Event) -> int:
         with optional_imports():
-            bridge = _Bridge(joining, flow, create(), stop)
+            bridge = _Bridge(kind, msgspec.structs.replace(joining, me=name), flow, create(), stop)
             _report_risks(bridge.report, joining, flow)
             monitor = None
             if joining.http is not None:
@@ -206,6 +209,17 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
         return EXIT_FAILED if bridge.report.has_loss else EXIT_GOOD
 
     run_until_stopped(work)
+
+
+def _participant_name(kind: str, joining: Joining, flow: Flow) -> str | None:
+    if joining.me or joining.members:
+        return joining.me
+    patterns = sorted(flow.patterns_in), sorted(flow.patterns_out)
+    job = str(joining.spool) if joining.spool else patterns
+    options = kind, source_options(), flow.prefix, job
+    name = click.get_current_context().with_resource(default_name(options))
+    secured = credentials(joining.tls_cert, joining.tls_key, joining.tls_ca)
+    return secured.identity.qualify(name) if secured else name
 
 
 def _has_log(joining: Joining) -> bool:
@@ -238,14 +252,13 @@ def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
 class _Bridge:
     """Joins again whenever the participant loses its membership or cannot read the log."""
 
-    def __init__(self, joining: Joining, flow: Flow, adapter: Adapter, stop: asyncio.Event) -> None:
-        me = joining.me
-        if not me and not joining.members:
-            # Loop prevention compares names, and process ids repeat across containers.
-            me = f"bridge-{secrets.token_hex(4)}"
-            if secured := credentials(joining.tls_cert, joining.tls_key, joining.tls_ca):
-                me = secured.identity.qualify(me)
-        self._joining = msgspec.structs.replace(joining, me=me, http=None)
+    def __init__(
+        self, kind: str, joining: Joining, flow: Flow, adapter: Adapter, stop: asyncio.Event
+    ) -> None:
+        self._joining = msgspec.structs.replace(joining, http=None)
+        prefix = flow.prefix and f"{flow.prefix}/"
+        patterns = tuple(sorted(prefix + each for each in adapter.topics_in.patterns))
+        self._role = BridgeRole(kind, flow.prefix, patterns, flow.kafka_topic or "")
         self._flow, self._adapter, self._stop = flow, adapter, stop
         self.report = adapter.report
         self._order = joining.chosen_order()
@@ -286,6 +299,8 @@ class _Bridge:
             began, serving = loop.time(), False
             try:
                 member = self._joining.participant(on_drop=self._count_missed)
+                if self._flow.durability == "persistent":
+                    member.declare_bridge(self._role)
                 async with joined(member, self._stop) as participant:
                     self._has_joined = serving = True
                     inbound = self._create_inbound(participant)
@@ -332,6 +347,7 @@ class _Bridge:
         durability = _DURABILITIES.get(self._flow.durability or "")
         if isinstance(durability, Persistent):
             durability = self._flow.persistent()
+            self.report.recording.begin(participant.start_status(), self._flow.prefix)
         order, prefix, patterns = (
             self._order or Fifo(),
             self._flow.prefix,
@@ -359,8 +375,8 @@ class _Bridge:
         finally:
             self._inbound = None
             self.report.set_connected("orderwire", False)
-            text = "messages were still waiting for slow readers or the log"
-            self.report.drop("in", "stopped", text, inbound.pending)
+            self.report.recording.end()
+            inbound.drop_pending()
 
     def _subscribe(self, participant: Participant) -> list[Reader]:
         """Return the readers of the log. The others fill the outbound queue."""
@@ -385,6 +401,7 @@ class _Bridge:
 
         async def carry_in() -> None:
             await self._stop.wait()
+            self.report.recording.end()
             await self._adapter.stop_input()
             await inbound.flush()
             if inbound.participant.spool is not None:

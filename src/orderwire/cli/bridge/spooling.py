@@ -21,12 +21,16 @@ _SOURCE_OPTIONS = ("url", "dds_domain")
 """The options that name the other system."""
 
 
+def source_options() -> list[object]:
+    """Return the values with which the running bridge command names the other system."""
+    return [click.get_current_context().params.get(name) for name in _SOURCE_OPTIONS]
+
+
 def with_default_spool(joining: Joining, patterns: Iterable[str]) -> Joining:
     """Give the running bridge command its default spool, if that is possible."""
     context = click.get_current_context()
-    source = [context.params.get(name) for name in _SOURCE_OPTIONS]
     log = joining.brokers or joining.address or address_from_environment()
-    identity = joining.me, source, log
+    identity = joining.me, source_options(), log
     directory = default_spool(str(context.command.name), identity, sorted(set(patterns)))
     if directory is None:
         return replace(joining, spool_mib=None, spool_sync_ms=None)

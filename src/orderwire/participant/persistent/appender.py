@@ -14,8 +14,8 @@ from typing import Any
 
 from orderwire.kernel import PersistenceError
 from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
-from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
-from orderwire.participant.persistent.kafka_topics import REFUSALS, KafkaTopics
+from orderwire.participant.persistent.brokers import RETRY_S, Brokers, is_denied, kafka
+from orderwire.participant.persistent.kafka_topics import REFUSALS, KafkaTopics, request
 from orderwire.participant.persistent.log_clock import LogClock
 from orderwire.participant.persistent.stream import STEP_RECORDS_MAX, Buffer, Stream
 from orderwire.participant.persistent.timestamps import (
@@ -172,6 +172,7 @@ class Appender:
         """Brokers send all clients of one host that have the same id to one replication lane."""
         self._following: asyncio.Task[None] | None = None
         self._failures = 0
+        self._has_timed_out = False
         self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
         self._own: set[int] = set()
         """The ids of all streams so far, including those that have failed."""
@@ -238,13 +239,28 @@ class Appender:
         """Describes the unacknowledged samples, for error messages."""
         return f"{self.buffer.samples} samples are not acknowledged by {self._brokers}"
 
+    @property
+    def backlog_bytes(self) -> int:
+        """The size of the unacknowledged samples."""
+        return self.buffer.size
+
+    @property
+    def accepts_log(self) -> bool:
+        """Whether the brokers may be sent records."""
+        return True
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether there is no point in waiting for the brokers."""
+        return self._has_timed_out or self._brokers.failing
+
     async def close(self, timeout_s: float) -> None:
         """Flush and release the clients. Raises `PersistenceError` for any unreported loss."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._until(lambda: not self.buffer.samples)
         except TimeoutError:
-            pass
+            self._has_timed_out = True
         finally:
             for stream in list(self.buffer.active):
                 self.fail(stream, f"the participant closed while waiting for {self._brokers}")
@@ -526,13 +542,7 @@ class Appender:
 
     async def _request(self, call: Any, subject: Any) -> Any:
         async with self._request_slots:
-            (future,) = call([subject], request_timeout=5 * REQUEST_S).values()
-            while not future.done():  # a callback could outlive the event loop
-                self._admin.poll(0)
-                if self._brokers.rejection is not None:
-                    raise kafka().KafkaException(self._brokers.rejection)
-                await asyncio.sleep(5 * POLL_S)
-        return future.result()
+            return await request(self._brokers, self._admin, call, subject)
 
 
 def raise_failures(streams: Iterable[Stream]) -> None:

@@ -2,10 +2,9 @@
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.participant.persistent.schemas import SchemaResolver
 from orderwire.participant.samples import NO_HEADERS, TOMBSTONE, Headers, Sample
 from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge
 from orderwire.persistence.names import split_key
@@ -26,6 +25,13 @@ _LOG = logging.getLogger(__name__)
 _RESERVED = (HEADER, SCHEMA_HEADER)
 
 
+class Schemas(Protocol):
+    """Looks up the schemas that records refer to."""
+
+    def attach(self, sample: Sample, header: bytes) -> None:
+        """Set a new sample's schema from its `SCHEMA_HEADER`."""
+
+
 def entries_of(
     messages: Sequence[Any],
     merge: Merge,
@@ -33,7 +39,7 @@ def entries_of(
     plain_stream: int,
     plain_topic: str,
     now: Instant,
-    schemas: SchemaResolver | None = None,
+    schemas: Schemas | None = None,
 ) -> list[Entry]:
     """Decode records of one partition. Plain records are skipped if `plain_topic` is empty.
 

@@ -47,5 +47,4 @@ async def move_out_of_future(stream: Stream, streams: Collection[Stream], log: L
 
 def end_ns(stream: Stream) -> int:
     """Return the record time of a stream's last sample."""
-    correction_ns, _ = stream.timeline.correction(stream.written)
-    return stream.stamp + correction_ns
+    return stream.timeline.record_ns(stream.written, stream.stamp)

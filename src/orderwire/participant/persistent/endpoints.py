@@ -1,6 +1,7 @@
 """Creates and closes the persistent writers and readers of one participant."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -16,6 +17,8 @@ from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.by_name import ByName
 from orderwire.participant.persistent.reader import PersistentReader
 from orderwire.participant.persistent.spool.writer import SpoolWriter
+from orderwire.participant.persistent.status.reporter import StatusReporter
+from orderwire.participant.persistent.status.run import BridgeRole, RunStatus
 from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.persistent.tail import Tail
 from orderwire.participant.persistent.timeline import Timeline
@@ -83,6 +86,9 @@ class PersistentEndpoints:
         self._appender: Appender | None = None
         self.spool: SpoolAppender | None = None
         """The same appender, if it has a spool."""
+        self.role: BridgeRole | None = None
+        """Set before the participant is opened, if it is a recording bridge."""
+        self._status: StatusReporter | None = None
         self._continued: set[TopicDomain] = set()
         self._streams: dict[tuple[TopicDomain, str, Persistent, Schema | None], Stream] = {}
         self._wall: WallTime
@@ -112,8 +118,27 @@ class PersistentEndpoints:
         from orderwire.participant.persistent.spool.appender import SpoolAppender  # loads SQLite
 
         self._require_brokers(f"the spool {settings.directory}")
-        self._appender = self.spool = SpoolAppender(self.brokers, self._wall, settings, live_count)
-        await self.spool.start()
+        run = RunStatus(self._name, self.role, settings.directory, self._wall)
+        spool = SpoolAppender(self.brokers, self._wall, settings, live_count, run)
+        self._appender = self.spool = spool
+        self._status = StatusReporter(run, self.brokers, spool)
+        await spool.start()
+        await self._status.use_spool(spool.disk)
+
+    def start_status(self, subject: str) -> RunStatus:
+        """Log status records from now on. `subject` names what needs the log."""
+        self._require_brokers(subject)
+        if self._status is None:
+            self._appender = Appender(self.brokers, self._wall)
+            run = RunStatus(self._name, self.role, None, self._wall)
+            self._status = StatusReporter(run, self.brokers, self._appender)
+        self._status.start()
+        return self._status.run
+
+    async def stop_status(self) -> None:
+        """Log that this participant writes nothing more."""
+        if self._status is not None:
+            await self._status.stop()
 
     def problems(self) -> list[str]:
         """Return why samples do not reach the log, or cannot be spooled."""
@@ -133,9 +158,8 @@ class PersistentEndpoints:
     ) -> PersistentWriter:
         """Create a writer. `process` is the participant's id. `permit` checks a topic's name."""
         assert isinstance(topic.durability, Persistent)
-        self._require_brokers(f"persistent topic {topic.name!r}")
-        if self._appender is None:
-            self._appender = Appender(self.brokers, self._wall)
+        status = self.start_status(f"persistent topic {topic.name!r}")
+        assert self._appender is not None
         name = topic.name
         if "*" in name:
             schema_name = None if topic.schema is None else topic.schema.name
@@ -153,6 +177,8 @@ class PersistentEndpoints:
             self._streams[key] = stream
             self._own.add(stream.id)
             self._appender.open(stream)
+            if self.spool is None:  # a spool lists its streams itself
+                status.streams.add(stream, None, status.now_ns())
             if self._run is not None:
                 traced = stream if self.spool is None else self.spool.backlog_of(stream)
                 domain.streams.append(traced.progress)
@@ -240,13 +266,18 @@ class PersistentEndpoints:
     async def close(self, linger_s: float) -> None:
         """Release all clients, after the readers were closed. Raises `PersistenceError`."""
         wait_s = max(CLOSE_LINGERS * linger_s, CLOSE_MIN_S)
-        try:
+        async with contextlib.AsyncExitStack() as last:  # in reverse, even after an error
+            last.push_async_callback(self._await_readers)
+            if self.spool is not None:
+                last.push_async_callback(self.spool.disk.close)
+            last.push_async_callback(self.stop_status)
             if self._appender is not None:
                 await self._appender.close(wait_s)
-        finally:
-            if self._reading:
-                for task in (await asyncio.wait(self._reading, timeout=CLOSE_MIN_S))[1]:
-                    task.cancel()
+
+    async def _await_readers(self) -> None:
+        if self._reading:
+            for task in (await asyncio.wait(self._reading, timeout=CLOSE_MIN_S))[1]:
+                task.cancel()
 
 
 def _inline_schema(topic: Topic) -> bytes | None:

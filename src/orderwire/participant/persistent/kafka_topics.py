@@ -6,9 +6,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
 from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
-from orderwire.participant.persistent.brokers import RETRY_S, is_denied, kafka
+from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.persistence.names import CLOCK_TOPIC
 from orderwire.persistence.schemas import SCHEMAS_TOPIC
+from orderwire.persistence.status.topics import is_status_topic, topic_config
 
 _LOG = logging.getLogger(__name__)
 
@@ -24,6 +25,7 @@ REFUSALS = {
 }
 """Errors of admin requests that a retry would not cure."""
 _UNKNOWN_SETTING = {"INVALID_CONFIG", "INVALID_REQUEST", "POLICY_VIOLATION"}
+_POLL_S = 0.005
 _SIZE_LIMIT = "max.message.bytes"
 _TOPIC_SOURCE = 1
 """Kafka's DYNAMIC_TOPIC_CONFIG."""
@@ -45,6 +47,17 @@ class TopicSettings(NamedTuple):
     """The retention, if it counts from the timestamp that the writer sets."""
     age_max_ms: int
     """Older timestamps are refused."""
+
+
+async def request(brokers: Brokers, admin: Any, call: Any, subject: Any) -> Any:
+    """Call a method of an admin client for one subject. Raises KafkaException."""
+    (future,) = call([subject], request_timeout=5 * REQUEST_S).values()
+    while not future.done():  # a callback could outlive the event loop
+        admin.poll(0)
+        if brokers.rejection is not None:
+            raise kafka().KafkaException(brokers.rejection)
+        await asyncio.sleep(_POLL_S)
+    return future.result()
 
 
 class KafkaTopics:
@@ -73,10 +86,23 @@ class KafkaTopics:
                 if error.name() in REFUSALS or (missing and is_denied(error)):
                     raise
                 if is_denied(error):  # the right to write does not include DescribeConfigs
+                    await self._create_if_allowed(name, durability)
                     return _settings(_config(name, durability), durability)
                 missing = not missing and error.name() == "UNKNOWN_TOPIC_OR_PART"
                 self._admin().poll(0)
                 await asyncio.sleep(0 if missing else RETRY_S)
+
+    async def _create_if_allowed(self, name: str, durability: Persistent) -> None:
+        """Try to create a topic that may exist. If it is still missing, the append reports that."""
+        while True:
+            try:
+                await self._create(name, durability)
+                return
+            except kafka().KafkaException as failure:
+                error = failure.args[0]
+                if is_denied(error) or error.name() in {"TOPIC_ALREADY_EXISTS", *REFUSALS}:
+                    return
+            await asyncio.sleep(RETRY_S)
 
     async def _create(self, name: str, durability: Persistent) -> None:
         async def create(config: dict[str, str]) -> None:
@@ -126,7 +152,7 @@ class KafkaTopics:
 
 
 def _config(name: str, durability: Persistent) -> dict[str, str]:
-    config = dict(_INTERNAL_CONFIGS.get(name, {}))
+    config = topic_config(name) if is_status_topic(name) else dict(_INTERNAL_CONFIGS.get(name, {}))
     if durability.retention_ms is not None:
         config["retention.ms"] = str(durability.retention_ms)
     if durability.record_bytes_max > RECORD_BYTES_DEFAULT:

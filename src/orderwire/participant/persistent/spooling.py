@@ -1,10 +1,11 @@
-"""The part of `Participant` that concerns its spool."""
+"""The part of `Participant` that concerns its spool and its status records."""
 
 from orderwire.participant.discovery.finding import Finding
 from orderwire.participant.discovery.late_join import LateJoin
 from orderwire.participant.durability import SpoolStatus
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.persistent.endpoints import PersistentEndpoints
+from orderwire.participant.persistent.status.run import BridgeRole, RunStatus
 from orderwire.participant.process.waits import Waits
 from orderwire.participant.process.write_queue import WriteQueue
 
@@ -46,6 +47,14 @@ class Spooling(Finding):
         """Internal: the patterns whose writers have samples in the spool."""
         spool = self._persistent.spool
         return set() if spool is None else spool.waiting_patterns()
+
+    def declare_bridge(self, role: BridgeRole) -> None:
+        """Internal: state what this participant records, before it is opened."""
+        self._persistent.role = role
+
+    def start_status(self) -> RunStatus:
+        """Internal: log status records even before the first persistent writer exists."""
+        return self._persistent.start_status("a persistent bridge")
 
     def unready(self) -> list[str]:
         """Internal: why samples do not reach the log, the spool or the discovery domain."""

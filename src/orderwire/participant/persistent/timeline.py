@@ -68,6 +68,11 @@ class Timeline:
             origin_ns = next_origin_ns
         return correction_ns(origin_ns, self._wall_origin_ns), _NO_END
 
+    def record_ns(self, sequence: int, stamp: int) -> int:
+        """Return a sample's record time."""
+        by_ns, _ = self.correction(sequence)
+        return stamp + by_ns
+
     def forget_before(self, sequence: int) -> None:
         """Drop the origins that only earlier samples need."""
         if len(self._group_origins) > 1:

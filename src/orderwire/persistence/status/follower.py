@@ -10,7 +10,7 @@ from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.topics import is_status_topic
 
 with optional_imports("persistent"):
-    from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, TopicPartition
+    from confluent_kafka import Consumer, KafkaException, TopicPartition
     from confluent_kafka.admin import AdminClient, OffsetSpec
 
 _BATCH_RECORDS = 5_000
@@ -21,7 +21,7 @@ _CONSUMER = {
     "enable.partition.eof": True,
     "auto.offset.reset": "earliest",
     "allow.auto.create.topics": False,
-    "fetch.wait.max.ms": 100,
+    "fetch.wait.max.ms": 10,
     "fetch.queue.backoff.ms": 10,
     "queued.max.messages.kbytes": 16_384,
 }
@@ -35,10 +35,12 @@ class StatusFollower:
         self.fold = StatusFold() if fold is None else fold
         self.unreadable: dict[str, str] = {}
         """The status topics that the last `read` could not read to their ends, with the reasons."""
+        self.existing: set[str] = set()
+        """The status topics at the last `read`. The fold also keeps those that were deleted."""
         self._admin = AdminClient({"log_level": 0, **config})
         self._consumer = Consumer({"log_level": 0, **config, **_CONSUMER})
-        self._positions: dict[str, int] = {}
-        """The next offset of each assigned topic."""
+        self._ends: dict[str, int] = {}
+        """The end offsets of the topics that are being read."""
         self._resumed: set[str] = set()
         """Topics whose next record should be the last one that the fold has."""
 
@@ -50,17 +52,18 @@ class StatusFollower:
         deadline = time.monotonic() + timeout_s
         self.unreadable = {}
         ends = self._end_offsets(timeout_s)
-        self._assign(ends)
+        self.existing = ends.keys() | self.unreadable.keys()
         changed: set[str] = set()
-        while behind := [
-            name
-            for name, end in ends.items()
-            if self._positions.get(name, end) < end and name not in self.unreadable
-        ]:
-            if time.monotonic() > deadline:
-                self.unreadable |= dict.fromkeys(behind, f"not read within {timeout_s:g} s")
-                break
-            self._consume(changed)
+        if not (starts := self._starts(ends)):
+            return changed
+        self._ends = {each.topic: ends[each.topic] for each in starts}
+        self._consumer.assign(starts)
+        try:
+            while self._ends and time.monotonic() < deadline:
+                self._consume(changed)
+        finally:
+            self._consumer.unassign()  # or each append would cause a fetch from all topics
+        self.unreadable |= dict.fromkeys(self._ends, f"not read within {timeout_s:g} s")
         return changed
 
     def close(self) -> None:
@@ -71,7 +74,8 @@ class StatusFollower:
     def _end_offsets(self, timeout_s: float) -> dict[str, int]:
         self._admin.poll(0)
         wanted = {}
-        for name, topic in self._admin.list_topics(timeout=timeout_s).topics.items():
+        # The consumer would otherwise wait up to a second for the metadata of a new topic.
+        for name, topic in self._consumer.list_topics(timeout=timeout_s).topics.items():
             if not is_status_topic(name):
                 continue
             if PARTITION in topic.partitions and topic.partitions[PARTITION].leader >= 0:
@@ -87,50 +91,42 @@ class StatusFollower:
                 self.unreadable[partition.topic] = failure.args[0].str()
         return ends
 
-    def _assign(self, ends: Mapping[str, int]) -> None:
-        for name, position in list(self._positions.items()):
-            if name not in ends or ends[name] < position:
-                self._unassign(name)
-        added = []
-        for name in ends.keys() - self._positions.keys():
-            known, start = self.fold.topics.get(name), 0
-            if known is not None and 0 < known.position <= ends[name]:
-                start = known.position - 1
+    def _starts(self, ends: Mapping[str, int]) -> list[TopicPartition]:
+        """Return where to read each topic that has changed."""
+        self._resumed.clear()
+        starts = []
+        for name, end in ends.items():
+            known = self.fold.topics.get(name)
+            position = 0 if known is None else known.position
+            if 0 < position < end:
                 self._resumed.add(name)
-            self._positions[name] = start
-            added.append(TopicPartition(name, PARTITION, start or OFFSET_BEGINNING))
-        if added:
-            self._consumer.incremental_assign(added)
-
-    def _unassign(self, name: str) -> None:
-        self._consumer.incremental_unassign([TopicPartition(name, PARTITION)])
-        self._resumed.discard(name)
-        del self._positions[name]
+                starts.append(TopicPartition(name, PARTITION, position - 1))
+            elif end not in (0, position):
+                starts.append(TopicPartition(name, PARTITION, 0))
+        return starts
 
     def _consume(self, changed: set[str]) -> None:
         rewound = set()
         messages: list[Any] = self._consumer.consume(_BATCH_RECORDS, _POLL_S)
         for message in messages:
             name = message.topic()
-            if name not in self._positions or name in rewound:
+            if name not in self._ends or name in rewound:
                 continue
             if (error := message.error()) is not None:
-                if error.name() == "_PARTITION_EOF":
-                    self._positions[name] = message.offset()
-                else:  # librdkafka reports it only once per assignment
+                if error.name() != "_PARTITION_EOF":
                     self.unreadable[name] = error.str()
-                    self._unassign(name)
+                del self._ends[name]
                 continue
             offset, (_, logged_ms) = message.offset(), message.timestamp()
-            self._positions[name] = offset + 1
-            if name not in self._resumed:
-                self.fold.add(name, offset, logged_ms, message.value())
-                changed.add(name)
+            if name in self._resumed:
+                self._resumed.remove(name)
+                known = self.fold.topics[name]
+                if (known.position, known.logged_ms) != (offset + 1, logged_ms):
+                    # The topic was recreated, or it was compacted and is therefore short.
+                    self._consumer.seek(TopicPartition(name, PARTITION, 0))
+                    rewound.add(name)
                 continue
-            self._resumed.remove(name)
-            known = self.fold.topics[name]
-            if (known.position, known.logged_ms) != (offset + 1, logged_ms):
-                # The topic was recreated, or it was compacted and is therefore short.
-                self._consumer.seek(TopicPartition(name, PARTITION, OFFSET_BEGINNING))
-                self._positions[name] = 0
-                rewound.add(name)
+            self.fold.add(name, offset, logged_ms, message.value())
+            changed.add(name)
+            if offset + 1 >= self._ends[name]:
+                del self._ends[name]

@@ -1,16 +1,19 @@
 """What status records show about a run, and about a source across its runs."""
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Iterable
+from itertools import product, starmap
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.kernel.names import overlap
 from orderwire.persistence.status.records import Drop, Heartbeat, Identity, Page, StreamStatus
 
 MISSED_HEARTBEATS = 2
 """A run is offline once its last heartbeat is older than this many intervals."""
+_CLOCK_STEP_MS = 60_000
 _ANONYMOUS = Identity("")
 
 
@@ -144,34 +147,66 @@ class Source:
         intervals = []
         for run in self.runs:
             successor = self.successors.get(run.id)
+            is_replaced = successor is not None
+            while run.identity.kind and successor is not None and not successor.identity.kind:
+                successor = self.successors.get(successor.id)  # it has only uploaded the spool
             reason: str = run.heartbeat.state
-            if reason == "running" and successor is not None:
+            if reason == "running" and is_replaced:
                 reason = "killed"
             elif reason == "stopped" and not run.is_whole:
                 reason = "status_missing"
             elif reason == "stopped" and not run.identity.kind:
                 continue
-            end_ns = None
-            if successor is not None:
-                end_ns = max(run.covered_ns, successor.heartbeat.started_ns)
-            intervals.append(Uncovered(run, run.covered_ns, end_ns, reason))
+            if successor is None:
+                intervals.append(Uncovered(run, run.covered_ns, None, reason))
+            else:
+                intervals.append(Uncovered(run, *_downtime(run, successor), reason))
         return intervals
+
+
+def _downtime(run: Run, successor: Run) -> tuple[int, int]:
+    """If the clock was set between the runs, the brokers' clock dates the interval."""
+    start_ns, end_ns = run.covered_ns, successor.heartbeat.started_ns
+    before_ms, after_ms = _clock_offset_ms(run), _clock_offset_ms(successor)
+    if abs(before_ms - after_ms) > _CLOCK_STEP_MS:
+        start_ns -= before_ms * NS_PER_MS
+        end_ns -= after_ms * NS_PER_MS
+    return min(start_ns, end_ns), max(start_ns, end_ns)
+
+
+def _clock_offset_ms(run: Run) -> int:
+    """Without a measurement, the append time shows only a clock that is ahead."""
+    heartbeat = run.heartbeat
+    if heartbeat.clock_offset_ms is not None:
+        return heartbeat.clock_offset_ms
+    return max(0, heartbeat.time_ns // NS_PER_MS - run.logged_ms) if run.logged_ms > 0 else 0
 
 
 def _successors(runs: list[Run]) -> dict[int, Run]:
     """A run is replaced by the next one with its spool, or else by a later one with its job."""
     successors = {}
     next_with_spool: dict[int, Run] = {}
-    next_with_job: dict[Hashable, Run] = {}
+    next_with_job: dict[tuple[str, tuple[str, ...]], Run] = {}
     for run in reversed(runs):
         identity = run.identity
-        job = identity.kind, identity.patterns
         if identity.spool and identity.spool in next_with_spool:
             successors[run.id] = next_with_spool[identity.spool]
-        elif (later := next_with_job.get(job)) and _starts_after(later, run):
-            successors[run.id] = later
+        else:
+            for later in reversed(next_with_job.values()):
+                if _takes_over(later.identity, identity) and _starts_after(later, run):
+                    successors[run.id] = later
+                    break
+        job = identity.kind, identity.patterns
+        next_with_job.pop(job, None)
         next_with_spool[identity.spool] = next_with_job[job] = run
     return successors
+
+
+def _takes_over(later: Identity, earlier: Identity) -> bool:
+    if later.kind != earlier.kind:
+        return False
+    pairs = product(later.patterns, earlier.patterns)
+    return later.patterns == earlier.patterns or any(starmap(overlap, pairs))
 
 
 def _starts_after(later: Run, earlier: Run) -> bool:

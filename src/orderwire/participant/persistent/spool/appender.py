@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any
 
 from orderwire.kernel import NS_PER_MS, ClosedError, PersistenceError, SpoolFullError
@@ -24,11 +25,14 @@ from orderwire.participant.persistent.appender import (
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.earlier_boots import end_ns, move_out_of_future
 from orderwire.participant.persistent.kafka_topics import RETENTION_FROM
-from orderwire.participant.persistent.spool.backlog import Backlog, Losses
+from orderwire.participant.persistent.spool.backlog import Backlog
 from orderwire.participant.persistent.spool.disk import Disk
+from orderwire.participant.persistent.spool.losses import Losses
+from orderwire.participant.persistent.spool.pacing import Pacing
 from orderwire.participant.persistent.spool.searches import Searches, skip_idle_ranges
 from orderwire.participant.persistent.spool.uplink import WATCH_S, SizeClass, Uplink
 from orderwire.participant.persistent.spool.watch import PROBE_S, LogWatch
+from orderwire.participant.persistent.status.run import RunStatus
 from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.names import parse_shared
@@ -47,9 +51,6 @@ ARRIVAL_MS = 5_000
 """Records are assumed to reach the log within once or twice this time of its last response."""
 REFUSED_MIN_S, REFUSED_MAX_S = 1.0, 30.0
 """Pause before a refused stream is tried again."""
-PAUSE_FACTOR, PAUSE_MAX_S = 19, 1.0
-"""While there is live traffic, a large backlog pauses after each window for this multiple of the
-window's time."""
 _DELETED = "it was deleted; creating it again"
 _CLOCK_SET = "the clock was set during an outage; sending its records again with the new time"
 _TIMED_OUT = "a request was still being transmitted at its time limit; retrying"
@@ -66,6 +67,7 @@ class SpoolAppender(Appender):
         wall: WallTime,
         settings: SpoolSettings,
         live_count: Callable[[], int],
+        status: RunStatus,
     ) -> None:
         """`live_count` returns a number that changes while samples are sent or delivered live."""
         self._uplink = Uplink(brokers.socket_timeout_s)
@@ -77,7 +79,9 @@ class SpoolAppender(Appender):
             brokers, self._disk, holds_samples=self._holds_samples, replaced=self._leave_cluster
         )
         self._is_verified = self._log.is_verified
-        self._live_count = live_count
+        self._pacing = Pacing(live_count, WINDOW_BYTES_MAX)
+        self._status = status
+        self._losses = Losses(settings.directory, status)
         self._backlogs: dict[Stream, Backlog] = {}
         self._pending: dict[Backlog, None] = {}
         self._newest: dict[tuple[str, str], Backlog] = {}
@@ -89,9 +93,8 @@ class SpoolAppender(Appender):
         self._searches = Searches(brokers, self._end_offsets)
         self._has_claims: bool | None = None
         self._progress_at = self._age_at = 0.0
-        self._is_behind = self._is_paced = self._is_closing = False
-        self._refused = self._lost = self._reported_lost = 0
-        self._loss = self._unreadable = ""
+        self._is_behind = self._is_closing = False
+        self._refused = 0
         self._warned: set[str] = set()
 
     async def start(self) -> None:
@@ -104,11 +107,8 @@ class SpoolAppender(Appender):
             self._searches.add(backlog)
             self._add(backlog)
         if files := self._disk.store.unreadable:
-            self._unreadable = (
-                f"the spool {self._settings.directory} may have lost an unknown number of samples: "
-                f"cannot read all of {', '.join(files)}, which is kept with the suffix .corrupt"
-            )
-            _LOG.error("%s", self._unreadable)
+            self._losses.add_unreadable(files)
+        await self._disk.find_oldest(list(self._pending))
         self._spawn(self._watch())
         self._spawn(self._watch_sockets())
         self._spawn(self._watch_clock())
@@ -146,6 +146,7 @@ class SpoolAppender(Appender):
             earlier += [each for each in self._newest.values() if each.covers(source)]
         backlog.previous = {each: each.source.ordered for each in earlier}
         self._backlogs[source] = self._newest[key] = backlog
+        self._status.streams.add(source, backlog, self._status.now_ns())
         self._spawn(self._upload(backlog))
 
     # Writing.
@@ -255,7 +256,7 @@ class SpoolAppender(Appender):
             ) from None
         if targets:
             raise ClosedError(f"the participant was closed before it uploaded {self._describe()}")
-        self._raise_losses(streams)
+        self._losses.raise_new(streams)
         if refusals:
             await self.store(streams, timeout_s)
             raise PersistenceError(f"{'. Also, '.join(refusals)}. Keeping {self._describe()}")
@@ -281,7 +282,10 @@ class SpoolAppender(Appender):
             raise PersistenceError(f"{'. Also, '.join(refusals)}. Keeping {self._describe()}")
 
     async def close(self, timeout_s: float) -> None:
-        """Upload for a while, and store the rest. Raises `PersistenceError` for any loss."""
+        """Upload for a while, and store the rest. Raises `PersistenceError` for any loss.
+
+        The spool stays locked until `disk` is closed.
+        """
         try:
             await self.settle(timeout_s)
         finally:
@@ -296,7 +300,7 @@ class SpoolAppender(Appender):
             self._uplink.watch(self._loop.time())
             self._release_clients()
             try:
-                await self._disk.close()
+                await self._disk.finish()
             finally:
                 reason = self._disk.failure or "the participant closed"
                 for stream in list(self.incoming.active):
@@ -304,7 +308,7 @@ class SpoolAppender(Appender):
                 self.warn_of_backlog()
             if tasks:
                 await asyncio.wait(tasks, timeout=REQUEST_S)
-        self._raise_losses([each for each in self._backlogs if not each.failure_raised])
+        self._losses.raise_new([each for each in self._backlogs if not each.failure_raised])
 
     def warn_of_backlog(self) -> None:
         """Log how many samples this process leaves behind, and where."""
@@ -313,22 +317,6 @@ class SpoolAppender(Appender):
                 "%d samples remain in the spool %s; the next process with it uploads them",
                 *(samples, self._disk.store.directory),
             )
-
-    def _raise_losses(self, streams: Iterable[Stream]) -> None:
-        count, self._reported_lost = self._lost - self._reported_lost, self._lost
-        problems = [f"{count} spooled samples were dropped: {self._loss}"] if count else []
-        if self._unreadable:
-            problems.append(self._unreadable)
-            self._unreadable = ""
-        try:
-            raise_failures(streams)
-        except PersistenceError as error:
-            problems.append(str(error))
-            count += error.unacknowledged
-        if problems:
-            combined = PersistenceError(". Also, ".join(problems))
-            combined.unacknowledged = count
-            raise combined
 
     # Reporting.
 
@@ -344,7 +332,7 @@ class SpoolAppender(Appender):
             size_bytes=store.used_bytes,
             bytes_max=store.bytes_max,
             refused=self._refused,
-            lost=self._lost + failed,
+            lost=self._losses.count + failed,
             problems=tuple(filter(None, problems)),
             sync_ms=self._settings.sync_ms,
         )
@@ -356,6 +344,28 @@ class SpoolAppender(Appender):
         return (
             f"{self.incoming.samples} samples wait for the disk{shortage and f' ({shortage})'} or "
             f"for {self._brokers}"
+        )
+
+    @property
+    def disk(self) -> Disk:
+        """The spool's files."""
+        return self._disk
+
+    @property
+    def backlog_bytes(self) -> int:
+        """See `Appender.backlog_bytes`."""
+        return self._disk.stored_bytes + self.incoming.size
+
+    @property
+    def accepts_log(self) -> bool:
+        """Whether the brokers that last responded are the spool's cluster."""
+        return self._log.verified_at > 0 and not (self._log.rejection or self._log.outage)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """See `Appender.is_cut_off`."""
+        return bool(self._log.rejection or self._log.outage) or (
+            self._is_closing and not self.accepts_log
         )
 
     def _samples(self) -> int:
@@ -446,21 +456,10 @@ class SpoolAppender(Appender):
             self._too_slow.pop(backlog.source.id, None)
             if backlog.is_on_disk:
                 self._disk.to_update[backlog] = None
-            for losses in filter(any, complete):
-                self._drop(backlog.source, losses)
+            for loss in chain.from_iterable(complete):
+                self._losses.add(backlog.source, loss)
         if backlog.acknowledged >= backlog.end:
             del self._pending[backlog]
-
-    def _drop(self, source: Stream, losses: Losses) -> None:
-        self._lost += sum(losses)
-        self._loss = f"samples of {source.topic!r} " + (
-            f"are corrupt in the spool {self._disk.store.directory}"
-            if losses.corrupt
-            else f"exceed {source.record_bytes_max} bytes, the max.message.bytes of its Kafka topic"
-        )
-        if self._loss not in self._warned:
-            self._warned.add(self._loss)
-            _LOG.error("%s; dropping them", self._loss)
 
     def _feed(self, backlog: Backlog) -> bool:
         """Fill a stream's window from memory, or request that from the disk."""
@@ -468,7 +467,8 @@ class SpoolAppender(Appender):
         if not backlog.can_send:
             return False
         if backlog.sent < backlog.source.acknowledged:
-            if not self._pauses(backlog) and backlog.sent_bytes <= window // 2:
+            pauses = self._pacing.pauses(backlog, self._loop.time())
+            if not pauses and backlog.sent_bytes <= window // 2:
                 self._disk.to_load[backlog] = None
                 self._disk.wake()
             return False
@@ -476,21 +476,6 @@ class SpoolAppender(Appender):
         for chunk in chunks:
             backlog.send(chunk)
         return bool(chunks)
-
-    def _pauses(self, backlog: Backlog) -> bool:
-        """Return whether a backlog leaves the processor and the link to live samples for now."""
-        if not self._is_paced or backlog.stored_bytes <= WINDOW_BYTES_MAX:
-            backlog.loaded_at = None
-            return False
-        if backlog.sent_bytes:
-            backlog.busy_until = self._loop.time()
-            return True
-        if backlog.loaded_at is not None:
-            pause_s = PAUSE_FACTOR * (backlog.busy_until - backlog.loaded_at)
-            if self._loop.time() < backlog.busy_until + min(pause_s, PAUSE_MAX_S):
-                return True
-        backlog.loaded_at = backlog.busy_until = self._loop.time()
-        return False
 
     def _window_bytes(self) -> int:
         return min(WINDOW_BYTES_MAX, WINDOWS_BYTES_MAX // (len(self._pending) or 1))
@@ -593,18 +578,14 @@ class SpoolAppender(Appender):
     # Watching the log.
 
     async def _watch(self) -> None:
-        live_count, fewest = self._live_count(), 0
         while True:
             await self._log.probe(self._admin)
             self._narrow_searches()
-            # Pacing must not keep a backlog from shrinking.
             samples = sum(each.end - each.acknowledged for each in self._pending)
-            was_live, live_count = live_count, self._live_count()
-            is_large = self._disk.store.used_bytes > WINDOW_BYTES_MAX
-            self._is_paced = is_large and live_count != was_live and samples < fewest
-            fewest = min(fewest or samples, samples) if self._is_behind else 0
+            self._pacing.observe(samples, self._disk.store.used_bytes, is_behind=self._is_behind)
             if not samples:
                 self._warned.clear()
+                self._losses.warn_again()
             await asyncio.sleep(PROBE_S)
 
     def _narrow_searches(self) -> None:

@@ -5,7 +5,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping
 from itertools import accumulate, compress
-from typing import NamedTuple, Self
+from typing import Literal, NamedTuple, Self
 
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from orderwire.participant.persistent.spool.state import Chunk, Found, StreamSta
 from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.participant.persistent.timeline import Timeline
 from orderwire.participant.topics import Pattern
+from orderwire.participant.transient.history import Kept
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import PARTITION
@@ -22,11 +23,13 @@ from orderwire.persistence.routing import Route, RouterState
 from orderwire.trace.log_progress import LogProgress
 
 
-class Losses(NamedTuple):
-    """Samples that can never be uploaded."""
+class Loss(NamedTuple):
+    """Consecutive samples that can never be uploaded."""
 
-    too_large: int
-    corrupt: int
+    reason: Literal["spool_corrupt", "too_large"]
+    sequences: range
+    earliest_stamp: int
+    latest_stamp: int
 
 
 class _Sent(NamedTuple):
@@ -35,7 +38,9 @@ class _Sent(NamedTuple):
     """How many records the upload has acknowledged once this chunk is in the log."""
     size: int
     routing: RouterState | None
-    losses: Losses
+    losses: list[Loss]
+    stamp: int
+    """That of the last intact sample so far."""
 
 
 class Backlog:
@@ -54,6 +59,8 @@ class Backlog:
         self.is_on_disk = False
         """Whether the disk has its state, or is being given it."""
         self.stored_bytes = 0
+        self.oldest_stamp = 0
+        """That of the oldest unacknowledged sample on disk, or of the one before it."""
         self.acknowledged = self.sent = self.aged = 0
         """Sequence numbers. The samples up to `aged` go to disk unless they are acknowledged."""
         self.upload: Stream | None = None
@@ -86,6 +93,7 @@ class Backlog:
         source.timeline = Timeline.resume(state.timeline, wall)
         self = cls(found.number, source)
         self.is_inherited = self.is_on_disk = True
+        self.oldest_stamp = found.stamp
         self.acknowledged = self.sent = state.acknowledged
         self.offsets, self.topic_id, self._routing = state.offsets, state.topic_id, state.routing
         self.arrival_limit_ms = state.arrival_limit_ms
@@ -116,6 +124,11 @@ class Backlog:
     def end(self) -> int:
         """The last sample so far that is to be uploaded."""
         return self.source.acknowledged if self.source.failure else self.source.written
+
+    @property
+    def oldest_stored_ns(self) -> int:
+        """`oldest_stamp` as a record time."""
+        return self.source.timeline.record_ns(self.acknowledged + 1, self.oldest_stamp)
 
     @property
     def is_finished(self) -> bool:
@@ -154,6 +167,9 @@ class Backlog:
     def release(self, last: int) -> None:
         """Free the memory of the samples up to this one, which the disk or the log has."""
         if last > self.source.acknowledged:
+            if self.source.acknowledged <= self.acknowledged < last:  # the disk had none
+                for oldest in self.source.unreleased(self.acknowledged, 1)[0]:
+                    self.oldest_stamp = oldest.stamp
             self.source.acknowledged = last
             self.source.release()
 
@@ -224,9 +240,10 @@ class Backlog:
         assert upload is not None
         first = max(0, len(chunk.samples) - (chunk.last - self.sent))
         samples, causes, sizes = chunk.samples[first:], chunk.causes[first:], chunk.sizes[first:]
-        corrupt, too_large = chunk.last - self.sent - len(samples), 0
-        if corrupt and self._logged:
-            corrupt = self._skip_gap(corrupt)
+        stamp = self._window[-1].stamp if self._window else self.oldest_stamp
+        losses = self._corrupt_before(chunk.last - len(samples) + 1, stamp, samples)
+        if samples:
+            stamp = samples[-1].stamp
         routes: list[Route] = []
         if (routing := self._latest_routing) is not None and (router := upload.router) is not None:
             available = router.partitions
@@ -244,17 +261,27 @@ class Backlog:
                 if kept.envelope.key is None and self._unkeyed_logged is not None:
                     logged = min(logged, self._unkeyed_logged)
                 is_new = kept.sequence > logged
-                too_large += is_new and size > upload.record_bytes_max
+                if is_new and size > upload.record_bytes_max:
+                    sequences = range(kept.sequence, kept.sequence + 1)
+                    losses.append(Loss("too_large", sequences, kept.stamp, kept.stamp))
                 wanted.append(is_new and size <= upload.record_bytes_max)
             samples, causes = list(compress(samples, wanted)), list(compress(causes, wanted))
             sizes, routes = list(compress(sizes, wanted)), list(compress(routes, wanted))
-        self._is_whole &= not (corrupt or too_large)
+        self._is_whole &= not losses
         upload.extend(samples, causes, sizes, routes)
         self.sent, size = chunk.last, sum(sizes)
         self.sent_bytes += size
-        self._window.append(
-            _Sent(chunk.last, upload.written, size, routing, Losses(too_large, corrupt))
-        )
+        self._window.append(_Sent(chunk.last, upload.written, size, routing, losses, stamp))
+
+    def _corrupt_before(self, sequence: int, stamp: int, intact: list[Kept]) -> list[Loss]:
+        """Return the gap between the last sample sent, which has `stamp`, and this one."""
+        count = sequence - self.sent - 1
+        if count and self._logged:
+            count = self._skip_gap(count)
+        if count <= 0:
+            return []
+        latest_stamp = intact[0].stamp if intact else self.source.stamp
+        return [Loss("spool_corrupt", range(sequence - count, sequence), stamp, latest_stamp)]
 
     def _skip_gap(self, corrupt: int) -> int:
         """Return how many of the next samples, which are corrupt, the log may not have."""
@@ -263,15 +290,17 @@ class Backlog:
         self._unkeyed_logged = complete
         return min(corrupt, max(0, self.sent + corrupt - complete))
 
-    def advance(self) -> list[Losses]:
+    def advance(self) -> list[list[Loss]]:
         """Accept the upload's acknowledgements; return one entry per chunk that is complete."""
         if (upload := self.upload) is None:
             return []
         complete = []
         while self._window and self._window[0].records <= upload.acknowledged:
-            self.acknowledged, _, size, self._routing, losses = self._window.popleft()
-            self.sent_bytes -= size
-            complete.append(losses)
+            sent = self._window.popleft()
+            self.acknowledged, self._routing = sent.last, sent.routing
+            self.oldest_stamp = sent.stamp
+            self.sent_bytes -= sent.size
+            complete.append(sent.losses)
         if complete:
             self.offsets = dict(upload.offsets or {})
             self.release(self.acknowledged)

@@ -1,11 +1,12 @@
 """Runs a spool's store in a thread, and decides which samples it has space for."""
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from orderwire.participant.durability import SpoolSettings
 from orderwire.participant.persistent.spool.backlog import Backlog
@@ -46,7 +47,7 @@ class Disk:
         self.to_load: dict[Backlog, None] = {}
         self.topic_bytes: Counter[str] = Counter()
         self._memory, self._window_bytes = memory, window_bytes
-        self._free_bytes = self._stored_bytes = 0
+        self._free_bytes = self.stored_bytes = 0
         self._worker = Worker()
         self.call = self._worker.call
         self._loop = asyncio.get_running_loop()
@@ -62,8 +63,17 @@ class Disk:
         self._task = self._loop.create_task(self._run())
         return found
 
-    async def close(self) -> None:
-        """Write what is due, even beyond the limit, and release the spool."""
+    async def find_oldest(self, backlogs: Iterable[Backlog]) -> None:
+        """Read the time of each inherited backlog's first sample. The upload reports any error."""
+        for backlog in backlogs:
+            with contextlib.suppress(OSError):
+                first = backlog.source.id, backlog.acknowledged, 1
+                (chunks,) = await self.call(self.store.load, [first])
+                if chunks:
+                    backlog.oldest_stamp = chunks[0].samples[0].stamp
+
+    async def finish(self) -> None:
+        """Write what is due, even beyond the limit."""
         self._closing, self._retry_at = True, 0.0
         self.wake()
         try:
@@ -71,9 +81,12 @@ class Disk:
                 await self._task
         finally:
             self._next_round.set()
-            closing = self.call(self.store.close)
-            self._worker.close()
-            await asyncio.shield(closing)
+
+    async def close(self) -> None:
+        """Release the spool, after `finish`."""
+        closing = self.call(self.store.close)
+        self._worker.close()
+        await asyncio.shield(closing)
 
     def wake(self) -> None:
         """Start a round, or another one after the current."""
@@ -91,13 +104,13 @@ class Disk:
         change = size - backlog.stored_bytes
         backlog.stored_bytes, backlog.is_on_disk = size, size > 0
         self.topic_bytes[backlog.source.topic] += change
-        self._stored_bytes += change
+        self.stored_bytes += change
 
     def has_space(self, stream: Stream) -> bool:
         """Return whether a stream's next write could be stored."""
         memory = self._memory.size
         allowed = SHARE * (self._free_bytes - memory)
-        if allowed > self._stored_bytes + memory:
+        if allowed > self.stored_bytes + memory:
             return True
         unstored = len(stream.sizes) * stream.sizes[-1] if stream.sizes else 0
         return allowed > self.topic_bytes[stream.topic] + min(unstored, memory)

@@ -1,0 +1,88 @@
+"""A run's drops, in bounded space. Merging widens old intervals, and keeps all counts exact."""
+
+from collections import Counter
+from itertools import pairwise
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from orderwire.kernel import NS_PER_S
+from orderwire.participant.persistent.status.pages import Slots
+from orderwire.persistence.status.records import Drop
+
+ENTRIES_MAX = 1_024
+SERIES_MAX = 256
+"""Pairs of topic and reason, and as many again for holes in streams."""
+JOIN_NS = 2 * NS_PER_S
+"""Drops that are closer together form one entry."""
+_MERGES = ENTRIES_MAX // 8
+
+
+class _Series(NamedTuple):
+    """Only the entries of one series can be merged."""
+
+    topic: str
+    reason: str
+    stream: int
+    is_counted: bool
+
+
+class DropLog:
+    """Keeps each series' entries in the order in which they were added."""
+
+    def __init__(self) -> None:
+        self.slots: Slots[Drop] = Slots()
+        self._series: dict[_Series, list[int]] = {}
+        self._series_counts: Counter[bool] = Counter()
+
+    def add(self, drop: Drop) -> None:
+        """Include a drop. It ends the series' ongoing one, if they overlap."""
+        series = _Series(drop.topic, drop.reason, drop.stream, drop.count is not None)
+        if series not in self._series:
+            is_hole = bool(drop.stream)
+            if self._series_counts[is_hole] < SERIES_MAX:
+                self._series_counts[is_hole] += 1
+            elif is_hole:
+                return  # the stream's numbers still show it
+            else:
+                series, drop = series._replace(topic=""), replace(drop, topic="")
+        slots = self._series.setdefault(series, [])
+        if slots:
+            last = self.slots[slots[-1]]
+            if drop.start_ns <= last.end_ns + JOIN_NS:
+                self.slots[slots[-1]] = _joined(last, drop)
+                return
+            drop = replace(drop, before=last.before + (last.count or 0))
+        if len(self.slots) >= ENTRIES_MAX:
+            self._merge(drop.end_ns)
+        slots.append(self.slots.add(drop))
+
+    def _merge(self, now_ns: int) -> None:
+        """Merge the neighbours that are closest together for their age."""
+        candidates = []
+        for series, slots in self._series.items():
+            for earlier, later in pairwise(slots):
+                end_ns = self.slots[later].end_ns
+                width_ns = end_ns - self.slots[earlier].start_ns
+                candidates.append((width_ns / max(1, now_ns - end_ns), later, series))
+        has_grown: set[int] = set()
+        for _, later, series in sorted(candidates):
+            slots = self._series[series]
+            earlier = slots[slots.index(later) - 1]
+            if has_grown.isdisjoint((earlier, later)):
+                self.slots[earlier] = _joined(self.slots[earlier], self.slots.pop(later))
+                slots.remove(later)
+                has_grown.add(earlier)
+            if len(has_grown) == _MERGES:
+                break
+
+
+def _joined(earlier: Drop, later: Drop) -> Drop:
+    return replace(
+        earlier,
+        start_ns=min(earlier.start_ns, later.start_ns),
+        end_ns=max(earlier.end_ns, later.end_ns),
+        count=None if earlier.count is None else earlier.count + (later.count or 0),
+        last=max(earlier.last, later.last),
+        ongoing=later.ongoing,
+    )

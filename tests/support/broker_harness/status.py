@@ -1,0 +1,34 @@
+"""Reads status records in tests."""
+
+import time
+from contextlib import closing
+
+from broker_harness.persistent_topics import WAIT_S
+
+from orderwire.persistence.status.follower import StatusFollower
+
+
+def source_when(brokers, name, condition=lambda source: True, config=None):
+    """Return a source once its latest status is whole and meets the condition."""
+    deadline = time.monotonic() + WAIT_S
+    with closing(StatusFollower({"bootstrap.servers": brokers, **(config or {})})) as follower:
+        while time.monotonic() < deadline:
+            follower.read(WAIT_S)
+            for source in follower.fold.sources():
+                if source.name == name and source.runs[-1].is_whole and condition(source):
+                    return source
+            time.sleep(0.02)
+        raise AssertionError(f"no such status of {name!r} in {follower.fold}")
+
+
+def states(source):
+    return [run.heartbeat.state for run in source.runs]
+
+
+def progress(source):
+    """Return each stream's last, acknowledged and held numbers."""
+    return [(each.last, each.acknowledged, each.held) for each in source.streams().values()]
+
+
+def drops(source):
+    return [drop for run in source.runs for drop in run.drops()]
