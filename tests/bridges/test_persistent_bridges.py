@@ -6,6 +6,7 @@ import sys
 import urllib.error
 import urllib.request
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program
@@ -16,8 +17,10 @@ from view_cluster import until
 
 from orderwire import Fifo, Participant, Persistent, Topic, sync
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.bridges.adapter import Selection
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
+from orderwire.cli.bridge.running import Flow, _warn_of_download
 from orderwire.cli.bridge.spooling import default_spool
 from orderwire.cli.main import main
 
@@ -156,3 +159,13 @@ def test_unusable_fleet_options_are_refused(options, problem):
     result = CliRunner().invoke(main, [*line, *options])
     assert result.exit_code == 2
     assert problem in result.output
+
+
+@pytest.mark.parametrize(("incoming", "warns"), [("**", True), ("cmd", True), ("imu/**", False)])
+def test_a_bridge_warns_if_its_position_would_download_the_shared_topic(incoming, warns, caplog):
+    topics = {"topics_in": Selection([incoming]), "topics_out": Selection(["cmd/go"])}
+    adapter = SimpleNamespace(report=Report(), **topics)
+    _warn_of_download(adapter, Flow(kafka_topic="fleet"))
+    assert not caplog.text
+    _warn_of_download(adapter, Flow(kafka_topic="fleet", position="r1"))
+    assert ("downloads all of Kafka topic 'fleet'" in caplog.text) == warns

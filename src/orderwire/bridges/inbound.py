@@ -119,9 +119,7 @@ class Inbound:
         self._prefix = prefix and f"{prefix}/"
         self._prefix_header = {PREFIX_HEADER: prefix.encode()}
         self.shares_log = isinstance(durability, Persistent) and bool(durability.kafka_topic)
-        self._patterns = [
-            Pattern(self._prefix + each + ("" if "*" in each else "/**")) for each in patterns
-        ]
+        self._patterns = [Pattern(self._prefix + shared_pattern(each)) for each in patterns]
         self._shared: dict[tuple[str, Schema | None], Channel] = {}
         spooled = participant.spooled_patterns() if self.shares_log else set()
         self._large = {pattern.removesuffix("/**") for pattern in spooled}
@@ -478,6 +476,11 @@ class Inbound:
     def topics(self) -> int:
         """Number of open writers."""
         return len(self._open)
+
+
+def shared_pattern(pattern: str) -> str:
+    """Return the pattern of the writer that logs an `--in` pattern in a shared Kafka topic."""
+    return pattern if "*" in pattern else f"{pattern}/**"
 
 
 def _not_logged(channel: Channel) -> str:

@@ -255,16 +255,15 @@ class Incoming:
         """Write the samples that are due."""
         write, backlog, merge = self._inbound.write, self._inbound.backlog, self.merge
         self._shares.keep_last(len(backlog))
+        is_logged = self._inbound.persistent
         due = iter(merge.release(now_s))
         try:
             for source, data, key, timestamp, sequence in due:
                 source.released = sequence
                 if not backlog or self._reserve(source.channel.name, len(data)):
-                    headers = {
-                        TIMESTAMP: b"%d" % timestamp,
-                        DDS_SAMPLE_HEADER: source.number_format % sequence,
-                        VIA: source.via,
-                    }
+                    headers = {TIMESTAMP: b"%d" % timestamp, VIA: source.via}
+                    if is_logged:
+                        headers[DDS_SAMPLE_HEADER] = source.number_format % sequence
                     write(source.channel, data, key, headers)
         except BaseException:
             text = "samples were still being merged"

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import itertools
 import logging
 from collections.abc import Callable
 from typing import Any
@@ -12,7 +13,7 @@ import msgspec
 from orderwire.aio.monitoring.families import Family, Source, by, gauge
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.bridges.adapter import Adapter, Selection
-from orderwire.bridges.inbound import Inbound
+from orderwire.bridges.inbound import Inbound, shared_pattern
 from orderwire.bridges.outbound import Outbound, send_log
 from orderwire.bridges.report import Report
 from orderwire.cli.bridge.naming import default_name
@@ -37,7 +38,7 @@ from orderwire.kernel import (
 )
 from orderwire.kernel.backoff import Backoff
 from orderwire.kernel.extras import optional_imports
-from orderwire.kernel.names import is_name
+from orderwire.kernel.names import is_name, overlap
 from orderwire.participant import Dropped, Fifo, Participant, Reader, SelectiveTotal
 from orderwire.participant.durability import Persistent, Position, TransientLocal, Volatile
 from orderwire.participant.metrics import participant_families, spool_families
@@ -191,8 +192,10 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
 
     async def work(stop: asyncio.Event) -> int:
         with optional_imports():
-            bridge = _Bridge(kind, msgspec.structs.replace(joining, me=name), flow, create(), stop)
+            adapter = create()
+            bridge = _Bridge(kind, msgspec.structs.replace(joining, me=name), flow, adapter, stop)
             _report_risks(bridge.report, joining, flow)
+            _warn_of_download(adapter, flow)
             monitor = None
             if joining.http is not None:
                 from orderwire.aio.monitoring.monitor import Monitor
@@ -247,6 +250,21 @@ def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
             "the default spool is unusable, so an outage of the log can lose messages: give "
             "--spool DIR, or --no-spool to accept this",
         )
+
+
+def _warn_of_download(adapter: Adapter, flow: Flow) -> None:
+    """A reader of the log fetches every shared Kafka topic that may have one of its topics."""
+    if not (flow.kafka_topic and flow.position):
+        return
+    pairs = itertools.product(adapter.topics_in.patterns, adapter.topics_out.patterns)
+    for incoming, outgoing in pairs:
+        if overlap(shared_pattern(incoming), outgoing):
+            adapter.report.warn(
+                f"--out {outgoing!r} overlaps --in {incoming!r}, so --position downloads all of "
+                f"Kafka topic {flow.kafka_topic!r}, including other bridges' records; give each "
+                "bridge its own --kafka-topic, or --in patterns that exclude the --out topics"
+            )
+            return
 
 
 class _Bridge:

@@ -172,7 +172,7 @@ class Appender:
         """Brokers send all clients of one host that have the same id to one replication lane."""
         self._following: asyncio.Task[None] | None = None
         self._failures = 0
-        self._has_timed_out = False
+        self._has_abandoned = False
         self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
         self._own: set[int] = set()
         """The ids of all streams so far, including those that have failed."""
@@ -251,8 +251,8 @@ class Appender:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether there is no point in waiting for the brokers."""
-        return self._has_timed_out or self._brokers.failing
+        """Whether the brokers seem unreachable."""
+        return self._has_abandoned or self._brokers.failing
 
     async def close(self, timeout_s: float) -> None:
         """Flush and release the clients. Raises `PersistenceError` for any unreported loss."""
@@ -260,8 +260,9 @@ class Appender:
             async with asyncio.timeout(timeout_s):
                 await self._until(lambda: not self.buffer.samples)
         except TimeoutError:
-            self._has_timed_out = True
+            pass
         finally:
+            self._has_abandoned = bool(self.buffer.samples)
             for stream in list(self.buffer.active):
                 self.fail(stream, f"the participant closed while waiting for {self._brokers}")
             self._release_clients()

@@ -11,7 +11,7 @@ from orderwire.persistence.status.topics import is_status_topic
 
 with optional_imports("persistent"):
     from confluent_kafka import Consumer, KafkaException, TopicPartition
-    from confluent_kafka.admin import AdminClient, OffsetSpec
+    from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]
 
 _BATCH_RECORDS = 5_000
 _POLL_S = 0.01
@@ -73,13 +73,14 @@ class StatusFollower:
 
     def _end_offsets(self, timeout_s: float) -> dict[str, int]:
         self._admin.poll(0)
+        latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
         wanted = {}
         # The consumer would otherwise wait up to a second for the metadata of a new topic.
         for name, topic in self._consumer.list_topics(timeout=timeout_s).topics.items():
             if not is_status_topic(name):
                 continue
             if PARTITION in topic.partitions and topic.partitions[PARTITION].leader >= 0:
-                wanted[TopicPartition(name, PARTITION)] = OffsetSpec.latest()
+                wanted[TopicPartition(name, PARTITION)] = latest
             else:
                 self.unreadable[name] = "it has no leader"
         ends = {}

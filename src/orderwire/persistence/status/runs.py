@@ -183,30 +183,29 @@ def _clock_offset_ms(run: Run) -> int:
 
 
 def _successors(runs: list[Run]) -> dict[int, Run]:
-    """A run is replaced by the next one with its spool, or else by a later one with its job."""
     successors = {}
-    next_with_spool: dict[int, Run] = {}
-    next_with_job: dict[tuple[str, tuple[str, ...]], Run] = {}
+    following: dict[Identity, Run] = {}  # the nearest is last
     for run in reversed(runs):
-        identity = run.identity
-        if identity.spool and identity.spool in next_with_spool:
-            successors[run.id] = next_with_spool[identity.spool]
-        else:
-            for later in reversed(next_with_job.values()):
-                if _takes_over(later.identity, identity) and _starts_after(later, run):
-                    successors[run.id] = later
-                    break
-        job = identity.kind, identity.patterns
-        next_with_job.pop(job, None)
-        next_with_spool[identity.spool] = next_with_job[job] = run
+        for later in reversed(following.values()):
+            if _replaces(later, run):
+                successors[run.id] = later
+                break
+        following.pop(run.identity, None)
+        following[run.identity] = run
     return successors
 
 
-def _takes_over(later: Identity, earlier: Identity) -> bool:
-    if later.kind != earlier.kind:
+def _replaces(later: Run, earlier: Run) -> bool:
+    """A successor has the run's spool or its topics. Other hosts may use the same spool path."""
+    new, old = later.identity, earlier.identity
+    has_spool = old.spool != 0 and new.spool == old.spool and new.kind in (old.kind, "")
+    if has_spool and new.participant == old.participant and earlier.heartbeat.state != "running":
+        return True  # even if no clock shows that
+    if not _starts_after(later, earlier):
         return False
-    pairs = product(later.patterns, earlier.patterns)
-    return later.patterns == earlier.patterns or any(starmap(overlap, pairs))
+    pairs = product(new.patterns, old.patterns)
+    has_topics = new.patterns == old.patterns or any(starmap(overlap, pairs))
+    return has_spool or (new.kind == old.kind and has_topics)
 
 
 def _starts_after(later: Run, earlier: Run) -> bool:

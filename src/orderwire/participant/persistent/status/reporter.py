@@ -23,6 +23,8 @@ SPOOL_S = 1.0
 """A status that the log has not acknowledged by then goes to the spool."""
 STOP_S = 3.0
 """How long the last status waits for a log that seems reachable."""
+DOUBT_S = 0.5
+"""The same after an error, which may be old or concern another broker, if status still arrived."""
 _POLL_MIN_S, _POLL_MAX_S = 0.001, 0.05
 
 
@@ -95,9 +97,11 @@ class StatusReporter:
         backlog_bytes = self._appender.backlog_bytes
         snapshot = self.run.snapshot(interval_s, backlog_bytes, self._producer.log_origin_ns)
         delivery.offer(snapshot)
-        deadline, pause_s = self._loop.time() + wait_s, _POLL_MIN_S
+        was_current = delivery.serial == snapshot.heartbeat.serial - 1 > 0
+        doubt_s = DOUBT_S if was_current and self._appender.accepts_log else 0
+        began, pause_s = self._loop.time(), _POLL_MIN_S
         while delivery.serial < snapshot.heartbeat.serial and not delivery.is_refused:
-            if self._appender.is_cut_off or self._loop.time() >= deadline:
+            if self._loop.time() >= began + (doubt_s if self._appender.is_cut_off else wait_s):
                 await self._in_spool(Journal.save, snapshot)
                 return
             await asyncio.sleep(pause_s)

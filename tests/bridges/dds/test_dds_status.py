@@ -1,0 +1,66 @@
+"""A persistent DDS bridge logs source numbers, and reports each loss once in its status."""
+
+import itertools
+import time
+
+import pytest
+from bridge_harness.dds import STRING, cdr, matched
+from bridge_harness.rtps import RtpsWriter
+from broker_harness.persistent_topics import consume
+from broker_harness.status import drops, progress, source_when, states
+from view_cluster import until
+
+from orderwire.aio.launch.broker import BrokerProcess
+
+pytestmark = pytest.mark.extended
+OPTIONS = "ros2", "--in=pose", "--durability=persistent", "--prefix=fleet/r1"
+
+
+@pytest.fixture
+def log(stack, tmp_path, host):
+    return stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True)).address
+
+
+def test_a_restart_is_counted_exactly_and_the_name_stays(dds, bridge, log):
+    talker, message = dds.writer("rt/pose"), dds.types.String("here")
+
+    def record_one():
+        running = bridge(*OPTIONS, f"--brokers={log}")
+        matched(talker).write(message)
+        until(lambda: running.count("in") == 1)
+        running.stop()
+        until(lambda: not talker.get_matched_subscriptions())
+
+    record_one()
+    missed_ns = time.time_ns()
+    for _ in range(3):
+        talker.write(message)
+    record_one()
+    source = source_when(log, "fleet/r1")
+    assert (states(source), progress(source)) == (["stopped"] * 2, [(1, 1, 1)] * 2)
+    (drop,) = drops(source)
+    assert (drop.topic, drop.reason, drop.count, drop.stream) == ("fleet/r1/pose", "restart", 3, 0)
+    downtime = source.uncovered()[0]
+    assert max(drop.start_ns, downtime.start_ns) < missed_ns < min(drop.end_ns, downtime.end_ns)
+    (identity,) = {run.identity for run in source.runs}
+    assert (identity.kind, identity.patterns) == ("ros2", ("fleet/r1/pose",))
+    numbers = [
+        dict(each.headers())["dds-sample"].decode() for each in consume(log, "fleet.r1.pose")
+    ]
+    assert numbers == [f"{talker.guid.hex}:1", f"{talker.guid.hex}:5"]
+
+
+@pytest.mark.release
+def test_samples_that_the_network_loses_are_reported(stack, host, bridge, log):
+    running = bridge(*OPTIONS, f"--brokers={log}")
+    writer, numbers = RtpsWriter(stack, host.address, "rt/pose", STRING), itertools.count(1)
+    until(
+        lambda: (
+            writer.announce() or writer.write(next(numbers), cdr("first")) or running.count("in")
+        )
+    )
+    lost_ns = time.time_ns()
+    writer.write(next(numbers) + 4, cdr("after the gap"))
+    (drop,) = drops(source_when(log, "fleet/r1", drops))
+    assert (drop.topic, drop.reason, drop.count) == ("fleet/r1/pose", "lost", 4)
+    assert drop.start_ns < lost_ns < drop.end_ns
