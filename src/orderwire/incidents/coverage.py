@@ -3,6 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from orderwire.kernel.names import overlap
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 
@@ -23,16 +25,12 @@ def unknown(source: str, topic: str, start_ns: int | None, end_ns: int | None, r
 
 
 def beyond_sources(report: GapReport, start_ns: int | None, end_ns: int | None) -> list[Gap]:
-    """Return the window's times before and after the status records of each source.
+    """Return the window's times before and after the status records of each source of one table.
 
     An application publishes nothing while it is off, whereas a bridge's robot or plant may. A
     bridge that first started after the window was not part of the fleet yet.
     """
-    offline = {
-        (gap.source, gap.table)
-        for gap in report.gaps
-        if gap.state == "unknown" and gap.end_ns is None
-    }
+    offline = _offline(report, end_ns)
     gaps = []
     for each in _recorded(report.coverage):
         for gap in _outside([each], start_ns, end_ns):
@@ -40,22 +38,43 @@ def beyond_sources(report: GapReport, start_ns: int | None, end_ns: int | None) 
                 matters = each.is_bridge and gap.end_ns == each.start_ns
             else:
                 has_input = each.is_bridge or not each.has_stopped
-                matters = has_input and (each.source, each.table) not in offline
+                matters = has_input and each.source not in offline
             if matters:
                 gaps.append(gap)
-    return list(dict.fromkeys(gaps))
+    return gaps
 
 
 def beyond_account(report: GapReport, start_ns: int | None, end_ns: int | None) -> list[Gap]:
-    """Return `beyond_sources`, and the window's times outside the coverage of all sources."""
+    """Return `beyond_sources`, and the window's times outside the account of each table."""
+    gaps = []
+    for table in sorted({each.table for each in report.coverage}):
+        part = replace(
+            report,
+            gaps=tuple(each for each in report.gaps if each.table == table),
+            coverage=tuple(each for each in report.coverage if each.table == table),
+        )
+        gaps += [replace(gap, table=table) for gap in _beyond_table(part, start_ns, end_ns)]
+    return gaps
+
+
+def _beyond_table(report: GapReport, start_ns: int | None, end_ns: int | None) -> list[Gap]:
     gaps = beyond_sources(report, start_ns, end_ns)
     reported = {gap.reason for gap in gaps}
-    if any(gap.state == "unknown" and gap.end_ns is None for gap in report.gaps):
+    if _offline(report, end_ns):
         reported.add(AFTER)
     # Stopped applications are known to have been silent until the status was last read.
     silent_until_ns = report.as_of_ns if all(it.has_stopped for it in report.coverage) else None
     outside = _outside(report.coverage, start_ns, end_ns, silent_until_ns)
     return gaps + [gap for gap in outside if gap.reason not in reported]
+
+
+def _offline(report: GapReport, end_ns: int | None) -> set[str]:
+    """Return the sources for which the report already has an unknown gap without an end."""
+    return {
+        gap.source
+        for gap in report.gaps
+        if gap.state == "unknown" and gap.end_ns is None and gap.overlaps(None, end_ns)
+    }
 
 
 def _recorded(coverage: Sequence[Coverage]) -> Iterator[Coverage]:
@@ -66,9 +85,9 @@ def _recorded(coverage: Sequence[Coverage]) -> Iterator[Coverage]:
     patterns = defaultdict(list)
     for each in coverage:
         if "*" in each.topic:
-            patterns[each.source, each.table].append(each)
+            patterns[each.source].append(each)
     for each in coverage:
-        wider = (it for it in patterns[each.source, each.table] if _includes(it, each))
+        wider = (it for it in patterns[each.source] if _includes(it, each))
         if each.has_status and (each.rows or not any(wider)):
             yield each
 

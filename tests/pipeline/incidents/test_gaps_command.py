@@ -78,6 +78,7 @@ def unknown(source, reason):
             unknown("fleet/job", "after_account"),
         ),
         ((*WHOLE, "--source", "typo"), 1, unknown("typo", "no_account")),
+        ((*WHOLE, "--source", "*/new", *window(1, 2)), 1, unknown("fleet/new", "before_account")),
         (("--topic", "typo"), 1, unknown("", "no_account")),
     ],
 )
@@ -99,6 +100,19 @@ def test_printed_times_are_accepted(lake):
     assert invoke(lake, *WHOLE, "--start", start, "--end", end).stdout.startswith("No gaps.")
 
 
+def test_one_table_does_not_vouch_for_another(servers, tmp_path):
+    for name, seconds in [("long", [0, 100]), ("short", [40, 60])]:
+        topic = f"vouch/{name}"
+        DatedRun(servers, name, topic, seconds).upload()
+        source = TopicSource(bootstrap=servers)
+        ingest_table(inline_spark(), source, Lake(tmp_path), topics=topic, table=name)
+    gaps = json.loads(invoke(tmp_path, "--json", *window(30, 70)).stdout)["gaps"]
+    assert [(gap["table"], gap["reason"]) for gap in gaps] == [
+        ("short", "before_account"),
+        ("short", "after_account"),
+    ]
+
+
 def test_a_lake_without_an_account_is_not_complete(tmp_path):
     assert invoke(tmp_path).exit_code == 2
     write_deltalake(tmp_path / "foreign", pa.table({"a": [1]}))
@@ -117,6 +131,7 @@ def test_timeline(lake, tmp_path):
         for robot in range(1_000)
         for topic in range(10)
     ]
+    report["gaps"].append(report["gaps"][0] | {"source": "r998", "topic": "**"})
     large.write_text(timeline_page(report), encoding="utf-8")
     with chromium() as browser:
         page, requests = browser.new_page(), []
@@ -134,4 +149,6 @@ def test_timeline(lake, tmp_path):
         page.get_by_role("searchbox").fill("r999")
         names = page.locator(".name").all_text_contents()
         assert names == ["r999", *(f"{MARKUP}{topic}" for topic in range(10))]
+        page.get_by_role("searchbox").fill("r998")
+        assert page.locator(".totals").last.text_content() == "may be affected by gaps of **"
         assert requests == [small.as_uri(), large.as_uri()]

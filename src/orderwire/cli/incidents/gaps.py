@@ -21,6 +21,7 @@ from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.report import Coverage, GapReport
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source.names import has_wildcard
 from orderwire.report.timeline import timeline_page
 
 _NAMES_SHOWN = 5
@@ -110,20 +111,33 @@ def _selected(
     found = find_gaps(lake, sources=sources, topics=topics)
     if _is_empty(found) and not lake.tables():
         raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
-    whole = cache(lambda: find_gaps(lake))
     report = select(found, start_ns=start_ns, end_ns=end_ns)
-    gaps = [*report.gaps, *beyond_account(report, start_ns, end_ns)]
-    warnings = list(report.warnings)
+    whole = cache(lambda: find_gaps(lake))
+    added, warnings = [], list(report.warnings)
+    # Each name is judged separately, so that the account of one does not hide the lack of another.
     for source in sources:
-        if _is_empty(select(found, sources=source)):
-            gaps.append(unknown(source, "**", start_ns, end_ns, "no_account"))
+        part = select(found, sources=source)
+        added += beyond_account(part, start_ns, end_ns)
+        if _is_empty(part):
+            added.append(unknown(source, "**", start_ns, end_ns, "no_account"))
             known = _some({each.source for each in whole().coverage})
             warnings.append(f"--source {source!r} selects nothing; the sources are: {known}")
     for topic in topics:
-        if _is_empty(select(found, topics=topic)):
-            gaps.append(unknown("", topic, start_ns, end_ns, "no_account"))
+        part = select(found, topics=topic)
+        added += beyond_account(part, start_ns, end_ns)
+        names = {each.topic for each in part.coverage}
+        if _is_empty(part):
+            added.append(unknown("", topic, start_ns, end_ns, "no_account"))
             known = _some({each.topic for each in whole().coverage})
             warnings.append(f"--topic {topic!r} selects nothing; the topics are: {known}")
+        elif names and all(map(has_wildcard, names)) and not has_wildcard(topic):
+            warnings.append(
+                f"the account covers {_some(names)} as a whole, and does not show whether "
+                f"{topic!r} was ever published"
+            )
+    if not (sources or topics):
+        added += beyond_account(found, start_ns, end_ns)
+    gaps = [*report.gaps, *dict.fromkeys(added)]
     if not (gaps or report.coverage):
         gaps.append(unknown("", "**", start_ns, end_ns, "no_account"))
         warnings.append("the lake has no account; an ingest of topics starts one")

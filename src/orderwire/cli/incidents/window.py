@@ -116,6 +116,7 @@ def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_
             "end": end,
             "samples": saved.samples,
             "data_bytes": saved.data_bytes,
+            "dropped": sum(gap.count or 0 for gap in gaps if gap.state == "lost"),
             "complete": not gaps,
             "gaps": [gap_json(gap) for gap in gaps],
             "unread": excerpt.unread,
