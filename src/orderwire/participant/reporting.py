@@ -8,7 +8,7 @@ import asyncio
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from statistics import median_low
 from typing import Annotated, Literal
@@ -62,6 +62,8 @@ class EndpointReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Whether a reader also receives its participant's writes."""
     samples: int | None = None
     """Written, or delivered."""
+    of_pattern: bool = False
+    """Whether these samples also count for a writer of a pattern, which sent them live."""
     queued: int | None = None
     drops: dict[str, int] = {}
     latency: Latency | None = None
@@ -134,6 +136,9 @@ class Reporter:
         self._matching = matching
         self._clocks = clocks
         self._counters = counters
+        self._writers = writers
+        self.more_drops: Callable[[], Mapping[str, int]] = dict
+        """Internal: returns the application's own drops by reason, such as a bridge's."""
         self._session = secrets.randbits(63)
         self.tap = Tap(self._session, writers, clocks.clock.now)
         self._probes: dict[Reader, _Probe] = {}
@@ -155,6 +160,7 @@ class Reporter:
                 pattern in granted if "*" in pattern else allows(granted, pattern)
             )
 
+        logged = self._logged()
         endpoints = [
             EndpointReport(
                 key=2 * outlet.number,
@@ -162,7 +168,10 @@ class Reporter:
                 topic=outlet.name,
                 order=outlet.domain,
                 durability=outlet.durability,
-                samples=outlet.samples if visible(outlet.name) else None,
+                samples=logged.get(outlet.history, outlet.samples)
+                if visible(outlet.name)
+                else None,
+                of_pattern=outlet.durability == PERSISTENT and not outlet.history,
             )
             for outlet in self._matching.outlets()
         ]
@@ -203,7 +212,7 @@ class Reporter:
         if unrestricted:
             counters = self._counters()
             report.payload_bytes = counters.payload_bytes
-            report.drops = _nonzero(counters, _DROPS)
+            report.drops = {**_nonzero(counters, _DROPS), **self.more_drops()}
         if peers := self._clocks.measured().values():
             report.offset_ns = -median_low(each.offset_ns for each in peers)
             report.skew_ns = max(each.skew_ns for each in peers)
@@ -214,6 +223,12 @@ class Reporter:
         if self._timer is not None:
             self._timer.cancel()
         self._remove(list(self._probes))
+
+    def _logged(self) -> dict[int, int]:
+        """Count the samples of pattern writers, which bypass their outlets, by stream id."""
+        writers = [writer for writer in self._writers if "*" in writer.topic.name]
+        streams = [getattr(writer, "_stream", None) for writer in writers]
+        return {stream.id: stream.written for stream in streams if stream is not None}
 
     def _sample(self, reader: Reader) -> list[int]:
         now = self._clocks.clock.now

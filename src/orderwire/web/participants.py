@@ -157,6 +157,7 @@ def _endpoint_rows(
                 "order": order_name(each.order),
                 "durability": None if each.durability is None else DURABILITIES[each.durability],
                 "samples": each.samples,
+                "of_pattern": each.of_pattern,
                 "rate": _rate(each.samples, earlier.samples if earlier else 0, report, before),
                 "queued": each.queued,
                 "dropped": dropped,
@@ -172,7 +173,7 @@ def _endpoint_rows(
 
 def _participant_row(member: _Member, endpoints: list[Row], before: Report | None) -> Row:
     report = member.report
-    writers = [row for row in endpoints if row["kind"] == "writer"]
+    writers = [row for row in endpoints if row["kind"] == "writer" and not row["of_pattern"]]
     readers = [row for row in endpoints if row["kind"] == "reader"]
     drops = Counter(report.drops if report else {})
     drop_rate = _rate(drops.total(), sum(before.drops.values()) if before else 0, report, before)
