@@ -4,8 +4,9 @@ import functools
 import importlib
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
@@ -20,6 +21,7 @@ from orderwire.cli.output import EXIT_FAILED, emit, emit_json, escape_controls, 
 from orderwire.cli.shell.decoding import Decoder
 from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
+from orderwire.persistence.shared_topics import SharedName
 from orderwire.schemas import json_text
 
 REQUEST_SECONDS = 15.0
@@ -252,7 +254,7 @@ def aliases(removed: tuple[str, ...], servers: Servers, as_json: bool) -> None:
     An ingest's patterns find a shared Kafka topic by its aliases. A writer registers its alias
     again when it restarts, so correct a wrong prefix first.
     """
-    found = _aliases(servers)
+    found = _aliases(servers, _topics(_admin(servers), servers))
     if unknown := [name for name in removed if name not in found]:
         raise click.ClickException(
             f"{servers.bootstrap} has no alias {unknown[0]!r}; list them without --remove"
@@ -270,10 +272,10 @@ def aliases(removed: tuple[str, ...], servers: Servers, as_json: bool) -> None:
             emit(f"{row['alias']!r}: {escape_controls(row['topic'])}")
 
 
-def _aliases(servers: Servers) -> dict[str, str]:
+def _aliases(servers: Servers, existing: Container[str]) -> dict[str, str]:
     found = {}
-    if ALIASES_TOPIC in _topics(_admin(servers), servers):
-        for message in _messages(servers, ALIASES_TOPIC, [0], follow=False):
+    if ALIASES_TOPIC in existing:
+        for message in _messages(servers, [(ALIASES_TOPIC, 0)], follow=False):
             name = (message.key() or b"").decode(errors="replace")
             found[name] = (message.value() or b"").decode(errors="replace")
     return {name: topic for name, topic in found.items() if topic}
@@ -377,7 +379,7 @@ def _pieces(source: BinaryIO, message_bytes: int | None) -> Iterator[bytes]:
 
 
 @command.command(epilog="Example:  orderwire topic read book --out copy.txt")
-@_topic_argument
+@click.argument("topic")
 @click.option("--partition", type=int, help="Read this partition only.")
 @click.option(
     "--out",
@@ -406,19 +408,27 @@ def read(
     """Consume a topic from the beginning and output the message values unchanged.
 
     On standard output, messages with a Protobuf or ROS 2 schema become lines of JSON. With --json a
-    summary is printed, and messages are written only if --out is given.
+    summary is printed, and messages are written only if --out is given. TOPIC may also be one of
+    the names in a shared Kafka topic, such as fleet/r1/odom.
     """
     check_output(out, overwrite=overwrite)
-    topic = _existing(servers, topic)
-    found = _topic(_admin(servers), servers, topic)
-    wanted = sorted(found.partitions) if partition is None else [partition]
+    existing, name = _topics(_admin(servers), servers), SharedName(topic)
+    own, shared = _holders(servers, topic, existing)
+    topic = own[0] if own else topic
+    wanted = [(each, index) for each in own + shared for index in sorted(existing[each].partitions)]
+    if partition is not None:
+        wanted = [each for each in wanted if each[1] == partition]
+        if not wanted:
+            raise click.ClickException(f"{topic} has no partition {partition}")
     sink: BinaryIO | None = None if as_json else sys.stdout.buffer
     if out is not None:
         sink = out.open("wb")
     count = size = 0
     show = None if raw or out is not None else _decoding(servers)
     try:
-        for message in _messages(servers, topic, wanted, follow=follow):
+        for message in _messages(servers, wanted, follow=follow):
+            if shared and message.topic() in shared and not name.matches(message.key()):
+                continue
             count += 1
             size += len(value := message.value() or b"")
             if sink is not None:
@@ -432,10 +442,34 @@ def read(
             sink.flush()
         if out is not None and sink is not None:
             sink.close()
+    if not own and not count and partition is None:
+        raise click.ClickException(
+            f"{servers.bootstrap} has no topic {topic!r}, and no message of that name in the "
+            f"shared Kafka topic {', '.join(shared)}"
+        )
     if as_json:
         emit_json({"topic": topic, "messages": count, "bytes": size})
     else:
         progress(f"{topic}: {count} messages, {size} bytes")
+
+
+def _holders(servers: Servers, name: str, existing: Container[str]) -> tuple[list[str], list[str]]:
+    """Return a name's own Kafka topic, if it has one, and the shared ones that may hold it."""
+    if name in existing:
+        return [name], []
+    own, aliases = any_name(name, existing), {}
+    if own in existing:
+        with suppress(click.ClickException):  # it is readable without access to the aliases
+            aliases = _aliases(servers, existing)
+    else:
+        aliases = _aliases(servers, existing)
+        own = aliases.get(name) or own
+    wanted = SharedName(name)
+    candidates = [] if wanted.is_pattern else wanted.kafka_topics(aliases)
+    shared = [each for each in candidates if each in existing and each != own]
+    if own not in existing and not shared:
+        raise click.ClickException(f"{servers.bootstrap} has no topic {own!r}")
+    return [own] if own in existing else [], shared
 
 
 def _decoding(servers: Servers) -> Callable[[Any], bytes | None]:
@@ -458,7 +492,7 @@ def _decoding(servers: Servers) -> Callable[[Any], bytes | None]:
 
 
 def _messages(
-    servers: Servers, topic: str, partitions: list[int], *, follow: bool
+    servers: Servers, partitions: list[tuple[str, int]], *, follow: bool
 ) -> Iterator[Any]:
     from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 
@@ -468,24 +502,29 @@ def _messages(
         "enable.partition.eof": True,
         "auto.offset.reset": "earliest",
     }
+    if not follow:
+        settings["fetch.wait.max.ms"] = 10  # waited for at the end of each partition
     consumer = servers.client(Consumer, **settings)
-    ended: set[int | None] = set()
+    ended: set[tuple[str | None, int | None]] = set()
     lost = ""
     try:
-        consumer.assign([TopicPartition(topic, index, OFFSET_BEGINNING) for index in partitions])
+        consumer.assign([TopicPartition(*each, OFFSET_BEGINNING) for each in partitions])
         last = time.monotonic()
         while follow or len(ended) < len(partitions):
-            for message in consumer.consume(1_000, 0.5):
+            for message in consumer.consume(1_000, 0.05):
                 last = time.monotonic()
                 error = message.error()
                 if error is None:
                     yield message
-                elif error.code() == KafkaError._PARTITION_EOF:
-                    ended.add(message.partition())
+                    continue
+                topic = message.topic() or partitions[0][0]
+                where = topic, message.partition()
+                if error.code() == KafkaError._PARTITION_EOF:
+                    ended.add(where)
                 elif error.code() == KafkaError.INVALID_MSG:
-                    if not follow and message.partition() in ended:
+                    if not follow and where in ended:
                         continue
-                    ended.add(message.partition())  # the other partitions are still read
+                    ended.add(where)  # the other partitions are still read
                     lost += (
                         f"{topic}-{message.partition()} is corrupt at offset {message.offset()}; "
                     )
@@ -494,9 +533,12 @@ def _messages(
                 elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # we are in none
                     raise click.ClickException(f"{topic}: {error.str()}")
             if not follow and time.monotonic() - last > READ_SECONDS:
+                waiting = sorted(each for each in partitions if each not in ended)
+                topic = waiting[0][0]
+                indexes = [index for name, index in waiting if name == topic]
                 progress(
                     f"{topic}: timed out after {READ_SECONDS} s without a message; partitions"
-                    f" {sorted(set(partitions) - ended)} are offline or wait for a repair"
+                    f" {indexes} are offline or wait for a repair"
                 )
                 sys.exit(EXIT_FAILED)
         if lost:
