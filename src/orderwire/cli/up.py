@@ -22,6 +22,7 @@ from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.ingesting.supervised import checked_ingests
+from orderwire.cli.options.broker_security import read_users
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
@@ -77,7 +78,9 @@ from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_
     metavar="HOST:PORT",
     help="Address of the web console. If the port is taken, a free one is used.",
 )
-@click.option("--no-web", is_flag=True, help="Do not run the web console.")
+@click.option(
+    "--no-web", is_flag=True, help="Do not serve the web console. --http keeps its metrics."
+)
 @click.option(
     "--web-option",
     "web_options",
@@ -161,8 +164,10 @@ def command(
             ports = await supervisor.start()
             address = ",".join(listed) or join_address(settings.local_host, ports.brokers[0])
             found, url = Deployment.at(settings.local_host, ports), None
-            if not no_web:
-                url = await start_console(supervisor, settings, found, web, users, web_options)
+            if not no_web or settings.monitored:
+                page = None if no_web else web
+                options = (*_metrics_user(users, broker_options), *web_options)
+                url = await start_console(supervisor, settings, found, page, users, options)
             for ingest in ingests:
                 await ingest.start(supervisor, address if listed else found.brokers)
             http = monitor(supervisor.source(), stop)
@@ -189,3 +194,11 @@ def command(
         return EXIT_GOOD
 
     run_until_stopped(work)
+
+
+def _metrics_user(users: Path | None, broker_options: tuple[str, ...]) -> list[str]:
+    """Prefer a super user, because ACLs would hide sources from the fleet's metrics."""
+    for name in read_users(users) if users else ():
+        if f"--super-user=User:{name}" in broker_options:
+            return [f"--metrics-user={name}"]
+    return []

@@ -3,7 +3,7 @@
 import asyncio
 import ipaddress
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,14 +16,14 @@ from orderwire.aio.net.deployment import DEFAULT_DOMAIN, address_from_environmen
 from orderwire.cli.options.broker_security import read_users
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.protection import FILE, credentials, protected
-from orderwire.cli.options.server import monitor, server_command
+from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
 from orderwire.kernel import LocalProtocolError
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.topics import Pattern
-from orderwire.web.app import ConsoleSettings
+from orderwire.web.app import Console, ConsoleSettings
 from orderwire.web.server import serving
 
 JOIN_S = 5.0
@@ -73,6 +73,13 @@ JOIN_S = 5.0
     "--brokers", metavar="HOST:PORT,…", help="Kafka brokers. Default: those of --address."
 )
 @CLIENT_CONFIG
+@click.option(
+    "--metrics-user",
+    metavar="NAME",
+    help="If logins are passed to the brokers: the user as which --http reads the fleet's metrics. "
+    "Default: the first of --users.",
+)
+@click.option("--metrics-only", is_flag=True, help="Serve only --http, and no page.")
 @click.option("--mdns", is_flag=True, help="Find participants on the LAN with multicast DNS.")
 @click.option("--bootstrap", metavar="HOST:PORT", help="Find participants through this server.")
 @click.option(
@@ -117,9 +124,11 @@ def command(
     as_json: bool,
     tied: bool,
     follow: tuple[str, ...] = (),
+    metrics_user: str | None = None,
+    metrics_only: bool = False,
     **discovery: Any,
 ) -> None:
-    """Serve a live, read-only page about participants, brokers, messages and audits.
+    """Serve a live, read-only page about participants, the fleet, brokers, messages and audits.
 
     The --tls options authenticate the console to the participants, and --client-config to the
     brokers. Runs until SIGINT or SIGTERM.
@@ -131,6 +140,10 @@ def command(
     if users is not None and not accounts:
         raise click.UsageError(f"--users {users} lists no user; add a NAME=PASSWORD line")
     hosts = _hosts(listen, allow_host, is_protected=bool(tls and accounts))
+    if metrics_user is not None and metrics_user not in accounts:
+        raise click.UsageError(f"--metrics-user: --users does not list {metrics_user!r}")
+    if metrics_only and not is_monitored():
+        raise click.UsageError("--metrics-only needs --http HOST:PORT")
 
     async def work(stop: asyncio.Event) -> int:
         settings = ConsoleSettings(
@@ -144,13 +157,22 @@ def command(
         )
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)
-        async with serving(settings, listen, hosts, tls) as address:
-            host = f"[{hosts[0]}]" if ":" in hosts[0] else hosts[0]
-            url = f"{'https' if tls else 'http'}://{host}:{split_address(address)[1]}/"
-            http = monitor(Source(tuple), stop)
-            if as_json:
-                emit_json({"listen": address, "url": url} | http)
+        console, printed = Console(settings), {}
+        async with AsyncExitStack() as stack:
+            if metrics_only:
+                stack.push_async_callback(console.close)
             else:
+                page = serving(settings, listen, hosts, tls, console)
+                address = await stack.enter_async_context(page)
+                host = f"[{hosts[0]}]" if ":" in hosts[0] else hosts[0]
+                url = f"{'https' if tls else 'http'}://{host}:{split_address(address)[1]}/"
+                printed = {"listen": address, "url": url}
+            if is_monitored():
+                metrics = console.watch_fleet(metrics_user or next(iter(accounts), None))
+                printed |= monitor(Source(metrics), stop)
+            if as_json:
+                emit_json(printed)
+            elif not metrics_only:
                 emit(f"web console: {url}")
             await stop.wait()
         return EXIT_GOOD

@@ -17,6 +17,7 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from orderwire.aio.monitoring.families import Family
 from orderwire.kernel import LocalProtocolError, OrderwireError
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.persistence.schemas import LogSchemas
@@ -24,12 +25,15 @@ from orderwire.schemas import Schema, SchemaError
 from orderwire.web.causality import Search, read_causality
 from orderwire.web.client import Brokers
 from orderwire.web.cluster import Cluster, read_settings
+from orderwire.web.fleet.metrics import fleet_families
+from orderwire.web.fleet.watch import Fleet
 from orderwire.web.following import Follower, Following
 from orderwire.web.log import UnknownTopicError
 from orderwire.web.messages import Selection, read_page, read_value
 from orderwire.web.participants import Participants
-from orderwire.web.polling import Poller, Row, Snapshot, UnavailableError
+from orderwire.web.polling import Poller, Row, Snapshot, Source, UnavailableError
 from orderwire.web.rows import Headers, SchemaOf
+from orderwire.web.series import Charted, read_series
 
 if TYPE_CHECKING:
     from orderwire.web.audits import HistoryAudit, TraceAudit
@@ -39,6 +43,7 @@ AUDITS_MAX = 4
 """Audit results that are kept in memory."""
 READERS_MAX = 4
 """Message requests that are served at a time."""
+_FROM_BROKERS: dict[str, Callable[[Brokers], Source]] = {"cluster": Cluster, "fleet": Fleet}
 
 T = TypeVar("T")
 Q = TypeVar("Q")
@@ -75,6 +80,7 @@ class _TableQuery(_Page, kw_only=True):
     topic: str | None = None
     group: str | None = None
     participant: str | None = None
+    source: str | None = None
 
 
 class _AuditQuery(_Page, kw_only=True):
@@ -119,7 +125,7 @@ def _contains(value: object, text: str) -> bool:
 
 
 def _select(rows: list[Row], query: _TableQuery) -> Row:
-    for column in ("topic", "group", "participant"):
+    for column in ("topic", "group", "participant", "source"):
         if (wanted := getattr(query, column)) is not None:
             rows = [row for row in rows if row.get(column) == wanted]
     if query.problems:
@@ -160,7 +166,8 @@ class Console:
         self._participants = Poller(Participants(settings.discovery, settings.members))
         self._follower = Follower(settings.discovery, settings.members)
         self._schemas: dict[str | None, dict[str, Schema]] = {}
-        self._clusters: dict[str | None, Poller] = {}
+        self._pollers: dict[tuple[str, str | None], Poller] = {}
+        """By source and principal."""
         self._audits: dict[tuple[str | None, str], TraceAudit | HistoryAudit] = {}
         self._reading = ThreadPoolExecutor(READERS_MAX)
         self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
@@ -175,6 +182,7 @@ class Console:
                 Mount("/static", StaticFiles(directory=STATIC)),
                 Route("/api/messages", self._messages),
                 Route("/api/messages/value", self._value),
+                Route("/api/messages/series", self._series),
                 Route("/api/messages/live", self._live),
                 Route("/api/messages/causality", self._causality),
                 Route("/api/cluster/settings", self._topic_settings),
@@ -192,10 +200,16 @@ class Console:
         """Leave discovery and disconnect from the brokers."""
         for pool in (self._reading, self._auditing):
             pool.shutdown(wait=False, cancel_futures=True)
-        pollers = self._participants, *self._clusters.values()
+        pollers = self._participants, *self._pollers.values()
         await asyncio.gather(self._follower.close(), *(each.close() for each in pollers))
 
-    def _principal(self, request: Request) -> str | None:
+    def watch_fleet(self, user: str | None) -> Callable[[], list[Family]]:
+        """Internal: keep reading the fleet's state as this user, and return its metrics' probe."""
+        poller = self._poller("fleet", user)
+        poller.keep_polling()
+        return lambda: fleet_families(poller.snapshot)
+
+    def _principal(self, user: str | None) -> str | None:
         """Return the user as which to connect to the brokers, or None for the console's own."""
         config = self._settings.client_config
         sasl = config.get("security.protocol", "").lower().startswith("sasl")
@@ -203,22 +217,26 @@ class Console:
         forwards = (
             sasl and mechanism.startswith(("PLAIN", "SCRAM")) and "sasl.username" not in config
         )
-        return request.user if forwards else None
+        return user if forwards else None
 
-    def _brokers(self, request: Request) -> Brokers:
+    def _brokers(self, login: str | None) -> Brokers:
         settings, config = self._settings, dict(self._settings.client_config)
-        if (user := self._principal(request)) is not None:
+        if (user := self._principal(login)) is not None:
             config |= {"sasl.username": user, "sasl.password": settings.users[user]}
         return Brokers(settings.brokers, settings.discovery.address, config)
 
-    async def _snapshot(self, request: Request) -> Snapshot:
-        if request.path_params["source"] == "live":
-            return await self._participants.latest()
-        if request.path_params["source"] != "cluster":
+    def _poller(self, source: str, user: str | None) -> Poller:
+        if source == "live":
+            return self._participants
+        if source not in _FROM_BROKERS:
             raise HTTPException(404)
-        if (user := self._principal(request)) not in self._clusters:
-            self._clusters[user] = Poller(Cluster(self._brokers(request)))
-        return await self._clusters[user].latest()
+        key = source, self._principal(user)
+        if key not in self._pollers:
+            self._pollers[key] = Poller(_FROM_BROKERS[source](self._brokers(user)))
+        return self._pollers[key]
+
+    async def _snapshot(self, request: Request) -> Snapshot:
+        return await self._poller(request.path_params["source"], request.user).latest()
 
     async def _summary(self, request: Request) -> Response:
         return _json((await self._snapshot(request)).summary)
@@ -232,16 +250,16 @@ class Console:
 
     async def _read(self, request: Request, read: Callable[[Row, Selection], T]) -> T:
         selection = _parse(request.query_params, Selection)
-        settings = await self._brokers(request).settings()
+        settings = await self._brokers(request.user).settings()
         return await asyncio.wrap_future(self._reading.submit(read, settings, selection))
 
     async def _decoded(
         self, request: Request, kind: type[Q], read: Callable[[Row, Q, SchemaOf], Row]
     ) -> Response:
         query = _parse(request.query_params, kind)
-        settings = await self._brokers(request).settings()
+        settings = await self._brokers(request.user).settings()
         schemas = LogSchemas(settings)
-        schemas.known = self._schemas.setdefault(self._principal(request), {})
+        schemas.known = self._schemas.setdefault(self._principal(request.user), {})
         failed = False
 
         def schema_of(headers: Headers) -> Schema | None:
@@ -258,6 +276,9 @@ class Console:
 
     async def _messages(self, request: Request) -> Response:
         return await self._decoded(request, Selection, read_page)
+
+    async def _series(self, request: Request) -> Response:
+        return await self._decoded(request, Charted, read_series)
 
     async def _causality(self, request: Request) -> Response:
         return await self._decoded(request, Search, read_causality)
@@ -286,8 +307,8 @@ class Console:
         client = None
         if query.source not in self._settings.audits:
             _parse({"topic": query.source}, _KafkaTopic)
-            client = await self._brokers(request).settings()
-        result = partial(self._result, self._principal(request), query, client)
+            client = await self._brokers(request.user).settings()
+        result = partial(self._result, self._principal(request.user), query, client)
         return await asyncio.wrap_future(self._auditing.submit(lambda: use(result(), query)))
 
     def _result(

@@ -1,37 +1,34 @@
 """Brokers, partitions and consumer groups, read with Kafka's admin API."""
 
 import asyncio
-import importlib
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeAlias, TypeVar
-
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, TopicPartition
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeAlias
 
 from orderwire.kernel import OrderwireError
 from orderwire.persistence.names import ALIASES_TOPIC
+from orderwire.web.admin import GROUPS_MAX as GROUPS_MAX
+from orderwire.web.admin import K as K
+from orderwire.web.admin import Requests, kafka_admin
 from orderwire.web.client import REQUEST_S as REQUEST_S
 from orderwire.web.client import Brokers as Brokers
 from orderwire.web.client import Client as Client
-from orderwire.web.direct_requests import UnsupportedMechanismError, committed_offsets, log_sizes
+from orderwire.web.direct_requests import log_sizes
 from orderwire.web.log import opened
 from orderwire.web.messages import Selection, names_of
 from orderwire.web.polling import Row, Snapshot, UnavailableError
 
-GROUPS_MAX = 1_000
 WARNINGS_MAX = 5
 SIZES_S = 30.0
 """Sizes are requested when offsets have changed, and otherwise at this interval."""
 
-_admin: Any = importlib.import_module("confluent_kafka.admin")
 _SOURCES = {
-    _admin.ConfigSource.DYNAMIC_TOPIC_CONFIG.value: "topic",
-    _admin.ConfigSource.DEFAULT_CONFIG.value: "default",
+    kafka_admin.ConfigSource.DYNAMIC_TOPIC_CONFIG.value: "topic",
+    kafka_admin.ConfigSource.DEFAULT_CONFIG.value: "default",
 }
 
-K = TypeVar("K")
 _Partition: TypeAlias = tuple[str, int]
 
 
@@ -42,16 +39,15 @@ class Cluster:
         self._brokers = brokers
         self._client: Client | None = None
         self._previous: tuple[float, dict[_Partition, int]] = 0.0, {}
-        self._warnings: dict[str, None] = {}
-        self._aliases: tuple[int | None, dict[str, str]] = None, {}
-        """With the end offset of the topic that lists them."""
+        self._names: tuple[int | None, dict[str, list[str]]] = None, {}
+        """The end offset of the aliases, and the names that they give each Kafka topic."""
         self._sizes: dict[int, dict[_Partition, int]] = {}
         self._sized: tuple[float, object] = 0.0, None
         self._sizes_error = ""
 
     async def poll(self) -> Snapshot:
         """Describe the cluster. Raises UnavailableError."""
-        client = self._client or Client(_admin.AdminClient, await self._brokers.settings())
+        client = self._client or Client(kafka_admin.AdminClient, await self._brokers.settings())
         self._client = None  # after a failure, look the brokers up again
         snapshot = await asyncio.to_thread(self._snapshot, client)
         self._client = client
@@ -62,11 +58,10 @@ class Cluster:
         self._client, self._previous = None, (0.0, {})
 
     def _snapshot(self, client: Client) -> Snapshot:
-        self._warnings = {}
-        admin, metadata = client.api, client.metadata()
-        admin.poll(0)
+        requests, metadata = Requests(client), client.metadata()
+        client.api.poll(0)
         # Committed offsets are read before the log ends, so that lag is never negative.
-        groups, positions = self._groups(client)
+        groups, positions = self._groups(requests)
         partitions = [
             {
                 "topic": name,
@@ -84,10 +79,10 @@ class Cluster:
             for name, topic in sorted(metadata.topics.items(), key=lambda t: (t[0][0] == "_", t[0]))
             for index, each in sorted(topic.partitions.items())
         ]
-        ends = self._add_offsets(admin, partitions)
-        self._update_aliases(client, ends.get((ALIASES_TOPIC, 0)))
+        ends = self._add_offsets(requests, metadata, partitions)
+        self._update_names(client, requests, ends.get((ALIASES_TOPIC, 0)))
         self._update_sizes(client, metadata, partitions)
-        names = {name: names_of(name, self._aliases[1]) for name in metadata.topics}
+        names = {name: names_of(name, {}) for name in metadata.topics} | self._names[1]
         for row in partitions:
             row["names"] = names[row["topic"]]
             row["bytes"] = self._sizes.get(row["leader"], {}).get((row["topic"], row["partition"]))
@@ -118,18 +113,23 @@ class Cluster:
             "groups": len(groups),
             "members": sum(row["members"] or 0 for row in groups),
             "lag": sum(row["lag"] or 0 for row in groups),
-            "warnings": list(self._warnings)[:WARNINGS_MAX],
+            "warnings": list(requests.warnings)[:WARNINGS_MAX],
         }
         tables = {"brokers": brokers, "topics": topics, "partitions": partitions}
         return Snapshot(summary, tables | {"groups": groups, "positions": positions})
 
-    def _update_aliases(self, client: Client, end: int | None) -> None:
-        if end is not None and end != self._aliases[0]:
-            try:
-                with opened(client.settings, ALIASES_TOPIC) as log:
-                    self._aliases = end, log.aliases()
-            except UnavailableError as error:
-                self._warnings[f"Some topic names are missing: {error}"] = None
+    def _update_names(self, client: Client, requests: Requests, end: int | None) -> None:
+        if end is None or end == self._names[0]:
+            return
+        by_topic: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        try:
+            with opened(client.settings, ALIASES_TOPIC) as log:
+                for alias, topic in log.aliases().items():
+                    by_topic[topic][alias] = topic
+        except UnavailableError as error:
+            requests.warn(f"Some topic names are missing: {error}")
+            return
+        self._names = end, {topic: names_of(topic, own) for topic, own in by_topic.items()}
 
     def _update_sizes(self, client: Client, metadata: Any, partitions: list[Row]) -> None:
         now = time.monotonic()
@@ -148,38 +148,11 @@ class Cluster:
             except (OrderwireError, OSError, ValueError) as error:
                 self._sizes_error = f"Broker {broker} reports no sizes: {error}"
 
-    def _results(self, what: str, futures: Mapping[K, Future[Any]]) -> Iterator[tuple[K, Any]]:
-        """Yield the results of the requests that succeed, and keep a warning for the others."""
-        deadline = time.monotonic() + 2 * REQUEST_S
-        for key, future in futures.items():
-            try:
-                yield key, future.result(max(0, deadline - time.monotonic()))
-            except KafkaException as error:
-                self._warnings[f"Cannot read some {what}: {error.args[0].str()}"] = None
-            except TimeoutError:
-                self._warnings[f"Cannot read some {what}: timed out"] = None
-
-    def _add_offsets(self, admin: Any, partitions: list[Row]) -> dict[_Partition, int]:
-        led: defaultdict[int, list[TopicPartition]] = defaultdict(list)
-        for row in partitions:
-            if row["leader"] is not None:
-                led[row["leader"]].append(TopicPartition(row["topic"], row["partition"]))
-        # One request per leader, so that a failed broker hides only its own partitions.
-        requests = [
-            {
-                (each.topic, each.partition): future
-                for own in led.values()
-                for each, future in admin.list_offsets(
-                    dict.fromkeys(own, spec), request_timeout=REQUEST_S
-                ).items()
-            }
-            for spec in (_admin.OffsetSpec.earliest(), _admin.OffsetSpec.latest())
-        ]
-        now = time.monotonic()
-        starts, ends = (
-            {key: result.offset for key, result in self._results("offsets", futures)}
-            for futures in requests
-        )
+    def _add_offsets(
+        self, requests: Requests, metadata: Any, partitions: list[Row]
+    ) -> dict[_Partition, int]:
+        now, spec = time.monotonic(), kafka_admin.OffsetSpec
+        starts, ends = requests.offsets(metadata, metadata.topics, spec.earliest(), spec.latest())
         (then, before), self._previous = self._previous, (now, ends)
         for row in partitions:
             key = row["topic"], row["partition"]
@@ -190,64 +163,15 @@ class Cluster:
             row["rate"] = None if unknown else max(0, ends[key] - before[key]) / (now - then)
         return ends
 
-    def _committed(
-        self, client: Client, described: Mapping[str, Any]
-    ) -> dict[str, dict[_Partition, int]]:
-        """Request the offsets of groups from their coordinators."""
-        served: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
-        for name, group in described.items():
-            served[group.coordinator.host, group.coordinator.port].append(name)
-        with ThreadPoolExecutor() as pool:
-            requests = [
-                pool.submit(committed_offsets, client.settings, *address, names)
-                for address, names in served.items()
-            ]
-        found: dict[str, dict[_Partition, int]] = {}
-        reason = "a coordinator has moved or is loading"
-        for request in requests:
-            try:
-                found |= request.result()
-            except UnsupportedMechanismError:
-                return self._committed_by_admin(client.api, list(described))
-            except (OrderwireError, OSError, ValueError) as error:
-                reason = str(error)
-        if len(found) < len(described):
-            self._warnings[f"Cannot read some committed offsets: {reason}"] = None
-        return found
-
-    def _committed_by_admin(self, admin: Any, names: list[str]) -> dict[str, dict[_Partition, int]]:
-        fetching = {
-            name: admin.list_consumer_group_offsets(
-                [ConsumerGroupTopicPartitions(name)], request_timeout=REQUEST_S
-            )[name]
-            for name in names
-        }
-        return {
-            name: {(each.topic, each.partition): each.offset for each in result.topic_partitions}
-            for name, result in self._results("committed offsets", fetching)
-        }
-
-    def _groups(self, client: Client) -> tuple[list[Row], list[Row]]:
+    def _groups(self, requests: Requests) -> tuple[list[Row], list[Row]]:
         """Return the groups, and their partitions with committed offset and assigned member."""
-        admin = client.api
-        names: list[str] = []
-        listing = admin.list_consumer_groups(request_timeout=REQUEST_S)
-        for _, result in self._results("groups", {None: listing}):
-            names = sorted({each.group_id for each in result.valid if each.group_id})
-            for error in result.errors:
-                self._warnings[f"Cannot list some groups: {error.str()}"] = None
-        if len(names) > GROUPS_MAX:
-            self._warnings[f"Only {GROUPS_MAX:,} of {len(names):,} groups are shown"] = None
-            del names[GROUPS_MAX:]
-        if not names:
-            return [], []
-        describing = admin.describe_consumer_groups(names, request_timeout=REQUEST_S)
-        described = dict(self._results("groups", describing))
-        fetched = self._committed(client, described)
+        names = requests.group_names()
+        described = requests.describe_groups(names)
+        fetched = requests.commits(described)
         groups, positions = [], []
         for name in names:
             group = described.get(name)
-            offsets = {key: offset for key, offset in fetched.get(name, {}).items() if offset >= 0}
+            offsets = {key: at for key, (at, _) in fetched.get(name, {}).items() if at >= 0}
             owners = {
                 (each.topic, each.partition): f"{member.client_id} ({member.host.lstrip('/')})"
                 for member in (group.members if group else ())
@@ -281,8 +205,8 @@ def read_settings(settings: Mapping[str, Any], selection: Selection) -> Row:
     with opened(settings, selection.topic) as log:
         topic = log.find(selection.topic).topic
         admin, resource = (
-            Client(_admin.AdminClient, settings),
-            _admin.ConfigResource("topic", topic),
+            Client(kafka_admin.AdminClient, settings),
+            kafka_admin.ConfigResource("topic", topic),
         )
         entries = admin.api.describe_configs([resource], request_timeout=REQUEST_S)[
             resource

@@ -13,7 +13,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from struct import pack
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
 from orderwire.broker.wire.generated.describe_log_dirs import DescribeLogDirsRequest
@@ -32,6 +32,13 @@ _IN_FLIGHT = 50
 
 class UnsupportedMechanismError(UnavailableError):
     """Only librdkafka can log in with this SASL mechanism."""
+
+
+class Commit(NamedTuple):
+    """A group's position in one partition."""
+
+    offset: int
+    metadata: str | None
 
 
 class _Connection:
@@ -123,13 +130,23 @@ def _connect(settings: Mapping[str, Any], host: str, port: int) -> Iterator[_Con
 def committed_offsets(
     settings: Mapping[str, Any], host: str, port: int, groups: Sequence[str]
 ) -> dict[str, dict[tuple[str, int], int]]:
+    """Like `commits`, without their metadata."""
+    return {
+        group: {partition: commit.offset for partition, commit in own.items()}
+        for group, own in commits(settings, host, port, groups).items()
+    }
+
+
+def commits(
+    settings: Mapping[str, Any], host: str, port: int, groups: Sequence[str]
+) -> dict[str, dict[tuple[str, int], Commit]]:
     """Return the offsets of the groups that this broker serves. Raises as `log_sizes`."""
     with _connect(settings, host, port) as connection:
         requests = [OffsetFetchRequest(group, None) for group in groups]
         responses = connection.pipeline(ApiKey.OFFSET_FETCH, 2, requests)
         return {
             group: {
-                (topic.name, each.partition_index): each.committed_offset
+                (topic.name, each.partition_index): Commit(each.committed_offset, each.metadata)
                 for topic in response.topics
                 for each in topic.partitions
             }

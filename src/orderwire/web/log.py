@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
 from confluent_kafka import (
@@ -16,6 +16,7 @@ from confluent_kafka import (
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
+from orderwire.persistence.shared_topics import SharedName
 from orderwire.web.client import REQUEST_S, Client
 from orderwire.web.polling import UnavailableError
 
@@ -81,6 +82,24 @@ class Log:
             kind = UnknownTopicError if unknown else LocalProtocolError
             raise kind(f"cannot read topic {name!r}: {error.str()}")
         return found
+
+    def find_all(self, name: str) -> tuple[list[Any], list[str]]:
+        """Internal: like `find`, followed by the shared Kafka topics that may hold this name.
+
+        Also returns the names of the shared ones.
+        """
+        found = []
+        with suppress(LocalProtocolError):
+            found.append(self.find(name))
+        if found and found[0].topic == name:
+            return found, []
+        shared = []
+        for topic in SharedName(name).kafka_topics(self.aliases()):
+            metadata = self._client.metadata(topic).topics[topic]
+            if metadata.error is None and all(each.topic != topic for each in found):
+                found.append(metadata)
+                shared.append(topic)
+        return found or [self.find(name)], shared
 
     def offsets(self, partitions: Iterable[Partition], time_ms: int) -> dict[Partition, int]:
         """Return the first offset with at least this timestamp, where there is one."""

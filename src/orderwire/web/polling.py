@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
@@ -52,13 +53,25 @@ class Poller:
 
     async def latest(self) -> Snapshot:
         """Return the latest snapshot, waiting for the first one. Raises UnavailableError."""
-        self._wanted_until = asyncio.get_running_loop().time() + IDLE_S
-        if self._task is None:
-            self._task = asyncio.create_task(self._run())
+        self._poll_for(IDLE_S)
         await self._polled.wait()
         if isinstance(self._latest, str):
             raise UnavailableError(self._latest)
         return self._latest
+
+    def keep_polling(self) -> None:
+        """Internal: poll until `close`, even without a browser."""
+        self._poll_for(math.inf)
+
+    @property
+    def snapshot(self) -> Snapshot | None:
+        """Internal: the result of the last poll, if it succeeded."""
+        return None if isinstance(self._latest, str) else self._latest
+
+    def _poll_for(self, seconds: float) -> None:
+        self._wanted_until = max(self._wanted_until, asyncio.get_running_loop().time() + seconds)
+        if self._task is None:
+            self._task = asyncio.create_task(self._run())
 
     async def close(self) -> None:
         """Stop polling."""

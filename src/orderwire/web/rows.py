@@ -1,6 +1,7 @@
 """How a message is shown and filtered, whether it comes from the log or from a writer."""
 
 import codecs
+import json
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -10,6 +11,7 @@ import msgspec
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.names import parse_shared, split_key
 from orderwire.persistence.records import (
     HEADER,
     RecordHeader,
@@ -69,6 +71,22 @@ class Content(NamedTuple):
             ],
         }
 
+    def parsed(self) -> Any:
+        """Internal: return the value by its schema, as JSON or as text, or else None."""
+        value = self.value
+        if value is None or not self.size <= len(value) <= DECODED_BYTES_MAX:
+            return None
+        if self.schema is not None and self.schema.encoding != "json":
+            try:
+                return self.schema.decode(value)
+            except _UNDECODED:
+                return None
+        text = value.decode("utf-8-sig", errors="replace")
+        try:
+            return json.loads(text)  # accepts NaN, unlike msgspec
+        except (ValueError, RecursionError):
+            return text
+
     def _as_json(self, *, normalised: bool = False) -> bytes | None:
         value = self.value
         if value is None or not self.size <= len(value) <= DECODED_BYTES_MAX:
@@ -116,10 +134,17 @@ def sample_header(record: Any, containing: bytes = b"") -> RecordHeader | None:
     return header if header and header.belongs(record.topic(), record.partition()) else None
 
 
+def shared_topic_of(record: Any) -> str:
+    """Return the topic of a sample in a shared Kafka topic, and "" for any other record."""
+    header = sample_header(record, b"*")
+    return split_key(record.key())[0] if header and parse_shared(header.topic) else ""
+
+
 def record_row(record: Any, schema_of: SchemaOf) -> Row:
     """Return the row of a Kafka record."""
     time_ms = record.timestamp()[1]
     row = content_of(record, schema_of).row() | {
+        "kafka_topic": record.topic(),
         "partition": record.partition(),
         "offset": record.offset(),
         "time_ms": time_ms if time_ms >= 0 else None,
@@ -127,7 +152,7 @@ def record_row(record: Any, schema_of: SchemaOf) -> Row:
     }
     if (header := sample_header(record)) is not None:
         row["sample"] = {
-            "topic": header.topic,
+            "topic": shared_topic_of(record) or header.topic,
             "writer": header.source[:FIELD_BYTES_MAX],
             "stream": f"{header.stream:x}",
             "sequence": header.sequence,

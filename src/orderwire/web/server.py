@@ -24,14 +24,18 @@ class _Server(uvicorn.Server):
 
 @asynccontextmanager
 async def serving(
-    settings: ConsoleSettings, listen: str, hosts: Collection[str], tls: tuple[Path, Path] | None
+    settings: ConsoleSettings,
+    listen: str,
+    hosts: Collection[str],
+    tls: tuple[Path, Path] | None,
+    console: Console | None = None,
 ) -> AsyncIterator[str]:
     """Serve until the block ends, and yield the bound address.
 
     `hosts` are the accepted values of the Host header, and `tls` is a certificate with its key.
-    Raises LocalProtocolError, OSError.
+    The `console`, by default a new one, is closed at the end. Raises LocalProtocolError, OSError.
     """
-    console = Console(settings)
+    console = console or Console(settings)
     config = uvicorn.Config(
         Guard(console.app, hosts, settings.users),
         lifespan="off",

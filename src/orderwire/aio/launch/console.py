@@ -46,21 +46,24 @@ async def start_console(
     supervisor: Supervisor,
     settings: SupervisorSettings,
     deployment: Deployment,
-    listen: str,
+    listen: str | None,
     users: Path | None,
     options: Sequence[str],
 ) -> str | None:
-    """Start and supervise the console. Return its URL, or None if it did not start."""
+    """Start and supervise the console. Return its URL, or None if it did not start.
+
+    Without `listen` it serves no page, and only provides the fleet's metrics.
+    """
     try:
         listening = await supervisor.add(
             "web",
-            f"--listen={await _available(listen)}",
+            "--metrics-only" if listen is None else f"--listen={await _available(listen)}",
             f"--address={','.join(deployment.hosts) or deployment.brokers.partition(',')[0]}",
             f"--brokers={deployment.brokers}",
             *_security(settings, users),
             *options,
         )
     except OSError as error:
-        _LOG.warning("continuing without the web console: %s", error)
+        _LOG.warning("continuing without the web console and the fleet's metrics: %s", error)
         return None
-    return str(listening["url"])
+    return None if listen is None else str(listening["url"])

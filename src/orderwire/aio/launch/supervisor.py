@@ -76,6 +76,8 @@ class Supervisor:
         self._settings = settings
         self._stack = stack
         self._services: dict[str, Service] = {}
+        self._optional: set[str] = set()
+        """The services that readiness ignores."""
         self._data = data = settings.data
         if (data / "broker.json").exists():
             raise LocalProtocolError(
@@ -138,18 +140,23 @@ class Supervisor:
         def running() -> dict[str, Service]:
             return {name: one for name, one in self._services.items() if one.is_supervised}
 
-        children = Children(lambda: {n: one.listening.get("http") for n, one in running().items()})
+        def addresses() -> dict[str, str | None]:
+            return {name: one.listening.get("http") for name, one in running().items()}
+
+        def required() -> dict[str, str | None]:
+            return {name: at for name, at in addresses().items() if name not in self._optional}
 
         async def metrics() -> list[Family]:
             starts = by("service", {name: one.starts for name, one in running().items()})
             started = counter("service_starts", "Starts of a supervised service.", starts)
-            return [started, *await children.metrics()]
+            return [started, *await Children(addresses).metrics()]
 
-        return Source(metrics, children.unready)
+        return Source(metrics, Children(required).unready)
 
     async def add(self, command: str, *options: str) -> dict[str, object]:
         """Start a service that readiness ignores, and return its JSON output. Raises OSError."""
-        service = Service(command, [command, *options], self._data, self._lock)
+        self._optional.add(command)
+        service = self._service(command, command, *options)
         await self._start_all([service])
         return service.listening
 

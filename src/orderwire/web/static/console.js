@@ -4,12 +4,13 @@ import { audit } from "./audit.js";
 import { causality } from "./causality.js";
 import { brokers, consumers } from "./cluster.js";
 import { h } from "./elements.js";
+import { fleet } from "./fleet.js";
 import { messages } from "./messages.js";
 import { topology } from "./topology.js";
 import { traffic } from "./traffic.js";
 
 const REFRESH_MS = 2000;
-const VIEWS = { topology, traffic, brokers, consumers, messages, audit };
+const VIEWS = { topology, traffic, fleet, brokers, consumers, messages, audit };
 const LINKED_VIEWS = { causality };
 const main = document.querySelector("main");
 const button = document.querySelector("#live");

@@ -36,6 +36,11 @@ const digits = (value) => value.toLocaleString("en", Math.abs(value) < 100 ? { m
 export const count = formatter((value) => value.toLocaleString("en"));
 export const rate = formatter(digits);
 export const millis = formatter((value) => `${digits(value || 0)} ms`);
+const TIME_UNITS = [["days", 86400], ["h", 3600], ["min", 60]];
+export const duration = formatter((seconds) => {
+  const [unit, size] = TIME_UNITS.find(([, size]) => seconds >= 2 * size) ?? (seconds < 1 ? ["ms", 0.001] : ["s", 1]);
+  return `${digits(seconds / size)} ${unit}`;
+});
 export const bytes = formatter((value) => {
   const power = Math.min(3, Math.floor(Math.log2(value || 1) / 10));
   return `${digits(value / 1024 ** Math.max(0, power))} ${["B", "KiB", "MiB", "GiB"][Math.max(0, power)]}`;

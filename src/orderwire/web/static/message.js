@@ -51,9 +51,9 @@ function order(sample, where) {
   ];
 }
 
-/** `stored` has the Kafka topic and the isolation level, unless the message is a live sample. */
+/** `stored` has the isolation level, unless the message is a live sample. */
 export function messageDetails(row, stored) {
-  const where = stored && { ...stored, partition: row.partition, at: row.offset };
+  const where = stored && { ...stored, topic: row.kafka_topic, partition: row.partition, at: row.offset };
   const { topic, writer } = row.sample ?? row;
   const download = where && row.value?.size > 0 &&
     h("a", { href: `api/messages/value?${query(where)}`, download: `${where.topic}-${row.partition}-${row.offset}.bin` }, "Download the value");

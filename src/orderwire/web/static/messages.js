@@ -2,6 +2,7 @@
 import { topicInput } from "./cluster.js";
 import { bothNames, bytes, card, count, empty, failure, get, go, h, link, list, table } from "./elements.js";
 import { message, titles, utc } from "./message.js";
+import { chart, chosenField } from "./series.js";
 
 const STARTS = { latest: "Latest", earliest: "Earliest", offset: "Offset", time: "Time (UTC)" };
 const ISOLATION = { read_uncommitted: "Read uncommitted", read_committed: "Read committed" };
@@ -11,20 +12,22 @@ const SHOWN_MAX = 200;
 const note = (...text) => h("p", { class: "note" }, text);
 
 function topicCard(result, topic, body) {
-  const name = result.names.includes(topic) ? topic : list(result.names);
+  const name = result.shared || result.names.includes(topic) ? topic : list(result.names);
+  const names = result.found_names.filter((each) => each !== topic).map((each) => link("messages", { topic: each }, each));
   return card(name || result.topic, [
-    name && h("span", { class: "muted" }, "Kafka topic ", h("code", {}, result.topic)),
+    name && h("span", { class: "muted" }, "Kafka topic ", h("code", {}, list(result.kafka_topics))),
     link("brokers", { topic: result.topic }, "Partitions and settings"),
-  ], body);
+    result.shared && link("messages", { topic, live: 1 }, "Volatile messages"),
+  ], names.length > 0 && h("p", { class: "note names" }, "Topics on this page:", names), body);
 }
 
 function page(result, where) {
-  const stored = { topic: result.topic, isolation: where.isolation };
-  const turn = (text, start, cursor, disabled) => h("button", { disabled, onclick: () => go("messages", { ...where, start, cursor }) }, text);
+  const stored = { isolation: where.isolation };
+  const turn = (text, start, cursor, disabled) => h("button", { disabled, onclick: () => go("messages", { ...where, start, cursor, field: chosenField() }) }, text);
   const range = where.partition == null
     ? `${count(result.partitions)} ${result.partitions === 1 ? "partition" : "partitions"} with ${count(result.end - result.start)} offsets`
     : `Partition ${where.partition} (${count(result.partitions)} in all): ${result.end > result.start ? `offsets ${count(result.start)} to ${count(result.end - 1)}` : "empty"}`;
-  const none = result.end === result.start ? "Nothing is stored here." : where.key || where.q ? "None matches the filter." : "There are none from this position on.";
+  const none = result.end === result.start ? "Nothing is stored here." : where.key || where.q ? "None matches the filter." : `There are none ${result.shared ? "of this name " : ""}from this position on.`;
   return [
     result.rows.length ? h("div", {}, titles(stored), result.rows.map((row) => message(row, stored))) : empty("No messages", !result.timed_out && none),
     result.timed_out && note(`Searched ${count(result.after - result.before)} offsets so far. Older and Newer continue the search.`),
@@ -72,8 +75,9 @@ function feed(stored, first, next) {
 function followLog(result, where) {
   let cursor = result.newer;
   let skipped = 0;
-  return feed({ topic: result.topic, isolation: where.isolation }, result.rows, async () => {
-    const found = await get("messages", { ...where, topic: result.topic, partition: where.partition ?? "all", start: "follow", cursor });
+  const topic = result.shared ? where.topic : result.topic;
+  return feed({ isolation: where.isolation }, result.rows, async () => {
+    const found = await get("messages", { ...where, topic, partition: where.partition ?? "all", start: "follow", cursor });
     cursor = found.newer;
     skipped += found.before - found.at;
     return [found.rows, note("Following the log, newest first.", skipped > 0 && ` ${count(skipped)} offsets were skipped to keep up.`)];
@@ -87,7 +91,7 @@ function followWriters({ topic, key, q }, reason) {
     const found = await get("messages/live", { topic, key, q, cursor });
     cursor = found.cursor;
     shown += found.rows.length;
-    const logs = found.persistent.map((name) => [" ", link("messages", { topic: name, follow: 1 }, name)]);
+    const logs = found.persistent.map((name) => [" ", link("messages", { topic: name, follow: "log" }, name)]);
     return [
       found.rows,
       note(`Following the writers, newest first: ${count(shown)} shown of ${count(Math.max(shown, found.written))} written.`),
@@ -124,7 +128,8 @@ function form({ topic, partition, isolation, key, q }, { start, at, cursor }, re
     event.preventDefault();
     const { offset, time, ...values } = Object.fromEntries([...new FormData(node, event.submitter)].filter(([, value]) => value));
     const before = location.hash;
-    go("messages", { ...values, at: { offset: offset || 0, time: Date.parse(`${time}Z`) || 0 }[values.start] });
+    const field = values.topic === topic ? chosenField() : null;
+    go("messages", { ...values, at: { offset: offset || 0, time: Date.parse(`${time}Z`) || 0 }[values.start], field });
     if (location.hash === before) reload();
   });
   update();
@@ -150,7 +155,7 @@ const written = () => table({
   size: 10,
   nothing: () => empty("No topics", "A topic appears here once a participant writes or reads it."),
   columns: [
-    ["Topic", "topic", (topic, row) => link("messages", { topic, [row.durabilities.includes("Persistent") ? "follow" : "live"]: 1 }, topic), "name"],
+    ["Topic", "topic", (topic, row) => link("messages", row.durabilities.includes("Persistent") ? { topic, follow: "log" } : { topic, live: 1 }, topic), "name"],
     ["Durability", "durabilities", (names) => names.join(", ") || "–"],
     ["Writers", "writers", (names) => list(names) || "–", "name"],
   ],
@@ -173,11 +178,15 @@ export function messages({ topic, partition, start = "latest", at = 0, cursor, i
   const where = { topic, partition, isolation, key, q };
   const body = h("div");
   async function read() {
-    if (live || topic.includes("*")) return followWriters(where);
+    const isPattern = topic.includes("*");
+    if (live || (isPattern && follow && follow !== "log")) return followWriters(where);
     try {
-      const result = await get("messages", { ...where, partition: partition ?? "all", ...(follow ? {} : { start, at, cursor }) });
-      return topicCard(result, topic, follow ? followLog(result, where) : page(result, where));
+      const selection = { ...where, partition: partition ?? "all", ...(follow ? {} : { start, at, cursor }) };
+      const result = await get("messages", selection);
+      const shown = follow ? followLog(result, where) : page(result, where);
+      return h("div", { class: "view" }, chart(selection, result.fields, follow), topicCard(result, topic, shown));
     } catch (error) {
+      if (isPattern) return followWriters(where, !error.unknown_topic && error.message);
       if (error.unknown_topic) return followWriters(where, "The brokers store no topic of this name");
       if (follow && error.status === 503) return followWriters(where, "The brokers are unavailable");
       return card(topic, link("messages", { topic, key, q, live: 1 }, "Follow its writers instead"), failure(error));

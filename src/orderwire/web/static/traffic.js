@@ -1,6 +1,6 @@
-// Rates, latency, drops and clock offsets. Plotly interprets markup in labels, so the charts
-// contain only numbers and constant names; everything that users name is in the tables.
+// Rates, latency, drops and clock offsets.
 import { badge, bytes, card, count, empty, get, h, link, millis, rate, scope, table } from "./elements.js";
+import { colour, drawLines, loadPlotly, noPlotly } from "./plot.js";
 
 const CHARTS = [
   ["Samples per second", { written: "written", delivered: "delivered" }],
@@ -8,13 +8,8 @@ const CHARTS = [
   ["Drops per second", { drop_rate: "dropped" }],
   ["Clocks in ms", { offset_ms: "largest offset", skew_ms: "group-time skew" }],
 ];
-let plotly = null;
-
-const loadPlotly = () =>
-  (plotly ??= new Promise((onload, onerror) => document.head.append(h("script", { src: "plotly.js", onload, onerror }))));
 
 function draw(plot, series, history) {
-  const colour = (name) => getComputedStyle(plot).getPropertyValue(`--${name}`);
   const x = history.map((point) => new Date(point.time * 1000));
   const traces = Object.entries(series).map(([key, name], index) => ({
     name,
@@ -25,21 +20,16 @@ function draw(plot, series, history) {
     hovertemplate: "%{y:,.3~r}",
   }));
   const top = Math.max(0, ...traces.flatMap((trace) => trace.y));
-  const axis = { fixedrange: true, gridcolor: colour("line"), zerolinecolor: colour("line") };
   const range = [new Date(Math.min(x[0], x.at(-1) - 30_000)), x.at(-1)];
-  Plotly.react(plot, traces, {
+  drawLines(plot, traces, {
     height: 190,
-    width: plot.clientWidth,
     margin: { l: 48, r: 22, t: 28, b: 28 },
-    font: { family: getComputedStyle(plot).fontFamily, size: 11, color: colour("muted") },
-    paper_bgcolor: colour("card"),
-    plot_bgcolor: colour("card"),
     hovermode: "x unified",
     showlegend: true,
     legend: { orientation: "h", x: 0, y: 1, yanchor: "bottom" },
-    xaxis: { ...axis, type: "date", range, showgrid: false, nticks: 5, tickformat: "%H:%M:%S" },
-    yaxis: { ...axis, range: [-0.02 * (top || 1), 1.1 * (top || 1)], nticks: 5 },
-  }, { displayModeBar: false });
+    xaxis: { fixedrange: true, range, nticks: 5, tickformat: "%H:%M:%S" },
+    yaxis: { fixedrange: true, range: [-0.02 * (top || 1), 1.1 * (top || 1)], nticks: 5 },
+  });
 }
 
 function charts() {
@@ -50,7 +40,7 @@ function charts() {
   new ResizeObserver(redraw).observe(node);
   async function refresh() {
     ({ history } = await get("live"));
-    loadPlotly().then(redraw, () => plots.forEach((plot) => plot.replaceChildren(empty("No chart", "plotly.js did not load; reload the page."))));
+    loadPlotly().then(redraw, () => plots.forEach((plot) => plot.replaceChildren(noPlotly())));
   }
   return { node, refresh };
 }
@@ -68,7 +58,7 @@ export function traffic({ participant, topic }) {
       ["Participant", "participant", (name, row) => [link("traffic", { participant: name }, name), h("small", { class: "line" }, row.error || row.note || row.address)], "name"],
       ["Status", "error", (error) => (error ? badge("no report", "warn") : badge("reporting", "good"))],
       ["Written/s", "written", rate, "number"],
-      ["Payload/s", "bytes", bytes, "number"],
+      ["Sent live/s", "bytes", bytes, "number"],
       ["Delivered/s", "delivered", rate, "number"],
       ...LATENCY,
       ["Dropped", "dropped", dropped, "number"],

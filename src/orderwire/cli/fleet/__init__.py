@@ -1,0 +1,101 @@
+"""`orderwire fleet`: remove a source or an ingest from the Fleet page and its metrics."""
+
+import importlib
+from contextlib import closing
+from typing import Any
+
+import click
+from confluent_kafka import KafkaError, KafkaException, Producer
+
+from orderwire.cli.options.address import address_option
+from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.output import emit, emit_json
+from orderwire.cli.topic import REQUEST_SECONDS, Servers
+from orderwire.persistence.ingest_groups import GROUP_PREFIX
+from orderwire.persistence.status.follower import StatusFollower
+from orderwire.persistence.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
+from orderwire.persistence.status.topics import source_of
+
+_admin: Any = importlib.import_module("confluent_kafka.admin")
+
+
+@click.group()
+def command() -> None:
+    """Manage what the console's Fleet page and its metrics show.
+
+    Example:  orderwire fleet retire fleet/r7
+    """
+
+
+@command.command(epilog="Example:  orderwire fleet retire fleet/r7")
+@click.argument("name")
+@click.option("--ingest", "is_ingest", is_flag=True, help="NAME is an ingest, not a source.")
+@address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
+@CLIENT_CONFIG
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def retire(
+    name: str, is_ingest: bool, bootstrap: str, client_config: dict[str, str], as_json: bool
+) -> None:
+    """Remove a source or an ingest that is no longer in use, until it reports again.
+
+    NAME is as on the Fleet page. No message, status record or table is deleted.
+    """
+    servers = Servers(bootstrap, client_config)
+    try:
+        if is_ingest:
+            _retire_ingest(servers, name)
+        else:
+            _retire_source(servers, name)
+    except KafkaException as error:
+        reason = error.args[0].str()
+        raise click.ClickException(f"cannot retire {name!r} on {bootstrap}: {reason}") from None
+    if as_json:
+        emit_json({"retired": name})
+    else:
+        emit(f"{name!r}: retired")
+
+
+def _unknown(servers: Servers, kind: str, name: str) -> click.ClickException:
+    return click.ClickException(
+        f"{servers.bootstrap} knows no {kind} {name!r}; the console's Fleet page lists the names"
+    )
+
+
+def _retire_ingest(servers: Servers, name: str) -> None:
+    admin, group = servers.client(_admin.AdminClient), GROUP_PREFIX + name
+    try:
+        admin.delete_consumer_groups([group], request_timeout=REQUEST_SECONDS)[group].result()
+    except KafkaException as error:
+        if error.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
+            raise _unknown(servers, "ingest", name) from None
+        raise
+
+
+def _retire_source(servers: Servers, name: str) -> None:
+    admin = servers.client(_admin.AdminClient)
+    topics = admin.list_topics(timeout=REQUEST_SECONDS).topics
+    if name not in map(source_of, topics) and name not in _source_names(servers):
+        raise _unknown(servers, "source", name)
+    if RETIRED_TOPIC not in topics:
+        _create_topic(admin)
+    errors: list[Any] = []
+    producer = servers.client(Producer, **{"message.timeout.ms": int(REQUEST_SECONDS * 1_000)})
+    producer.produce(RETIRED_TOPIC, RETIRED_VALUE, name, 0, lambda error, _: errors.append(error))
+    producer.flush()
+    if errors[0] is not None:
+        raise KafkaException(errors[0])
+
+
+def _source_names(servers: Servers) -> set[str]:
+    with closing(servers.client(StatusFollower)) as follower:
+        follower.read(REQUEST_SECONDS)
+        return {source.name for source in follower.fold.sources()}
+
+
+def _create_topic(admin: Any) -> None:
+    topic = _admin.NewTopic(RETIRED_TOPIC, 1, config=RETIRED_CONFIG)
+    try:
+        admin.create_topics([topic], request_timeout=REQUEST_SECONDS)[RETIRED_TOPIC].result()
+    except KafkaException as error:
+        if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
+            raise

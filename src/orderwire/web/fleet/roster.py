@@ -1,0 +1,102 @@
+"""Which sources are shown, and the brokers' clock by which they are online."""
+
+import heapq
+from collections.abc import Collection, Container, Iterable, Mapping
+
+from orderwire.persistence.status.fold import StatusFold
+from orderwire.persistence.status.runs import Source
+from orderwire.web.fleet.sources import SourceSummary
+from orderwire.web.polling import Row
+
+UNSTABLE_MAX = 2_000
+"""Sources without a stable name that are shown: those with the latest status."""
+FINISHED_MAX = 50
+"""How many of them may be applications that have ended without a loss."""
+
+
+class BrokerClock:
+    """The local clock, corrected as far as the append times of new records contradict it."""
+
+    def __init__(self) -> None:
+        self.offset_ms = 0
+
+    def observe(self, logged_ms: int, earliest_ms: int | None, latest_ms: int) -> None:
+        """Take a record that was appended between these two local times."""
+        at_most_ms = 0 if earliest_ms is None else min(0, logged_ms - earliest_ms)
+        self.offset_ms = max(logged_ms - latest_ms, at_most_ms)
+
+
+class Roster:
+    """The summaries of a fold's sources."""
+
+    def __init__(self) -> None:
+        self.fold = StatusFold()
+        self._summaries: dict[str, list[SourceSummary]] = {}
+        """By status topic."""
+        self._outdated: set[str] = set()
+        self._unreadable: Collection[str] = ()
+        self._retired: Mapping[str, int] = {}
+
+    def retire(self, retired: Mapping[str, int]) -> None:
+        """Hide the runs of each of these sources up to a time."""
+        self._retired = retired
+        self._outdated.update(self.fold.topics)
+
+    def keep_only(self, existing: Container[str]) -> None:
+        """Forget the status topics that have been deleted."""
+        for topic in [each for each in self.fold.topics if each not in existing]:
+            del self.fold.topics[topic]
+            self._summaries.pop(topic, None)
+            self._outdated.discard(topic)
+
+    def update(self, changed: Iterable[str], unreadable: Collection[str] = ()) -> None:
+        """Summarise these topics again, each once it has been read to its end."""
+        self._unreadable = unreadable
+        self._outdated.update(changed)
+        for topic in self._outdated.difference(unreadable):
+            self._summaries[topic] = [SourceSummary(each) for each in self._shown(topic)]
+            self._outdated.remove(topic)
+
+    def rows(self, now_ms: int) -> list[Row]:
+        """Return the sources, those with a problem first."""
+        rows = [
+            summary.row(now_ms, is_readable=topic not in self._unreadable)
+            for topic, summaries in self._summaries.items()
+            for summary in summaries
+        ]
+        rows.sort(key=lambda row: (not row["problem"], row["state"] == "finished", row["source"]))
+        return rows
+
+    def losses(self) -> list[Row]:
+        """Return the latest losses of each source."""
+        return [loss for own in self._summaries.values() for each in own for loss in each.losses]
+
+    def _shown(self, topic: str) -> list[Source]:
+        finished, others = [], []
+        for source in filter(None, map(self._unretired, self.fold.sources([topic]))):
+            if _has_finished_cleanly(source):
+                finished.append(source)
+            else:
+                others.append(source)
+        finished.sort(key=_logged_ms, reverse=True)
+        for source in finished[FINISHED_MAX:]:  # they send nothing more
+            for run in source.runs:
+                del self.fold.topics[topic].runs[run.id]
+        return heapq.nlargest(UNSTABLE_MAX, others + finished[:FINISHED_MAX], key=_logged_ms)
+
+    def _unretired(self, source: Source) -> Source | None:
+        if (retired_ms := self._retired.get(source.name)) is None:
+            return source
+        runs = [run for run in source.runs if run.logged_ms > retired_ms]
+        return Source(source.name, source.is_stable, runs) if runs else None
+
+
+def _logged_ms(source: Source) -> int:
+    return source.runs[-1].logged_ms
+
+
+def _has_finished_cleanly(source: Source) -> bool:
+    return not source.is_stable and all(
+        run.heartbeat.state == "stopped" and not (run.heartbeat.backlog.samples or run.drops())
+        for run in source.runs
+    )

@@ -1,0 +1,127 @@
+"""Polls the brokers for the fleet's state. No robot or ingest has to be reachable."""
+
+import asyncio
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from confluent_kafka import KafkaException
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.follower import StatusFollower
+from orderwire.persistence.status.retired import RETIRED_TOPIC, RETIRED_VALUE
+from orderwire.web.admin import Requests, kafka_admin
+from orderwire.web.client import REQUEST_S, Brokers, Client
+from orderwire.web.cluster import WARNINGS_MAX
+from orderwire.web.fleet.ingests import Ingests
+from orderwire.web.fleet.roster import BrokerClock, Roster
+from orderwire.web.log import opened
+from orderwire.web.polling import Row, Snapshot, UnavailableError
+
+RETIRED_MAX = 100_000
+
+
+class Fleet:
+    """The sources, their losses, and the ingests."""
+
+    def __init__(self, brokers: Brokers) -> None:
+        self._brokers = brokers
+        self._roster = Roster()
+        self._ingests = Ingests()
+        self._clock = BrokerClock()
+        self._clients: tuple[Client, StatusFollower] | None = None
+        self._in_use = threading.RLock()
+        """A cancelled poll continues in its thread."""
+        self._all_read_ms: int | None = None
+        """The local time at which the last complete read began."""
+        self._newest_ms = 0
+        self._retired_end: int | None = None
+
+    async def poll(self) -> Snapshot:
+        """Read the new status records and the ingests' offsets. Raises UnavailableError."""
+        settings = self._clients[0].settings if self._clients else await self._brokers.settings()
+        return await asyncio.to_thread(self._poll, settings)
+
+    async def disconnect(self) -> None:
+        """Close the clients. The next poll continues where this one ended."""
+        await asyncio.to_thread(self._disconnect)
+
+    def _disconnect(self) -> None:
+        with self._in_use:
+            clients, self._clients = self._clients, None
+            if clients is not None:
+                clients[1].close()
+
+    def _poll(self, settings: Mapping[str, Any]) -> Snapshot:
+        with self._in_use:
+            try:
+                if self._clients is None:
+                    client = Client(kafka_admin.AdminClient, settings)
+                    self._clients = client, StatusFollower(settings, self._roster.fold)
+                return self._snapshot(*self._clients)
+            except UnavailableError:
+                self._disconnect()  # the next poll looks the brokers up again
+                raise
+            except KafkaException as error:
+                self._disconnect()
+                raise UnavailableError(f"cannot read the status: {error.args[0].str()}") from None
+
+    def _snapshot(self, client: Client, follower: StatusFollower) -> Snapshot:
+        requests, metadata = Requests(client), client.metadata()
+        client.api.poll(0)
+        self._roster.keep_only(metadata.topics)
+        self._read_retired(client, requests, metadata)
+        sources = self._read_sources(follower)
+        for reason, count in Counter(follower.unreadable.values()).items():
+            requests.warn(f"The status of {count:,} of the sources is missing: {reason}")
+        ingests = self._ingests.rows(requests, metadata)
+        summary = _totals(sources, ingests) | {"warnings": list(requests.warnings)[:WARNINGS_MAX]}
+        tables = {"sources": sources, "losses": self._roster.losses(), "ingests": ingests}
+        return Snapshot(summary, tables)
+
+    def _read_sources(self, follower: StatusFollower) -> list[Row]:
+        began_ms = time.time_ns() // NS_PER_MS
+        changed = follower.read(REQUEST_S)
+        if changed:
+            newest_ms = max(follower.fold.topics[topic].logged_ms for topic in changed)
+            if newest_ms > self._newest_ms:  # a topic may be read again after compaction
+                self._newest_ms = newest_ms
+                self._clock.observe(newest_ms, self._all_read_ms, time.time_ns() // NS_PER_MS)
+        self._all_read_ms = None if follower.unreadable else began_ms
+        self._roster.update(changed, follower.unreadable)
+        return self._roster.rows(began_ms + self._clock.offset_ms)
+
+    def _read_retired(self, client: Client, requests: Requests, metadata: Any) -> None:
+        if RETIRED_TOPIC not in metadata.topics:
+            return
+        (ends,) = requests.offsets(metadata, [RETIRED_TOPIC], kafka_admin.OffsetSpec.latest())
+        end = ends.get((RETIRED_TOPIC, 0))
+        if end is None or end == self._retired_end:
+            return
+        with opened(client.settings, RETIRED_TOPIC) as log:
+            retired = {
+                (record.key() or b"").decode(errors="replace"): record.timestamp()[1]
+                for record in log.read({(RETIRED_TOPIC, 0): range(end)[-RETIRED_MAX:]})
+                if record.value() == RETIRED_VALUE
+            }
+        self._roster.retire(retired)
+        self._retired_end = end
+
+
+def _totals(sources: list[Row], ingests: list[Row]) -> Row:
+    lags = [row["lag"] for row in ingests]
+    return {
+        "sources": sum(row["state"] != "finished" for row in sources),
+        "online": sum(row["state"] == "online" for row in sources),
+        "rate": sum(row["rate"] or 0 for row in sources),
+        "backlog": sum(row["backlog"] for row in sources),
+        "estimated_backlog": sum(row["estimated_backlog"] for row in sources),
+        "backlog_age_s": max((row["backlog_age_s"] for row in sources), default=0),
+        "lost": sum(row["lost"] for row in sources),
+        "unknown_gaps": sum(row["unknown_gaps"] for row in sources),
+        "ingests": len(ingests),
+        "ingests_down": sum(row["problem"] for row in ingests),
+        "lag": sum(lags) if lags and None not in lags else None,
+    }

@@ -1,0 +1,97 @@
+// Recording sources, their losses, and the ingests.
+import { badge, bytes, count, duration, empty, h, link, list, rate, scope, summary, table, tiles } from "./elements.js";
+import { utc } from "./message.js";
+
+const TONES = { online: "good", running: "good", finished: "", offline: "bad", "partly offline": "bad", dead: "bad", failed: "bad" };
+const CLOCK_ALARM_MS = 1000;
+
+const line = (text) => h("small", { class: "line" }, text);
+const code = (text) => h("code", {}, text);
+const alarming = (text, alarm) => h("span", { class: alarm ? "bad" : "" }, text);
+const ago = (seconds) => (seconds < 1 ? "just now" : `${duration(seconds)} ago`);
+const time = (ms) => utc(ms).slice(0, 19);
+const gaps = (n) => `${count(n)} ${n === 1 ? "gap" : "gaps"} of unknown size`;
+const state = (text, age) => [badge(text, TONES[text] ?? "warn"), TONES[text] !== "good" && line(`reported ${ago(age)}`)];
+const estimate = ({ backlog, estimated_backlog }) => `${estimated_backlog > backlog ? "≈ " : ""}${count(estimated_backlog)}`;
+
+const name = (source, row) => [
+  link("fleet", { source }, source),
+  line([row.kinds.length ? `${row.kinds.join(", ")} bridge` : "application", row.messages && [" · ", link("messages", { topic: row.messages }, "messages")]]),
+];
+const backlog = (estimated, row) =>
+  [estimate(row), estimated > row.backlog ? line("if still recording") : row.backlog > 0 && line(bytes(row.backlog_bytes))];
+const lost = (total, row) => [
+  alarming(count(total), total),
+  row.unknown_gaps > 0 && line(gaps(row.unknown_gaps)),
+  row.last_loss_ms != null && line(link("fleet", { source: row.source }, time(row.last_loss_ms))),
+];
+const offset = (ms) => (ms == null ? "–" : alarming(`${ms < 0 ? "−" : ms > 0 ? "+" : ""}${duration(Math.abs(ms) / 1000)}`, Math.abs(ms) > CLOCK_ALARM_MS));
+
+function ingestRemark({ ingests, ingests_down }) {
+  if (!ingests) return "no ingest has reported";
+  return ingests_down ? `records; ${count(ingests_down)} of ${count(ingests)} not running` : "records";
+}
+
+const headline = () => summary("fleet", (all) => [
+  ...all.warnings.map((text) => h("p", { class: "banner", role: "status" }, text)),
+  tiles([
+    ["Sources online", `${count(all.online)} of ${count(all.sources)}`, "", all.online < all.sources && "bad"],
+    ["Samples per second", rate(all.rate), "of the sources that report"],
+    ["Backlog", estimate(all), all.backlog_age_s >= 1 ? `samples, up to ${duration(all.backlog_age_s)} old` : "samples"],
+    ["Lost", count(all.lost), all.unknown_gaps ? `and ${gaps(all.unknown_gaps)}` : "samples", all.lost ? "bad" : all.unknown_gaps && "warn"],
+    ["Ingest lag", count(all.lag), ingestRemark(all), all.ingests_down && "bad"],
+  ]),
+]);
+
+export function fleet({ source }) {
+  const sources = table({
+    heading: "Sources",
+    path: "fleet/sources",
+    where: { source },
+    controls: scope("fleet", source),
+    problems: "Not online only",
+    nothing: () => empty("No sources", "A bridge with ", code("--durability persistent"), ", or a participant with a persistent writer, appears here once it reaches the brokers."),
+    columns: [
+      ["Source", "source", name, "name"],
+      ["State", "state", (text, row) => state(text, row.status_age_s)],
+      ["Last record (UTC)", "last_record_ms", (ms, row) => (ms == null ? "none" : [ago(row.record_age_s), line(time(ms))])],
+      ["Samples/s", "rate", rate, "number"],
+      ["Total", "written", count, "number"],
+      ["Backlog", "estimated_backlog", backlog, "number"],
+      ["Backlog age", "backlog_age_s", (seconds) => (seconds ? duration(seconds) : "–"), "number"],
+      ["Lost", "lost", lost, "number"],
+      ["Clock offset", "clock_offset_ms", offset, "number"],
+    ],
+  });
+  const ingests = table({
+    heading: "Ingests",
+    path: "fleet/ingests",
+    size: 5,
+    nothing: () => empty("No ingests", code("orderwire ingest"), " appears here once it has found a topic."),
+    columns: [
+      ["Ingest", "ingest", (text, row) => link("consumers", { group: row.group }, text), "name"],
+      ["State", "state", (text, row) => state(text, row.report_age_s)],
+      ["Kafka topics", "topics", (names) => list(names), "name"],
+      ["Lag in records", "lag", count, "number"],
+      ["Last caught up", "lag_s", ago, "number"],
+    ],
+  });
+  const losses = table({
+    heading: "Losses",
+    path: "fleet/losses",
+    where: { source },
+    sort: "-end_ms",
+    size: 10,
+    nothing: () => empty("No reported losses", code("orderwire lake gaps"), " also finds those that no source has noticed."),
+    columns: [
+      ["Source", "source", null, "name"],
+      ["Topic", "topic", (topic) => topic || h("span", { class: "muted" }, "any"), "name"],
+      ["From (UTC)", "start_ms", time],
+      ["To (UTC)", "end_ms", time],
+      ["Reason", "reason", null, "name"],
+      ["Samples", "count", (n) => (n == null ? "unknown" : count(n)), "number"],
+    ],
+  });
+  const retiring = { node: h("p", { class: "muted" }, code("orderwire fleet retire NAME"), " removes a source that is no longer in use.") };
+  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses] : [sources, losses, retiring] };
+}

@@ -1,0 +1,115 @@
+"""The Fleet page's rows and metrics for given status records, in virtual time."""
+
+import pytest
+from web_harness.fleet import status_records
+
+from orderwire.persistence.status.records import Backlog, Drop, encode_status
+from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
+from orderwire.web.fleet.metrics import fleet_families
+from orderwire.web.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, BrokerClock, Roster
+from orderwire.web.fleet.sources import LOSSES_MAX
+from orderwire.web.polling import Snapshot
+
+NOW = 1_800_000_000_000
+YEAR_MS = 365 * 86_400_000
+ROBOT = status_topic("fleet/r1")
+
+
+def log(roster, logged_ms, run=1, topic=ROBOT, ahead_ms=0, **status):
+    for record in status_records(run, logged_ms + ahead_ms, **status):
+        roster.fold.add(topic, logged_ms, logged_ms, encode_status(record))
+
+
+def row_at(roster, now_ms, *columns):
+    roster.update(roster.fold.topics)
+    (row,) = roster.rows(now_ms)
+    return tuple(row[column] for column in columns)
+
+
+@pytest.mark.parametrize("is_measured", [True, False])
+@pytest.mark.parametrize("ahead_ms", [0, YEAR_MS, -50 * YEAR_MS])
+def test_a_wrong_clock_changes_only_the_clock_offset(ahead_ms, is_measured):
+    roster, now_ns = Roster(), (NOW + ahead_ms) * 10**6
+    clock = {"ahead_ms": ahead_ms, "clock_offset_ms": ahead_ms if is_measured else None}
+    drop = Drop("fleet/r1/scan", "spool_full", now_ns - 9 * 10**9, now_ns - 5 * 10**9, 126)
+    backlog = Backlog(7, 700, now_ns - 4 * 10**9)
+    log(roster, NOW - 3_000, written=70, **clock)
+    log(roster, NOW, serial=2, written=100, drops=[drop], backlog=backlog, **clock)
+    columns = "state", "record_age_s", "rate", "backlog", "estimated_backlog", "backlog_age_s"
+    assert row_at(roster, NOW + 1_000, *columns) == ("online", 2, 10, 7, 7, 4)
+    assert row_at(roster, NOW + 60_000, *columns) == ("offline", 61, None, 7, 607, 64)
+    assert row_at(roster, NOW, "lost", "clock_offset_ms") == (126, clock["clock_offset_ms"])
+    (loss,) = roster.losses()
+    assert (loss["start_ms"], loss["end_ms"]) == (NOW - 9_000, NOW - 5_000)
+
+
+@pytest.mark.parametrize("ahead_ms", [0, 3_600_000, -3_600_000])
+def test_the_consoles_clock_follows_the_brokers(ahead_ms):
+    clock = BrokerClock()
+    clock.observe(NOW - YEAR_MS, None, NOW)
+    assert clock.offset_ms == 0  # an old record is no evidence
+    clock.observe(NOW + ahead_ms, NOW - 1_000, NOW + 1_000)
+    assert abs(clock.offset_ms - ahead_ms) <= (1_000 if ahead_ms else 0)
+
+
+def test_totals_outlast_restarts_and_the_limit_of_listed_losses():
+    roster, count = Roster(), 3 * LOSSES_MAX
+    log(roster, NOW, written=5, drops=[Drop("t", "lost", n, n, 2, 2 * n) for n in range(count)])
+    log(roster, NOW + 100_000, run=2, written=6)
+    columns = "state", "written", "lost", "unknown_gaps"
+    assert row_at(roster, NOW + 100_000, *columns) == ("online", 11, 2 * count, 1)
+    latest, *earlier = roster.losses()
+    assert (latest["reason"], latest["start_ms"], latest["end_ms"]) == ("killed", NOW, NOW + 40_000)
+    assert len(earlier) == LOSSES_MAX - 1
+
+
+@pytest.mark.parametrize(
+    ("status", "state", "problem"),
+    [
+        ({"state": "stopped"}, "stopped", True),
+        ({"state": "stopped", "kind": ""}, "finished", False),
+        ({"state": "stopped", "kind": "", "backlog": Backlog(1, 1, 0)}, "stopped", True),
+        ({"drops": [Drop("", "disconnected", 0, 0, None, ongoing=True)]}, "disconnected", True),
+    ],
+)
+def test_states(status, state, problem):
+    log(roster := Roster(), NOW, **status)
+    assert row_at(roster, NOW, "state", "problem") == (state, problem)
+
+
+def test_retiring_hides_only_what_has_not_reported_since():
+    log(roster := Roster(), NOW, kind="mqtt")
+    log(roster, NOW + 50_000, run=2)
+    assert row_at(roster, NOW + 50_000, "state") == ("partly offline",)
+    roster.retire({"fleet/r1": NOW + 51_000})
+    roster.update([])
+    assert roster.rows(NOW + 52_000) == []
+    log(roster, NOW + 53_000, run=2, serial=2)
+    assert row_at(roster, NOW + 53_000, "state", "kinds") == ("online", ["ros2"])
+    roster.keep_only([])
+    assert (roster.rows(NOW), roster.fold.topics) == ([], {})
+
+
+def test_a_partly_read_topic_gives_no_false_totals():
+    log(roster := Roster(), NOW, written=1)
+    roster.update([ROBOT], unreadable=[ROBOT])
+    assert roster.rows(NOW) == []
+    roster.update([])
+    roster.update([], unreadable=[ROBOT])
+    assert [(row["state"], row["written"]) for row in roster.rows(NOW)] == [("unknown", 1)]
+
+
+def test_short_lived_sources_neither_pile_up_nor_displace_a_robot():
+    log(roster := Roster(), NOW)
+    for run in range(2, 5_000):
+        log(roster, NOW + run, run, COMMON_TOPIC, state="stopped", kind="", source=f"pub-{run}")
+    roster.update(roster.fold.topics)
+    assert len(roster.fold.topics[COMMON_TOPIC].runs) == FINISHED_MAX
+    snapshot = Snapshot({"warnings": []}, {"sources": roster.rows(NOW), "ingests": []})
+    series = [labels for family in fleet_families(snapshot) for _, labels, _ in family.samples]
+    assert {labels["source"] for labels in series if labels} == {"fleet/r1"}
+    for run in range(5_000, 5_100 + UNSTABLE_MAX):
+        log(roster, NOW + run, run, COMMON_TOPIC, kind="", source=f"killed-{run}")
+    roster.update([COMMON_TOPIC])
+    names = [row["source"] for row in roster.rows(NOW + YEAR_MS)]
+    assert (len(names), names[0]) == (UNSTABLE_MAX + 1, "fleet/r1")
