@@ -240,8 +240,11 @@ def _report(
         emit_json({"lake": str(lake.root), "tables": results})
         return
     offsets = {name: result.pop("offsets", {}) for name, result in results.items()}
+    skipped = {name: result.pop("skipped", ()) for name, result in results.items()}
     _print(results, title)
     for name, topics in offsets.items():
         for topic, ends in topics.items():
             listed = ", ".join(f"{topic}/{partition} at {end}" for partition, end in ends.items())
             emit(f"{name}: {listed}")
+        for each in skipped[name]:
+            emit(f"{name}: skipped {each}")

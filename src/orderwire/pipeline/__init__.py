@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any
 from orderwire.kernel.extras import optional_imports
 
 if TYPE_CHECKING:
+    from orderwire.pipeline.account.frames import gaps
+    from orderwire.pipeline.account.lakes import find_gaps
+    from orderwire.pipeline.account.report import Coverage, Gap, GapReport
     from orderwire.pipeline.audit.follow import FollowedAudit, RunUpdate, follow_audit
     from orderwire.pipeline.bags.ingest import FilesIngested, ingest_files
     from orderwire.pipeline.errors import (
@@ -38,11 +41,14 @@ if TYPE_CHECKING:
     from orderwire.pipeline.typed.ingest import TableIngested, ingest_table
 
 __all__ = [
+    "Coverage",
     "DataLossError",
     "DeadLetterLimitError",
     "FilesIngested",
     "FleetIngested",
     "FollowedAudit",
+    "Gap",
+    "GapReport",
     "Ingested",
     "Lake",
     "LakeError",
@@ -59,8 +65,10 @@ __all__ = [
     "align",
     "causal_future",
     "causal_past",
+    "find_gaps",
     "follow_audit",
     "follow_ingest",
+    "gaps",
     "ingest_files",
     "ingest_fleet",
     "ingest_table",
@@ -78,7 +86,10 @@ _MODULES = (
     "storage.maintenance",
     "storage.upkeep",
     "ingestion.progress",
+    "account.report",
+    "account.lakes",
     "session",
+    "account.frames",
     "ingest",
     "typed.ingest",
     "order.queries",

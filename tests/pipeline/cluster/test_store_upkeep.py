@@ -1,12 +1,15 @@
 """Maintenance and erasure in an object store."""
 
 import uuid
+from contextlib import closing
 
 import pyarrow as pa
 import pytest
 from lake_filters import append
+from lake_harness.plant import Plant
+from lake_harness.recorders import Recorder, totals
 
-from orderwire.pipeline import Lake, Maintenance
+from orderwire.pipeline import Lake, Maintenance, find_gaps, vacuum
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.erasure.search import files_with
@@ -29,3 +32,18 @@ def test_a_table_is_maintained_and_a_device_erased(bucket, monkeypatch, caplog):
     assert erase(lake, ["t"], Device([], [], [("device", "meter-0")])) == {"t": 1}
     assert files_with(lake.root, ["meter-0"]) == []
     assert len(Lake(lake.root).read_arrow("t")) == 21
+
+
+@pytest.mark.release
+def test_an_account_is_kept_and_vacuumed(bucket, servers):
+    with closing(Plant(servers, f"{bucket}/{uuid.uuid4().hex}", "typed")) as plant:
+        robot, lake = Recorder(plant), Lake(plant.root)
+        for last in (200, 400):
+            robot.write(*range(last - 199, last, 2))
+            robot.announce(last + 5, last)
+            plant.ingest()
+    vacuum(lake, "plant", 0)
+    assert len(files_under(lake.path("plant") / "_account")) == 2
+    assert totals(find_gaps(lake)) == (200, 0, 200, 5)
+    lake.delta("plant").delete("n = 1")
+    assert totals(find_gaps(lake)) == (199, 0, 201, 5)

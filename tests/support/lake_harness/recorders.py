@@ -64,9 +64,9 @@ class Recorder:
             self.plant.producer.list_topics(topic, 30)
             self.plant.logs[topic, 0] = []
 
-    def write(self, *numbers, value=None, partition=0, sensor="heat", dds=None, producer=None):
+    def write(self, *numbers, value=None, partition=0, sensor="heat", dds=None):
         """`dds` is the DDS writer's number of the first of these samples."""
-        producer = self.plant.producer if producer is None else producer
+        producer = self.plant.producer
         for number in numbers:
             stamp = at(self.began + number)
             fields = self.stream, number, self.topic, self.kafka_topic, "bridge", stamp

@@ -10,8 +10,14 @@ from orderwire.pipeline.account.spans import SUMMARIES, Numbers, Series, Span
 
 SERIES, FIRST, LAST, FIRST_MS, LAST_MS, FIRST_OFFSET, LAST_OFFSET, RECORDS = range(8)
 FIELDS = 8
-SPANS_AT_ONCE = 200_000
-_INTEGER = np.dtype("<i8")
+SPANS_AT_ONCE = 20_000
+"""More spans than this are joined or encoded, while they still fit the processor's cache."""
+
+
+class _Stored(NamedTuple):
+    series: list[Series]
+    fields: list[tuple[int, int, bytes]]
+    """Each field's first value, the bytes per difference to the next, and these differences."""
 
 
 class Arrivals(NamedTuple):
@@ -40,15 +46,23 @@ class Arrivals(NamedTuple):
         return found
 
     def encode(self) -> bytes:
-        """Return the stored form, which has the differences between consecutive spans."""
-        differences = np.diff(self.fields, prepend=0).astype(_INTEGER, copy=False)
-        return packing.pack((self.series, differences.tobytes()))
+        """Return the stored form of at least one span."""
+        fields = []
+        for values in self.fields:
+            differences = values[1:] - values[:-1]
+            width = np.min_scalar_type(-1 - int(abs(differences).max(initial=0))).itemsize
+            fields.append((int(values[0]), width, differences.astype(f"<i{width}").tobytes()))
+        return packing.pack((self.series, fields))
 
     @classmethod
     def decode(cls, content: bytes, origin: str) -> "Arrivals":
         """Reverse `encode`. Raises LakeError."""
-        series, differences = packing.unpack(content, origin, tuple[list[Series], bytes])
-        return cls(series, np.frombuffer(differences, _INTEGER).reshape(FIELDS, -1).cumsum(axis=1))
+        series, stored = packing.unpack(content, origin, _Stored)
+        differences = [np.frombuffer(each, f"<i{width}") for _, width, each in stored]
+        fields = np.empty((FIELDS, 1 + len(differences[0])), np.int64)
+        for at, (first, _, _) in enumerate(stored):
+            fields[at, 0], fields[at, 1:] = first, differences[at]
+        return cls(series, fields.cumsum(axis=1, out=fields))
 
 
 NOTHING = Arrivals.of({})
@@ -94,7 +108,7 @@ class Parcel(NamedTuple):
     @classmethod
     def of(cls, arrivals: Arrivals) -> "Parcel":
         """Wrap at least one span."""
-        content = arrivals.encode() if arrivals.size > SPANS_AT_ONCE // 10 else arrivals
+        content = arrivals.encode() if arrivals.size > SPANS_AT_ONCE else arrivals
         return cls(int(arrivals.fields[FIRST_MS, 0]), content)
 
 

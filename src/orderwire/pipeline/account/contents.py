@@ -30,6 +30,7 @@ class Contents:
         withheld (list[Withheld]): See `Evidence`.
         rows (Numbers | None): See `Evidence`.
         changes (list[Account]): The accounts of the tables that other programs have changed.
+        may_be_compacted (bool): Whether no account or change explains the offsets without rows.
         warnings (list[str]): What the account cannot show.
     """
 
@@ -43,6 +44,7 @@ class Contents:
         accounts = [account if staged is not None else changed(account)]
         accounts += [self._list_files(member) for member in holdings.members]
         self.changes = [each for each in accounts if each.changed_ms is not None]
+        self.may_be_compacted = arrivals is None and not self.changes
         waiting, letters = scan_staged(staged or ()), scan_dead_letters(self._letters, run)
         rows = None
         if not account.is_derived and (recompute or self.changes or arrivals is None):

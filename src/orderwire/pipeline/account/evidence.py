@@ -54,6 +54,8 @@ class Evidence:
     sources: Sequence[Source] = ()
     read_ms: int = 0
     """When the status records were read."""
+    clock_offset_ms: int = 0
+    """Turns `read_ms` and the times of `start` series into the brokers' time."""
     selects: Callable[[str], bool] = lambda _: False
     """Whether a topic, or all of a pattern, would be read if it had records."""
 

@@ -17,6 +17,7 @@ from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
 from orderwire.pipeline.account.report import Gap, GapReport
 from orderwire.pipeline.account.scans import RunTasks
+from orderwire.pipeline.account.spans import Series
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError
 from orderwire.pipeline.fleet import layout
@@ -55,11 +56,14 @@ def find_gaps(
     """
     sources = [sources] if isinstance(sources, str) else list(sources)
     topics = [topics] if isinstance(topics, str) else list(topics)
-    selected = [
-        select(report, sources=sources, topics=topics, start_ns=start_ns, end_ns=end_ns)
-        for report in table_reports(lake)
-    ]
-    return combined([each for each in selected if each.coverage or each.gaps] or selected)
+    concerned, others = [], []
+    for report in table_reports(lake):
+        part = select(report, sources=sources, topics=topics, start_ns=start_ns, end_ns=end_ns)
+        if part.coverage or part.gaps or (report.warnings and not report.coverage):
+            concerned.append(part)
+        else:
+            others.append(part)
+    return combined(concerned or others)
 
 
 def ingests_of(lake: Lake) -> Iterator[tuple[Lake, str]]:
@@ -136,13 +140,10 @@ def _derived(
     logs = {}
     for topic in sorted(topics):
         state, surveyed = holdings.states.get(topic), reading.logs.get(topic)
-        is_compacted = surveyed.is_compacted if surveyed else None
-        if is_compacted is None:  # compaction is then the only known cause of unused offsets
-            is_compacted = holdings.has_account or not contents.changes
         logs[topic] = TopicLog(
             {number: at.end for number, at in state.partitions.items()} if state else {},
             surveyed.ends if surveyed else None,
-            is_compacted,
+            contents.may_be_compacted or Series("compacted", topic) in contents.arrived,
             surveyed is not None and surveyed.is_deleted,
         )
     if not logs and not reading.serial:
@@ -155,6 +156,7 @@ def _derived(
         rows=contents.rows,
         sources=StatusFold(reading.topics).sources(),
         read_ms=reading.read_ms,
+        clock_offset_ms=reading.clock_offset_ms,
         selects=cache(lambda name: any(each(kafka_name(name), name) for each in matchers)),
     )
     report, warnings = derive(evidence), []

@@ -2,9 +2,11 @@
 
 import logging
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from time import time_ns
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
@@ -15,6 +17,7 @@ from orderwire.pipeline.account.arrivals import (
     LAST,
     NOTHING,
     RECORDS,
+    SERIES,
     Arrivals,
     Parcel,
     gathered,
@@ -28,6 +31,7 @@ from orderwire.pipeline.account.spans import NO_TIME, Series, Span
 from orderwire.pipeline.ingestion.journal import EVENTS, Journal
 from orderwire.pipeline.ingestion.records import Record
 from orderwire.pipeline.ingestion.state import IngestCommit, Skipped
+from orderwire.pipeline.source.offsets import OffsetRange
 from orderwire.trace.locations import locate, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
@@ -37,14 +41,23 @@ _States = Mapping[str, IngestCommit]
 class Ledger:
     """The writer's side of one journal's account."""
 
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
+    def __init__(
+        self,
+        journal: Journal,
+        compacted: Callable[[Collection[str]], Mapping[str, bool]] = lambda _: {},
+    ) -> None:
+        """`compacted` is `Brokers.compacted`."""
+        self._journal, self._compacted = journal, compacted
         self._segments = Segments(journal.lake.path(journal.table))
         self.has_lost_tables = False
         """Set by a fleet that continues although one of its tables was deleted or restored."""
 
     def account_after(
-        self, parcels: Sequence[Parcel] | None, record: Record, files: Iterable[str]
+        self,
+        ranges: Sequence[OffsetRange],
+        parcels: Sequence[Parcel] | None,
+        record: Record,
+        files: Iterable[str],
     ) -> Account | None:
         """Return what a commit must record. Without `parcels`, its new files are read."""
         journal = self._journal
@@ -56,7 +69,10 @@ class Ledger:
             arrivals = gathered(parcels)
         holdings = Holdings(journal)
         account = self._counted(holdings, record)
-        new = [_summarized(arrivals, record.topics)]
+        new = [
+            _summarized(arrivals, record.topics),
+            self._marks(_with_unused_offsets(ranges, arrivals)),
+        ]
         if holdings.has_account:
             topics = {t: state for t, state in record.topics.items() if t not in journal.topics}
             try:
@@ -65,8 +81,21 @@ class Ledger:
                 journal.check_fence()
                 _LOG.warning("%s; rebuilding the account from the rows", error)
         stored = NOTHING if account.is_derived else scan(_all_files(holdings))
-        new += [rebuilt(holdings, account, stored), _starts(record.topics)]
+        new += [
+            rebuilt(holdings, account, stored),
+            _starts(record.topics),
+            self._marks(holdings.states),
+        ]
         return self._added(replace(account, files=(), recent=b""), new, record)
+
+    def _marks(self, topics: Collection[str]) -> Arrivals:
+        """Mark the topics that are compacted, or whose settings the ingest may not read."""
+        if not topics:
+            return NOTHING
+        found = self._compacted(topics)
+        return Arrivals.of(
+            {Series("compacted", topic): [Span(0, 0)] for topic in topics if found.get(topic, True)}
+        )
 
     def _counted(self, holdings: Holdings, record: Record) -> Account:
         account = changed(holdings.account()) if self.has_lost_tables else holdings.account()
@@ -112,6 +141,18 @@ def _all_files(holdings: Holdings) -> list[DataFile]:
     if files:
         _LOG.info("reading %d files once, to begin the account of %s", len(files), holdings.root)
     return files
+
+
+def _with_unused_offsets(ranges: Iterable[OffsetRange], arrivals: Arrivals) -> list[str]:
+    """Return the topics that had fewer records than offsets."""
+    unused: Counter[str] = Counter()
+    for each in ranges:
+        unused[each.topic] += each.end - each.start
+    records = np.bincount(arrivals.fields[SERIES], arrivals.fields[RECORDS]).tolist()
+    for series, count in zip(arrivals.series, records, strict=True):
+        if series.kind in ("stream", "offsets"):
+            unused[series.kafka_topic] -= int(count)
+    return list(+unused)
 
 
 def _summarized(arrivals: Arrivals, states: _States) -> Arrivals:

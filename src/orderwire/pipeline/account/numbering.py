@@ -1,10 +1,9 @@
 """Finds the numbers of records in Arrow batches. Python sees one record per stream and batch."""
 
-from functools import cached_property
+from contextlib import suppress
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import split_key
@@ -14,6 +13,7 @@ from orderwire.persistence.records import (
     PREFIX_HEADER,
     SpreadHeader,
     decode_header,
+    encode_header,
 )
 from orderwire.pipeline.account.arrivals import (
     FIRST_OFFSET,
@@ -33,12 +33,11 @@ from orderwire.pipeline.account.spans import (
     spread_summaries,
     stream_series,
 )
+from orderwire.pipeline.account.texts import Texts
 
 COLUMNS = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 """The columns of `raw_messages` that are needed."""
-_NUMBERS_BYTES = 44
-"""A header has its version, stream and sequence number within this many bytes."""
-_STAMP_ITEM = 6
+_STREAM_AT = len("[1,")
 _GUID_DIGITS = 32
 _TIME_MS_MAX = 2**63 // NS_PER_MS - 1
 
@@ -61,8 +60,8 @@ class Collector:
 
     def parcels(self) -> list[Parcel]:
         """Return everything that was added."""
-        if (arrivals := union(self._parts)).size:
-            self._parcels.append(Parcel.of(arrivals))
+        if parts := [part for part in self._parts if part.size]:
+            self._parcels.append(Parcel.of(parts[0] if len(parts) == 1 else union(parts)))
         self._parts, self._size = [], 0
         return self._parcels
 
@@ -71,6 +70,7 @@ class _Sorted:
     """Some rows of a batch, grouped by keys and cut wherever their numbers jump."""
 
     def __init__(self, rows: np.ndarray, numbers: np.ndarray, *keys: np.ndarray) -> None:
+        keys = tuple(key for key in keys if (key != key[0]).any())
         order = np.lexsort((numbers, *keys))
         self.rows, self.numbers = rows[order], numbers[order]
         differs = np.zeros(len(rows) - 1, bool)
@@ -104,39 +104,36 @@ class _Batch:
         self._records = records
         self._offsets = records["offset"].to_numpy()
         self._partitions = records["partition"].to_numpy()
-        self._topic_codes = _codes(records["topic"])
-        self._names, self._values = records["headers"].flatten().flatten()
-        self._own_headers = self._find(HEADER)
+        self._topics, self._topic_codes = _distinct(records["topic"])
         self._streams: list[Series] = []
         self._stream_of_row = np.full(len(records), -1)
         """An index into `_streams`, or -1 for a plain record."""
+        self._stamp_at = np.zeros(len(records), np.int64)
+        """Where each record's header should have its time."""
 
     def arrivals(self) -> list[Arrivals]:
         """Return the spans of its streams, DDS writers and plain records."""
-        streams = self._of_streams()
-        return streams + (self._of_publishers() if streams else []) + self._of_plain_records()
-
-    @cached_property
-    def _header_rows(self) -> np.ndarray:
-        return np.asarray(pc.list_parent_indices(self._records["headers"]))
+        found, headers = [], self._records["headers"]
+        bounds = headers.offsets.to_numpy()
+        if bounds[0] < bounds[-1]:
+            self._names, self._values = map(Texts, headers.values[bounds[0] : bounds[-1]].flatten())
+            self._header_rows = np.repeat(np.arange(len(headers)), np.diff(bounds))
+            self._own_headers = self._find(HEADER)
+            found = self._of_streams() + self._of_publishers()
+        return found + self._of_plain_records()
 
     def _find(self, name: str) -> np.ndarray:
         """Return for each record the index of a header in `_values`, or -1."""
-        indexes = np.full(len(self._records), -1)
-        if len(self._names):
-            is_wanted = pc.equal(self._names, pa.scalar(name, pa.string()))
-            found = pc.indices_nonzero(pc.and_(is_wanted, self._values.is_valid())).to_numpy()
-            indexes[self._header_rows[found]] = found
+        indexes, found = np.full(len(self._records), -1), self._names.find(name.encode())
+        indexes[self._header_rows[found]] = found
         return indexes
 
     def _of_streams(self) -> list[Arrivals]:
         if not len(rows := np.flatnonzero(self._own_headers >= 0)):
             return []
-        streams, sequences = _stream_numbers(self._values.take(self._own_headers[rows]))
+        streams, sequences = self._stream_numbers(rows)
         found = _Sorted(rows, sequences, streams, self._partitions[rows], self._topic_codes[rows])
         stream_of_group, is_spread, summaries = self._identify(found)
-        sizes = found.group_ends - found.group_starts + 1
-        self._stream_of_row[found.rows] = np.repeat(stream_of_group, sizes)
         fields = found.fields(self._stamps_ms(found), self._offsets)
         for field in (FIRST_OFFSET, LAST_OFFSET):
             fields[field][is_spread[found.group_of_span]] = NO_OFFSET
@@ -145,55 +142,88 @@ class _Batch:
             fields = fields[:, fields[SERIES] >= 0]
         return [Arrivals(self._streams, fields), summaries]
 
+    def _stream_numbers(self, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return a code for the stream, and the sequence number, of headers like `[1,7342,15,`."""
+        values, headers = self._values, self._own_headers[rows]
+        starts = values.starts[headers] + _STREAM_AT
+        width = int(values.next_commas(starts[:1])[0] - starts[0])
+        ids = values.at(starts, width + 1).tobytes()
+        is_one_stream = ids == ids[: width + 1] * len(rows)
+        middles = starts + width if is_one_stream else values.next_commas(starts)
+        self._stamp_at[rows] = ends = values.next_commas(middles + 1)
+        try:
+            streams = np.zeros_like(rows) if is_one_stream else values.integers(starts, middles)
+            return streams, values.integers(middles + 1, ends)
+        except ValueError:
+            return self._decoded(rows, "stream"), self._decoded(rows, "sequence")
+
     def _identify(self, found: _Sorted) -> tuple[np.ndarray, np.ndarray, Arrivals]:
         """Decode each group's last header. Return its stream, whether it is spread, and how."""
         rows = found.rows[found.group_ends]
-        prefixes = self._find(PREFIX_HEADER)[rows]
         examples = zip(
-            self._values.take(self._own_headers[rows]).to_pylist(),
-            self._values.take(pa.array(prefixes, mask=prefixes < 0)).to_pylist(),
-            self._records["topic"].take(rows).to_pylist(),
+            self._values.values(self._own_headers[rows]),
+            self._values.values(self._find(PREFIX_HEADER)[rows]),
+            self._topic_codes[rows].tolist(),
             self._partitions[rows].tolist(),
             strict=True,
         )
         indexes, is_spread = np.full(len(rows), -1), np.zeros(len(rows), bool)
+        names_bytes = np.zeros(len(rows), np.int64)
         summaries: dict[Series, list[Span]] = {}
-        for group, (value, prefix, kafka_topic, partition) in enumerate(examples):
+        for group, (value, prefix, topic, partition) in enumerate(examples):
             header = decode_header(value)
-            if header is None or not header.belongs(kafka_topic, partition):
+            if header is None or not header.belongs(self._topics[topic], partition):
                 continue
             indexes[group] = len(self._streams)
             self._streams.append(stream_series(header, prefix))
+            names_bytes[group] = len(
+                encode_header((header.topic, header.kafka_topic, header.source))
+            )
             if isinstance(header, SpreadHeader):
                 is_spread[group] = True
                 first = int(found.numbers[found.group_starts[group]])
                 for series, span in spread_summaries(header, partition, first):
                     summaries.setdefault(series, []).append(span)
+        sizes = found.group_ends - found.group_starts + 1
+        self._stream_of_row[found.rows] = np.repeat(indexes, sizes)
+        self._stamp_at[found.rows] += np.repeat(names_bytes, sizes)
         return indexes, is_spread, Arrivals.of(summaries)
 
     def _stamps_ms(self, found: _Sorted) -> np.ndarray:
         """Return a column with the record times of the rows at which a span starts or ends."""
-        is_end = np.zeros(len(self._records), bool)
-        is_end[found.rows[found.starts]] = is_end[found.rows[found.ends]] = True
-        times = np.empty(len(self._records), np.int64)
-        times[is_end] = _stamps(self._values.take(self._own_headers[is_end])) // NS_PER_MS
+        times = np.zeros(len(self._records), np.int64)
+        times[found.rows[found.starts]] = times[found.rows[found.ends]] = 1
+        rows = np.flatnonzero(times)
+        times[rows] = self._stamps(rows) // NS_PER_MS
         return times
 
+    def _stamps(self, rows: np.ndarray) -> np.ndarray:
+        values, starts = self._values, self._stamp_at[rows]
+        if values.at(starts - 2, 2).tobytes() == b'",' * len(rows):
+            with suppress(ValueError):
+                return values.integers(starts, values.next_commas(starts))
+        return self._decoded(rows, "stamp")
+
+    def _decoded(self, rows: np.ndarray, field: str) -> np.ndarray:
+        """Return a field of headers in any spelling, with 0 for the malformed ones."""
+        headers = self._values.values(self._own_headers[rows])
+        return np.array([getattr(decode_header(each), field, 0) for each in headers])
+
     def _of_publishers(self) -> list[Arrivals]:
-        headers = self._find(DDS_SAMPLE_HEADER)
+        values, headers = self._values, self._find(DDS_SAMPLE_HEADER)
         if not len(rows := np.flatnonzero((headers >= 0) & (self._stream_of_row >= 0))):
             return []
-        values = self._values.take(headers[rows])
+        starts = values.starts[headers[rows]]
         try:
-            numbers = _integers(pc.binary_slice(values, _GUID_DIGITS + 1, 2 * _GUID_DIGITS))
-        except pa.ArrowInvalid:  # an application's header of the same name
+            numbers = values.integers(starts + _GUID_DIGITS + 1, values.ends[headers[rows]])
+        except ValueError:  # an application's header of the same name
             return []
-        writers = _codes(pc.binary_slice(values, 0, _GUID_DIGITS))
-        found = _Sorted(rows, numbers, writers, self._stream_of_row[rows])
+        guids = values.at(starts, _GUID_DIGITS).view(np.int64).reshape(len(rows), -1).T
+        found = _Sorted(rows, numbers, *guids, self._stream_of_row[rows])
         rows, series = found.rows[found.group_ends], []
         for index, value, key in zip(
             self._stream_of_row[rows].tolist(),
-            self._values.take(headers[rows]).to_pylist(),
+            values.values(headers[rows]),
             self._records["key"].take(rows).to_pylist(),
             strict=True,
         ):
@@ -207,11 +237,8 @@ class _Batch:
             return []
         found = _Sorted(rows, self._offsets[rows], self._partitions[rows], self._topic_codes[rows])
         rows = found.rows[found.group_ends]
-        topics = self._records["topic"].take(rows).to_pylist()
-        series = [
-            Series("offsets", topic, partition)
-            for topic, partition in zip(topics, self._partitions[rows].tolist(), strict=True)
-        ]
+        names = zip(self._topic_codes[rows].tolist(), self._partitions[rows].tolist(), strict=True)
+        series = [Series("offsets", self._topics[topic], partition) for topic, partition in names]
         times = self._records["timestamp_ms"]
         if times.null_count:
             times = times.fill_null(NO_TIME)
@@ -219,45 +246,9 @@ class _Batch:
         return [Arrivals(series, found.fields(times, self._offsets))]
 
 
-def _codes(values: pa.Array) -> np.ndarray:
-    """Return integers that are equal where the values are."""
+def _distinct(values: pa.Array) -> tuple[list[str], np.ndarray]:
+    """Return the distinct values, and the index of each value among them."""
     if values[1:].equals(values[:-1]):
-        return np.zeros(len(values), np.int8)
-    return np.asarray(values.dictionary_encode().indices)
-
-
-def _integers(digits: pa.Array) -> np.ndarray:
-    return np.asarray(digits.view(pa.string()).cast(pa.int64()))
-
-
-def _items(headers: pa.Array, *indexes: int) -> list[pa.Array]:
-    """Return the text between commas, at ascending indexes. Raises ArrowInvalid."""
-    items = pc.split_pattern(headers, ",", max_splits=indexes[-1] + 1)
-    starts = items.offsets.to_numpy()
-    if np.diff(starts).min() <= indexes[-1]:
-        raise pa.ArrowInvalid("too few items")
-    return [items.values.take(starts[:-1] + index) for index in indexes]
-
-
-def _stream_numbers(headers: pa.Array) -> tuple[np.ndarray, np.ndarray]:
-    """Return a code for each header's stream, and its sequence number."""
-    try:
-        streams, sequences = _items(pc.binary_slice(headers, 0, _NUMBERS_BYTES), 1, 2)
-        return _codes(streams), _integers(sequences)
-    except pa.ArrowInvalid:
-        return _decoded(headers, "stream"), _decoded(headers, "sequence")
-
-
-def _stamps(headers: pa.Array) -> np.ndarray:
-    try:
-        sources, stamps = _items(headers, _STAMP_ITEM - 1, _STAMP_ITEM)
-        if not pc.ends_with(sources, '"').false_count:  # otherwise a name has a comma
-            return _integers(stamps)
-    except pa.ArrowInvalid:
-        pass
-    return _decoded(headers, "stamp")
-
-
-def _decoded(headers: pa.Array, field: str) -> np.ndarray:
-    """Return a field of headers in any spelling, with 0 for the malformed ones."""
-    return np.array([getattr(decode_header(each), field, 0) for each in headers.to_pylist()])
+        return [values[0].as_py()], np.zeros(len(values), np.int8)
+    encoded = values.dictionary_encode()
+    return encoded.dictionary.to_pylist(), encoded.indices.to_numpy()

@@ -26,8 +26,6 @@ class Surveyed(msgspec.Struct, frozen=True, array_like=True):
     """A Kafka topic, as it was after the status records had been read."""
 
     ends: dict[int, int]
-    is_compacted: bool | None = None
-    """None if the brokers have not said."""
     is_deleted: bool = False
 
 
@@ -37,6 +35,8 @@ class Reading(msgspec.Struct, kw_only=True):
     serial: int = 0
     """Orders the readings. It is the time in milliseconds, but never goes back."""
     read_ms: int = 0
+    clock_offset_ms: int = 0
+    """The brokers' time minus the ingest's, as far as the status records have shown one."""
     patterns: tuple[str, ...] = ()
     problem: str = ""
     """Why some status records were not read."""

@@ -45,7 +45,7 @@ class SourceAccount:
             if cause == "stopped" and until_ns is None:
                 continue  # the account ends here
             if cause == "running":
-                if run.is_online(self._evidence.read_ms):
+                if run.is_online(self._evidence.read_ms + self._evidence.clock_offset_ms):
                     continue
                 reason = "offline"
             yield from self._gaps(_topics_of(run), start_ns, until_ns, None, reason)

@@ -14,6 +14,7 @@ Kind = Literal[
     "expired",  # the offsets that the brokers deleted before they were ingested
     "erased_stream",  # the sequence numbers that were erased on request
     "erased_offsets",  # the same for plain records
+    "compacted",  # marks a Kafka topic whose unused offsets may be those of compacted records
     "plain",  # `offsets` as one span, because transaction markers would split them without end
     "start",  # the offset and the time at which the account of a partition begins, unless at 0
     "share",  # the lowest and highest sequence number of a spread stream in one partition

@@ -40,6 +40,8 @@ class Stream:
             for partition in self.log.positions
             for span in self.arrived.get(Series("share", "", partition, self.series.stream), ())
         ]
+        self.unjudged_ms = NO_TIME
+        """The end of the last hole between two rows that may precede the start position."""
         self._overtaken = self._last_overtaken()
 
     def holes(self) -> Iterator[Hole]:
@@ -71,6 +73,8 @@ class Stream:
     def _hole(self, span: Span, *, is_head: bool) -> Hole | None:
         state, reason = self._state(span)
         if self.started_ms is not None and self._may_precede(span, self.started_ms, is_head):
+            if not is_head:
+                self.unjudged_ms = max(self.unjudged_ms, span.last_ms)
             if self.spans or state == "pending" or span.last_ms <= self.started_ms:
                 return None
             # Its last sample is newer than the start, but nothing shows how many others are.

@@ -56,7 +56,8 @@ class TopicAccount:
         self._series: dict[Kind, list[Series]] = defaultdict(list)
         for each in series:
             self._series[each.kind].append(each)
-        self.since_ms = min((span.first_ms for span in self._spans("start")), default=None)
+        starts = [span.first_ms + evidence.clock_offset_ms for span in self._spans("start")]
+        self.since_ms = min(starts, default=None)
         self.streams = self._streams(announced)
         self.holes = [hole for stream in self.streams for hole in stream.holes()]
         self.ingested: list[Ingested] = []
@@ -70,6 +71,7 @@ class TopicAccount:
             self._add_plain(each)
         if self.since_ms is not None:
             self.since_ms = min([self.since_ms, *(s.first_ms for s in self._spans("stream"))])
+            self.since_ms = max([self.since_ms, *(each.unjudged_ms for each in self.streams)])
 
     def _spans(self, *kinds: Kind) -> list[Span]:
         series = (each for kind in kinds for each in self._series[kind])
@@ -159,7 +161,8 @@ class TopicAccount:
         holes += [Hole(source, topic, span, "lost", span.size, DELETED) for span in absent]
         self.holes += holes
         times = [time for span in stream.spans for time in (span.first_ms, span.last_ms)]
-        if not times and stream.series.erased() in self._evidence.arrived:
+        times = [time for time in times if time >= stream.unjudged_ms]
+        if not stream.spans and stream.series.erased() in self._evidence.arrived:
             return  # it was erased
         if announced := stream.announced:
             times.append(announced.covered_ns // NS_PER_MS)

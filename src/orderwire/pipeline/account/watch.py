@@ -31,11 +31,9 @@ from orderwire.pipeline.source.offsets import TopicPartition
 
 _LOG = logging.getLogger(__name__)
 INTERVAL_S = 3.0
-TIME_SHARE = 0.02
-"""A large fleet's status is read less often, so that it takes at most this share of the time."""
+TIME_SHARE = 0.01
+"""A large fleet's status is read less often, so that it takes at most this share of a core."""
 INTERVAL_MAX_S = 60.0
-POLICY_INTERVAL_S = 600.0
-"""How often the topics' `cleanup.policy` is requested."""
 _LATEST = -1
 
 
@@ -74,12 +72,14 @@ class StatusWatch:
                 topic.position = 0
             self._files.replace_all(stored)
         self._fold, self._logs, self._serial = _Fold(stored.topics), stored.logs, stored.serial
+        self._clock_offset_ms = stored.clock_offset_ms
+        self._complete_ms = 0 if stored.problem else stored.read_ms
+        """When the last read began, if it reached the end of every status topic."""
         self._clients = ExitStack()
         self._existing: set[str] = set()
-        self._policies: dict[str, bool | None] = {}
         self._read_ms: int | None = None
         self._problem = ""
-        self._due_at = self._policies_due_at = self._spent_s = 0.0
+        self._due_at = self._spent_s = 0.0
 
     def close(self) -> None:
         """Close the connections."""
@@ -91,7 +91,10 @@ class StatusWatch:
             return
         read_ms = time.time_ns() // NS_PER_MS
         with self._timed():
+            logged = {name: topic.logged_ms for name, topic in self._fold.topics.items()}
             problem = self._read_records()
+            self._compare_clocks(logged)
+        self._complete_ms = 0 if problem else read_ms
         if problem and not self._problem:
             _LOG.warning("cannot read status records, so some losses go unnoticed: %s", problem)
         self._read_ms, self._problem = read_ms, problem
@@ -107,6 +110,7 @@ class StatusWatch:
             reading = Reading(
                 serial=self._serial,
                 read_ms=self._read_ms,
+                clock_offset_ms=self._clock_offset_ms,
                 patterns=self._patterns,
                 problem=self._problem,
                 logs={name: log for name, log in logs.items() if log != self._logs.get(name)},
@@ -122,6 +126,20 @@ class StatusWatch:
         began = time.thread_time()
         yield
         self._spent_s += time.thread_time() - began
+
+    def _compare_clocks(self, logged_before: Mapping[str, int]) -> None:
+        """Correct the offset by the least amount that puts the new records between two reads."""
+        new = {
+            name: topic.logged_ms
+            for name, topic in self._fold.topics.items()
+            if topic.logged_ms != logged_before.get(name)
+        }
+        if not new:
+            return
+        newest_ms, offset_ms = max(new.values()), self._clock_offset_ms
+        if self._complete_ms and new.keys() & logged_before.keys():
+            offset_ms = min(offset_ms, newest_ms - self._complete_ms)
+        self._clock_offset_ms = max(offset_ms, newest_ms - time.time_ns() // NS_PER_MS)
 
     def _read_records(self) -> str:
         """Return what went wrong, if anything did."""
@@ -170,11 +188,9 @@ class StatusWatch:
         }
         for name in self._expected(streams):
             logs.setdefault(name, Surveyed({}))
-        self._request_policies(bounds)
         for name, partitions in bounds.items():
             ends = {number: marks.high for number, marks in partitions.items()}
-            was_compacted = name in logs and logs[name].is_compacted
-            logs[name] = Surveyed(ends, was_compacted or self._policies[name])
+            logs[name] = Surveyed(ends)
         for where, end in self._after_open_transactions(bounds).items():
             logs[where.topic].ends[where.partition] = end
         return logs
@@ -188,13 +204,6 @@ class StatusWatch:
             name = shown_topic(stream.topic)
             if is_owed and is_absent and any(each(stream.kafka_topic, name) for each in matchers):
                 yield stream.kafka_topic
-
-    def _request_policies(self, topics: Collection[str]) -> None:
-        if time.monotonic() >= self._policies_due_at:
-            self._policies, self._policies_due_at = {}, time.monotonic() + POLICY_INTERVAL_S
-        if new := [topic for topic in topics if topic not in self._policies]:
-            found = self._client.compacted(new) if self._client else {}
-            self._policies |= {topic: found.get(topic) for topic in new}
 
     def _after_open_transactions(
         self, bounds: Mapping[str, Collection[int]]

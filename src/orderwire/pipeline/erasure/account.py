@@ -9,6 +9,7 @@ from orderwire.persistence.status.records import Page
 from orderwire.persistence.status.runs import Run
 from orderwire.pipeline.account.arrivals import Arrivals, union
 from orderwire.pipeline.account.holdings import Holdings, changed
+from orderwire.pipeline.account.packing import CorruptAccountError
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
 from orderwire.pipeline.account.segments import Account, Segments, erased_folder, load_erased
 from orderwire.pipeline.account.spans import Series, Span, joined, without
@@ -28,7 +29,11 @@ class AccountErasure:
         self._segments, self._account = Segments(holdings.root), holdings.account()
         if sum(holdings.dead_letter_files().values()) < self._account.dead_letters:
             self._account = changed(self._account)
-        self._kept = self._segments.load(self._account).numbers()
+        self._has_account = holdings.has_account
+        try:
+            self._kept = self._segments.load(self._account).numbers()
+        except CorruptAccountError:  # the next ingest rebuilds it
+            self._kept, self._has_account = {}, False
         self._streams: set[int] = set()
         """Those that are erased as a whole."""
         self._is_whole = False
@@ -58,7 +63,7 @@ class AccountErasure:
 
     def account_after(self, record: Record, _files: Iterable[str]) -> Account | None:
         """Return what the erasure's commit records. Its dead letters have been erased by then."""
-        if not self.holdings.has_account:
+        if not self._has_account:
             return None
         letters = sum(self.holdings.dead_letter_files().values())
         account = replace(self._account, files=(), recent=b"", dead_letters=letters)

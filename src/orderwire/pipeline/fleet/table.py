@@ -75,7 +75,7 @@ class FleetTable:
                 landing.lake.append_files, landing.table, schema, lambda _: staged.files
             )
             # The fleet's position has the numbers. A table only counts its rows and dead letters.
-            account = partial(Ledger(journal).account_after, ())
+            account = partial(Ledger(journal).account_after, (), ())
             added = journal.commit(
                 append, number, {}, account=account, dead_letters=staged.dead_letters, **fields
             )

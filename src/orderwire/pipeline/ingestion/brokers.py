@@ -78,6 +78,10 @@ class Brokers:
             found |= self.probe(topic).last_records(list(ranges))
         return found
 
+    def compacted(self, topics: Collection[str]) -> dict[str, bool]:
+        """Return whether each topic is compacted, as far as that is known."""
+        return {}
+
     def fetch(self, wanted: Sequence[OffsetRange], bytes_max: int) -> Fetched | None:
         """Return the records of these ranges; None if executors have to read them."""
         return None
@@ -111,6 +115,10 @@ class NativeBrokers(Brokers):
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one."""
         return self.client.last_records(wanted)
+
+    def compacted(self, topics: Collection[str]) -> dict[str, bool]:
+        """Return whether each topic is compacted, if its settings may be read."""
+        return self.client.compacted(topics)
 
     def fetch(self, wanted: Sequence[OffsetRange], bytes_max: int) -> Fetched | None:
         """Return the records of these ranges; None if they are larger than the limit."""

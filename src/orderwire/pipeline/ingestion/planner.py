@@ -77,7 +77,7 @@ class Planner:
     ) -> None:
         self.brokers, self.recovery, self.totals = brokers, recovery, totals
         self.journal = open_journal(lake, table, recovery)
-        self.ledger = Ledger(self.journal)
+        self.ledger = Ledger(self.journal, brokers.compacted)
         self.states: dict[str, IngestCommit] = {}
         self.unrecorded: set[str] = set()
         self.must_commit = self.journal.is_restored or bool(self.journal.removals)
@@ -211,7 +211,7 @@ class Planner:
     def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
         """Commit a batch under a claimed number; see `Journal.commit`."""
         journal, verify = self.journal, partial(self._verify, batch)
-        account = partial(self.ledger.account_after, batch.arrivals)
+        account = partial(self.ledger.account_after, batch.ranges, batch.arrivals)
         appended = journal.commit(
             append, number, batch.states, verify=verify, account=account, **more
         )

@@ -1,38 +1,48 @@
 """What `find_gaps` reports after real ingests from a real broker."""
 
 import shutil
+import time
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
+from click.testing import CliRunner
 from confluent_kafka import Producer
+from confluent_kafka.admin import AclBinding
 from lake_harness.ingest_model import Killed
 from lake_harness.plant import KINDS, Plant, Polls
 from lake_harness.recorders import Recorder, at, listed, totals
 from msgspec.structs import replace
 from pyspark.sql.types import StructType
 
+from orderwire import Fifo, Persistent, Topic, sync
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.cli.main import main
 from orderwire.persistence.status.records import Drop
+from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import (
     DeadLetterLimitError,
     Lake,
     LakeError,
     Recovery,
     TopicSource,
+    find_gaps,
+    gaps,
     ingest_table,
     start_ingest,
     status,
     vacuum,
 )
 from orderwire.pipeline.account import segments, watch
-from orderwire.pipeline.account.frames import gaps
-from orderwire.pipeline.account.lakes import combined, find_gaps, table_reports
+from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.erasure.search import files_with
 from orderwire.pipeline.fleet.table import FleetTable
 from orderwire.pipeline.ingestion import planner
+from orderwire.pipeline.ingestion.brokers import NativeBrokers
 
 TABLES = {"raw": "raw_messages", "typed": "plant", "upsert": "plant", "fleet": "heat"}
 
@@ -165,6 +175,16 @@ def test_a_spread_stream_is_pending_until_every_partition_has_passed(plant):
     assert ingested(plant) == [("lost", 1, None, 3, 5)]
 
 
+def test_the_account_of_a_spread_stream_begins_where_every_partition_does(plant):
+    robot = Recorder(plant, partitions=2)
+    robot.write(1, 3, 7)
+    robot.write(2, 4, 6, partition=1)
+    robot.announce(7)
+    plant.expire((robot.kafka_topic, 1), 1)
+    assert ingested(plant) == [("lost", 1, None, 4, 6)]
+    assert report(plant).coverage[0].start_ns == at(3)
+
+
 def test_a_failed_ingest_leaves_pending_and_a_retry_closes_dead_letters(plant):
     robot = Recorder(plant)
     robot.write(1, 2, value='{"n": "1,5"}')
@@ -221,6 +241,22 @@ def test_expired_records_count_once(plant):
     table = status(Lake(plant.root), "heat")
     assert table.offsets == {robot.kafka_topic: {0: 4}}
     assert [(each.start, each.end) for each in table.skipped] == [(1, 3)]
+    printed = CliRunner().invoke(main, ["lake", "status", f"--lake={plant.root}"]).output
+    assert f"heat: skipped {table.skipped[0]}" in printed
+
+
+@pytest.mark.parametrize(("policy", "lost"), [("compact", 1), ("delete", 3)])
+def test_unused_offsets_explain_holes_only_in_a_compacted_topic(plant, policy, lost):
+    robot = Recorder(plant, config={"cleanup.policy": policy})
+    robot.write(1, 2, 3, 4, 6)
+    fetch = NativeBrokers.fetch
+
+    def without_two(*given):
+        return {where: [found[0], *found[3:]] for where, found in fetch(*given).items()}
+
+    with patch.object(NativeBrokers, "fetch", without_two):
+        assert ingested(plant)[-1] == ("lost", 1, None, 4, 6)
+    assert totals(report(plant)) == (3, 0, lost, 0)
 
 
 def test_transactions_are_no_loss(plant):
@@ -301,6 +337,45 @@ def test_an_erased_device_leaves_neither_its_name_nor_a_gap(plant):
     assert files_with(plant.root, ["secret"]) == []
     assert listed(report(plant)) == [("lost", 1, None, 4, 6)]
     assert combined(table_reports(lake, recompute=True)).gaps == report(plant).gaps
+
+
+def test_an_ingest_with_a_fast_clock_learns_that_a_source_is_online(plant, monkeypatch):
+    ahead = SimpleNamespace(**vars(time) | {"time_ns": lambda: time.time_ns() + 86_400 * 10**9})
+    monkeypatch.setattr(watch, "time", ahead)
+    robot = Recorder(plant)
+    robot.announce(0, interval_ms=600_000)
+    assert ingested(plant) == [("unknown", None, "offline", 0, None)]
+    robot.announce(0, interval_ms=600_000)
+    assert ingested(plant) == []
+
+
+def test_real_writers_are_complete(plant):
+    shared = Persistent(kafka_topic=plant.site, partitions=3)
+    with sync.Participant(plant.site, brokers=plant.servers) as robot:
+        writer = robot.writer(Topic(f"{plant.site}/**", Fifo(), durability=shared))
+        for number in range(200):
+            writer.write(b"{}", key=f"{plant.site}/d{number}")
+    assert ingested(plant) == []
+    (covered,) = report(plant).coverage
+    assert (covered.source, covered.topic) == (plant.site, f"{plant.site}/**")
+    assert (covered.rows, covered.has_status, covered.has_stopped) == (200, True, True)
+
+
+@pytest.mark.extended
+def test_an_ingest_that_may_not_read_the_status_continues(tmp_path):
+    options = "--authorize", "--allow-without-acl"
+    with BrokerProcess.start(tmp_path / "broker", *options) as broker:
+        plant = Plant(broker.address, tmp_path / "lake", "typed")
+        with closing(plant):
+            robot = Recorder(plant)
+            robot.write(1, 3)
+            robot.announce(9)
+            topic = status_topic(robot.source)
+            rule = AclBinding("TOPIC", topic, "LITERAL", "User:*", "*", "DELETE", "ALLOW")
+            plant.admin.create_acls([rule])[rule].result(30)
+            assert ingested(plant) == [("lost", 1, None, 1, 3)]
+    assert "cannot read status records" in report(plant).warnings[0]
+    assert not report(plant).coverage[0].has_status
 
 
 def test_a_missing_lake_is_an_error(tmp_path):
