@@ -51,6 +51,9 @@ nav:
       - guides/fleets.md
       - guides/spark.md
       - guides/lake.md
+      - guides/queries.md
+      - guides/gaps.md
+      - guides/incidents.md
       - guides/device-payloads.md
       - guides/streaming-audit.md
       - guides/change-feeds.md
