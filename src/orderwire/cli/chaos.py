@@ -187,8 +187,8 @@ def command(
     network faults need root and are skipped otherwise.
 
     The edge workload has a ROS 2 robot and an MQTT plant, their bridges, a broker and an ingest. It
-    compares what was published with the tables and the reported losses. Wrong clocks are simulated
-    inside the bridges. It needs root, Mosquitto and the extras mqtt and ros2.
+    compares what was published with the tables, the bridges' counts and `lake gaps`. Wrong clocks
+    are simulated inside the bridges. It needs root, Mosquitto and the extras mqtt and ros2.
 
     Exit status: 0 if valid, 1 otherwise.
     """

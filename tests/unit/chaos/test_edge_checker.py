@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.chaos.edge import checker, history
-from orderwire.chaos.edge.plan import FAULTS, MEASURING_FAULTS, draw
+from orderwire.chaos.edge import checker, gap_checker, history, matching
+from orderwire.chaos.edge.plan import FAULTS, LOSSLESS_FAULTS, MEASURING_FAULTS, draw
 
 NS = 10**9
 
@@ -21,10 +21,10 @@ class Round:
             fields = {"topic": "odom", "crc": row.crc, "fate": "row", "wall_ns": row.crc * NS}
             self.add("publish", row.crc, id=row.id, bytes=100, **fields)
 
-    def row(self, number, at=None, source="first"):
+    def row(self, number, at=None, stream="first"):
         at = number if at is None else at
         return history.Row(
-            number, f"r odom {number}", "p", "p/odom", source, at * NS, at * 1_000, at
+            number, f"r odom {number}", "p", "p/odom", stream, at * NS, at * 1_000, at
         )
 
     def log(self, arrivals=None):
@@ -42,7 +42,7 @@ class Round:
             self.kill("bridge", at)
         else:
             self.add("exited", at, began=at, status=0, log="stopped: ", asked=True)
-        self.rows = [row._replace(source="second") if row.crc > at else row for row in self.rows]
+        self.rows = [row._replace(stream="second") if row.crc > at else row for row in self.rows]
 
     def add(self, kind, at=0, **fields):
         self.events.append({"kind": kind, "at": at, "process": self.site, **fields})
@@ -237,11 +237,41 @@ def test_a_return_may_cost_twice_the_backlog_and_a_megabyte(moved, broken):
     assert story.broken() == broken
 
 
-@pytest.mark.parametrize("module", [checker, history])
+@pytest.mark.parametrize("module", [checker, gap_checker, history, matching])
 def test_the_checker_is_independent(module):
     tree = ast.parse(Path(module.__file__).read_text())
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
-    assert not any("orderwire" in ast.unparse(n).replace(history.__name__, "") for n in imports)
+    own = {history.__name__, matching.__name__}
+    assert all(
+        getattr(n, "module", "") in own or "orderwire" not in ast.unparse(n) for n in imports
+    )
+
+
+def test_a_bridge_need_not_count_what_the_proxy_has_removed():
+    story = Round("robot")
+    story.add("removed", id=story.rows.pop(5).id)
+    assert not story.broken()
+    story.report(1)
+    assert story.broken() == {"false-report"}
+
+
+@pytest.mark.parametrize("site", ["robot", "plant"])
+def test_a_deleted_spool_explains_only_the_loss_of_its_backlog(site):
+    story = Round(site)
+    story.restart(12.5)
+    story.add("spool-deleted", 12.6, began=4.5)
+    story.totals = "13 earlier in"
+    del story.rows[7:13]
+    story.log()
+    assert not story.broken()
+    del story.rows[6]
+    assert story.broken() == {"silent-loss", "needless-loss"}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_some_rounds_have_only_lossless_faults(seed):
+    kinds = [{fault.kind for fault in draw(seed, n, FAULTS).faults} for n in range(1, 51)]
+    assert sum(each <= set(LOSSLESS_FAULTS) for each in kinds) >= 7
 
 
 def test_no_broker_is_killed_during_a_measurement():

@@ -5,15 +5,13 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 
-from orderwire.chaos.edge.history import MOSQUITTO_SAVE_S, Event, Row, Site, totals_of
+from orderwire.chaos.edge.history import CLOCK_S, MOSQUITTO_SAVE_S, Event, Row, Site, totals_of
 
 BRIDGE_SAVE_S = 4.0
 """A DDS bridge that ends may lose, or its successor may count, the samples of this interval."""
 LATE_S = 5.0
 """How long a small message may take beside a large one."""
 TRANSFER_EXTRA_BYTES = 1_000_000
-CLOCK_S = 1.0
-"""How far a timestamp may be off, and how long a bridge may take to follow a step of its clock."""
 _LARGE_BYTES = 100_000
 _SHOWN_MAX = 4
 _DEEP_TOPICS = ("odom", "cmd_vel")
@@ -27,25 +25,27 @@ def _some(ids: Iterable[str]) -> str:
 
 def silent_loss(site: Site) -> Iterator[str]:
     """Every published message is in a table, or is counted in its bridge's totals."""
-    missing = [each["id"] for each in site.missing if not site.server_may_lack(each)]
+    missing = [each["id"] for each in site.missing if not site.is_lost_unseen(each)]
     if len(missing) > site.reported + _uncountable(site):
         yield f"{site.reported} messages are reported, but missing are {_some(missing)}"
 
 
 def _uncountable(site: Site) -> int:
-    """Count the losses that a DDS bridge has reported as a gap, because its state was corrupt.
+    """Count the losses that a DDS bridge cannot, because its state was deleted or corrupt.
 
     They are a killed predecessor's drops, and the samples before the bridge's first ones.
+    Corruption must have been reported as a gap.
     """
     count = 0
-    for damage in site.of["damage"]:
-        bridge = sum(end["at"] < damage["at"] for end in site.ends)
-        if not site.is_dds or damage["places"] or not 0 < bridge < len(site.ends):
+    for fault in site.of["damage"] + site.of["spool-deleted"]:
+        bridge = site.bridge_at(fault["at"])
+        if not site.is_dds or fault.get("places") or not 0 < bridge < len(site.ends):
             continue
-        if "cannot count what the restart has missed" in site.ends[bridge]["log"]:
+        is_deleted = fault["kind"] == "spool-deleted"
+        if is_deleted or "cannot count what the restart has missed" in site.ends[bridge]["log"]:
             count += site.ends[bridge - 1].get("dropped", 0)
             count += sum(
-                damage["at"] < each["at"] < site.first_received.get((bridge, each["topic"]), 0)
+                fault["at"] < each["at"] < site.first_received.get((bridge, each["topic"]), 0)
                 for each in site.missing
             )
     return count
@@ -60,18 +60,19 @@ def false_report(site: Site) -> Iterator[str]:
         for kill in site.of["killed"]
         for each in site.published.values()
     )
-    if site.reported > len(site.missing) + slack:
-        yield f"{site.reported} messages are reported, but only {len(site.missing)} are missing"
+    missing = sum(each["id"] not in site.removed for each in site.missing)
+    if site.reported > missing + slack:
+        yield f"{site.reported} messages are reported, but only {missing} are missing"
 
 
 def needless_loss(site: Site) -> Iterator[str]:
-    """Faults cost only images, bad or corrupt messages, and what DDS sent to no bridge."""
+    """Faults cost only images, messages that they hit, and what DDS sent to no bridge."""
     missing = [
         each["id"]
         for each in site.missing
         if each["fate"] == "row"
         and each["id"] not in site.corrupt
-        and not site.server_may_lack(each)
+        and not site.is_lost_unseen(each)
         and not (site.is_dds and _dds_may_lose(site, each))
     ]
     if missing:
@@ -97,13 +98,13 @@ def duplicate(site: Site) -> Iterator[str]:
     final: dict[tuple[str, str | None], Row] = {}
     for first, *others in site.copies.values():
         if not others:
-            final[first.source, first.name] = first
+            final[first.stream, first.name] = first
     killed = {index for index, end in enumerate(site.ends) if end["kind"] == "killed"}
 
     def is_explained(first: Row, second: Row) -> bool:
-        last_single = final.get((first.source, first.name), first)
+        last_single = final.get((first.stream, first.name), first)
         is_tail = first.offset >= last_single.offset
-        if site.bridges.get(first.source) in killed and first.source != second.source and is_tail:
+        if site.bridges.get(first.stream) in killed and first.stream != second.stream and is_tail:
             return True
         return any(
             kill["wall_ns"] < second.timestamp_ms * 1e6

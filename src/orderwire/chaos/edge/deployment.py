@@ -8,6 +8,7 @@ from pathlib import Path
 from orderwire.aio.child_process import kill_group, log_tail, reap
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge.history import Row, Tables
+from orderwire.chaos.edge.reports import Reports
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.pubsub.plan import SERVER
 from orderwire.chaos.pubsub.servers import Servers, until
@@ -26,7 +27,8 @@ class Deployment:
         """When the broker or the ingest was last killed."""
         self.ingest_restart: asyncio.Task[None] | None = None
         self._earlier_commits: set[Path] = set()
-        self._tables = Tables(servers.folder / "lake")
+        self.tables = Tables(servers.folder / "lake")
+        self.reports = Reports(servers, trigger_s)
         self._log = servers.folder / "ingest.log"
         self._ingest: subprocess.Popen[bytes] | None = None
         self._has_failed = False
@@ -52,7 +54,8 @@ class Deployment:
                 options.append("--skip-gaps")
             self._ingest = self.servers.spawn(SERVER, [*ORDERWIRE, "ingest", *options], self._log)
 
-    def _kill_ingest(self) -> None:
+    def kill_ingest(self) -> None:
+        """Kill the ingest with its JVM."""
         if (process := self._ingest) is not None:
             kill_group(process.pid)
             reap(process)
@@ -63,7 +66,7 @@ class Deployment:
         if self._ingest is not None and (status := self._ingest.poll()) is not None:
             problem = f"ingest ended with status {status}: {log_tail(self._log)[-300:]}"
             self._has_failed = True
-            self._kill_ingest()
+            self.kill_ingest()
             self.start_ingest()
             raise StuckError(problem)
 
@@ -78,7 +81,7 @@ class Deployment:
     async def _restart_ingest(self, seconds: float) -> None:
         await until(lambda: self._commits() - self._earlier_commits, INGEST_S)
         if self._ingest is not None and self._ingest.poll() is None:
-            self._kill_ingest()
+            self.kill_ingest()
             self.killed_at = time.monotonic()
             await asyncio.sleep(seconds)
             self.start_ingest()
@@ -102,7 +105,7 @@ class Deployment:
         """Return `Tables.rows` as of the last second."""
         async with self._reading:
             if time.monotonic() > self._read_at + _READ_S:
-                self._rows = await asyncio.to_thread(self._tables.rows)
+                self._rows = await asyncio.to_thread(self.tables.rows)
                 self._read_at = time.monotonic()
         return self._rows
 
@@ -111,5 +114,5 @@ class Deployment:
         for task in self._outage, self.ingest_restart:
             if task is not None:
                 task.cancel()
-        self._kill_ingest()
+        self.kill_ingest()
         await self.servers.stop()

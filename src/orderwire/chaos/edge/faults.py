@@ -10,6 +10,7 @@ from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.damage import corrupt
 from orderwire.chaos.edge.deployment import Deployment
 from orderwire.chaos.edge.plan import LINK_FAULTS, MEASURING_FAULTS, NEIGHBOUR, PLANT, REFUSED
+from orderwire.chaos.edge.silent_faults import Removal, delete_spool
 from orderwire.chaos.edge.sites import NOTICE_S, Sites
 from orderwire.chaos.pubsub.plan import SERVER, Fault
 from orderwire.kernel import stream
@@ -20,15 +21,16 @@ _UPLOADS = {(250, 300_000): 4, (1_000, 1_500_000): 3, (4_000, 6_000_000): 2, (25
 """Weights of an uplink's kbit/s with a sample's bytes. The last outlasts a Kafka request's 60 s."""
 _FLEET_SAMPLES, _FLEET_SAMPLE_BYTES = 10, 500_000
 _USES = {
-    **dict.fromkeys(LINK_FAULTS, ("link",)),
+    **dict.fromkeys((*LINK_FAULTS, "remove-records"), ("link",)),
     **dict.fromkeys(("wrong-clock", "corrupt-spool", *MEASURING_FAULTS), ("link", "processes")),
+    "delete-spool": ("link", "processes"),
     **dict.fromkeys(("step-clock", "kill-broker", "kill-ingest"), ()),
 }
 """The parts of its site that a fault needs for itself, if not just the processes."""
 
 
-async def inject(sites: Sites, deployment: Deployment) -> None:
-    """Run the plan's faults, and end with everything running."""
+async def inject(sites: Sites, deployment: Deployment, removals: dict[str, Removal]) -> None:
+    """Run the plan's faults except `delete-rows`, and end with everything running."""
     locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def run(fault: Fault) -> None:
@@ -41,13 +43,15 @@ async def inject(sites: Sites, deployment: Deployment) -> None:
                 deployment.restart_ingest(fault.seconds / 4)
             elif fault.kind == "kill-broker":
                 await deployment.restart_broker(fault.seconds)
+            elif fault.kind == "remove-records":
+                await removals[fault.member].remove_some()
             else:
                 await _FAULTS[fault.kind](sites, fault)
 
     async def run_at(site: str) -> None:
         async with asyncio.TaskGroup() as group:
             for fault in sites.plan.faults:
-                if fault.member == site:
+                if fault.member == site and fault.kind != "delete-rows":
                     group.create_task(run(fault))
         if site != SERVER and not sites.plan.having("kill-broker"):
             await sites.command(site, "trickle")  # saves processor time while the others finish
@@ -111,11 +115,12 @@ async def _corrupt_spool(sites: Sites, fault: Fault) -> None:
     site, host, rng = fault.member, sites.hosts[fault.member], stream(fault.seed, "damage")
 
     def damage() -> None:
-        if fields := corrupt(host.home / "orderwire" / "spool", rng):
-            sites.journal.record("damage", process=site, bridge=bridge, **fields)
+        if fields := corrupt(host.spool, rng):
+            sites.journal.record("damage", process=site, bridge=bridge, began=began, **fields)
 
     bridge = rng.choice(["stopped", "killed", "killed", "running"])
     await sites.catch_up(site)
+    began = time.monotonic()
     with host.cut_off():
         await asyncio.sleep(fault.seconds / 2 + 2)
         await sites.pause(site)
@@ -164,6 +169,7 @@ _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     "wrong-clock": lambda sites, fault: ClockFault(sites, fault).correct(),
     "step-clock": lambda sites, fault: ClockFault(sites, fault).step(),
     "corrupt-spool": _corrupt_spool,
+    "delete-spool": delete_spool,
     "slow-uplink": _slow_uplink,
     "busy-fleet": _busy_fleet,
 }

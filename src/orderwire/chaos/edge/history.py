@@ -20,6 +20,9 @@ Its fate is `row` or `dropped`. An event with `began` ends an interval. `wall_ns
 | `offline` | `began`: an outage within one boot, of which the bridge knew |
 | `retention` | `starts`: the first offset of each Kafka topic after a retention check |
 | `damage` | `start` and `end` of a spool file's changed bytes; `places`: its ids with offsets |
+| `started` | A bridge's process starts |
+| `spool-deleted` | `began`: the spool had no earlier message |
+| `removed` | `id` and `timestamp_ms` of a record that the proxy has removed, or of a deleted row |
 | `slow` | `began`: the uplink was limited to `kilobits` per second |
 | `transfer` | `bytes` that the host has sent and received since its return at `began` |
 """
@@ -36,6 +39,10 @@ Event: TypeAlias = dict[str, Any]
 
 MOSQUITTO_SAVE_S = 4.0
 """Mosquitto saves its sessions every second or two, and forgets what happened since."""
+STATUS_S = 3.0
+"""The longest interval between the status records of a busy bridge."""
+CLOCK_S = 1.0
+"""How far a timestamp may be off, and how long a bridge may take to follow a step of its clock."""
 HEADER_BYTES, TRAILER_BYTES = 8_192, 64
 """Bytes before and after a message in a spool that may be needed to read it."""
 DEAD_LETTERS = ""
@@ -48,10 +55,12 @@ class Row(NamedTuple):
     id: str = ""
     robot: str | None = None
     name: str | None = None
-    source: str = ""
+    stream: str = ""
+    """Differs between the runs of a bridge."""
     stamp_ns: int = 0
     timestamp_ms: int = 0
     offset: int = 0
+    table: str = ""
 
 
 class Tables:
@@ -71,22 +80,23 @@ class Tables:
         for table in {each.parents[1] for each in self._lake.glob("*/_delta_log/0*.json")}:
             for file in DeltaTable(table).file_uris():
                 if file not in known:
-                    known[file] = [_row(each) for each in pq.read_table(file).to_pylist()]
+                    stored = pq.read_table(file).to_pylist()
+                    known[file] = [_row(each, table.name) for each in stored]
                 self._files[file] = known[file]
                 for row in known[file]:
                     rows[row.id.partition("/")[0]].append(row)
         return dict(rows)
 
 
-def _row(stored: dict[str, Any]) -> Row:
+def _row(stored: dict[str, Any], table: str) -> Row:
     if "reason" in stored:
         return Row(zlib.crc32(stored["value"]))
     text = stored.get("data") or ""
     text = text if isinstance(text, str) else text.decode(errors="replace").removesuffix("\0")
-    names = stored["_robot"], stored["_topic_name"], stored["_source"]
+    names = stored["_robot"], stored["_topic_name"], str(stored["_stream"])
     message = " ".join(text.split(" ", 3)[:3])
     numbers = stored["_stamp_ns"], stored["_timestamp_ms"], stored["_offset"]
-    return Row(zlib.crc32(text.encode()), message, *names, *numbers)
+    return Row(zlib.crc32(text.encode()), message, *names, *numbers, table)
 
 
 class Site:
@@ -103,9 +113,10 @@ class Site:
         self.faults = {each["fault"] for each in self.of["fault"]}
         self.logged = {each["id"]: each for each in reversed(self.of["logged"])}
         """The first record of each message."""
+        self.removed = {each["id"]: each for each in self.of["removed"]}
         self.ends = sorted(self.kills("bridge") + self.of["exited"], key=lambda each: each["at"])
         """How each of the site's bridges has ended."""
-        self.bridges = self._number_sources(rows)
+        self.bridges = self._number_streams(rows)
         self.copies: dict[str, list[Row]] = {}
         """By id, in the order of their first copies."""
         for row in sorted(rows, key=self.position):
@@ -114,24 +125,32 @@ class Site:
         self.dead = Counter(row.crc for row in rows if not row.id)
         self.missing = [each for key, each in self.published.items() if key not in self.copies]
         totals = " ".join(map(totals_of, self.of["exited"]))
-        counts = re.findall(r"(\d+) (?:dropped in \(\w+\)|earlier in)", totals)
-        self.reported = sum(map(int, counts))
+        self.reported = sum(map(int, re.findall(r"(\d+) dropped in \(\w+\)", totals)))
+        # Without its predecessor's spool, a bridge counts all of a writer's samples as earlier.
+        uninformed = {self.bridge_at(each["at"]) for each in self.of["spool-deleted"]}
+        for index, end in enumerate(self.ends):
+            if end["kind"] == "exited" and index not in uninformed:
+                self.reported += sum(map(int, re.findall(r"(\d+) earlier in", totals_of(end))))
         if not self.is_dds:  # a DDS bridge reports what its killed predecessor has dropped
             self.reported += sum(each["dropped"] for each in self.kills("bridge"))
         self.looped = sum(map(int, re.findall(r"(\d+) looped out", totals)))
 
-    def _number_sources(self, rows: list[Row]) -> dict[str, int]:
-        """Find each bridge's index in `ends`. Its name is random, but its last message shows it."""
+    def bridge_at(self, at: float) -> int:
+        """Return the index in `ends` of the bridge that runs at a time, or starts next."""
+        return sum(1 for end in self.ends if end["at"] < at)
+
+    def _number_streams(self, rows: list[Row]) -> dict[str, int]:
+        """Find the index in `ends` of each stream's bridge, which its last message shows."""
         indexes: dict[str, int] = {}
         for row in rows:
             if sent := self.published.get(row.id):
-                index = sum(end["at"] < sent["at"] for end in self.ends)
-                indexes[row.source] = max(index, indexes.get(row.source, 0))
+                index = self.bridge_at(sent["at"])
+                indexes[row.stream] = max(index, indexes.get(row.stream, 0))
         return indexes
 
     def position(self, row: Row) -> tuple[int, int]:
         """Return a key that sorts a topic's rows without a clock."""
-        return self.bridges.get(row.source, 0), row.offset
+        return self.bridges.get(row.stream, 0), row.offset
 
     @cached_property
     def first_received(self) -> dict[tuple[int, str], float]:
@@ -139,7 +158,7 @@ class Site:
         first: dict[tuple[int, str], float] = {}
         for key, sent in self.published.items():
             for row in self.copies.get(key, ()):
-                first.setdefault((self.bridges[row.source], sent["topic"]), sent["at"])
+                first.setdefault((self.bridges[row.stream], sent["topic"]), sent["at"])
         return first
 
     @cached_property
@@ -153,6 +172,21 @@ class Site:
             and offset - HEADER_BYTES < damage["end"]
             and damage["start"] < offset + self.published[key]["bytes"] + TRAILER_BYTES
         }
+
+    @cached_property
+    def deleted(self) -> set[str]:
+        """The messages that never reached the log because their spool was deleted."""
+        return {
+            sent["id"]
+            for deletion in self.of["spool-deleted"]
+            for sent in self.missing
+            if deletion["began"] < sent["at"] < deletion["at"] and sent["id"] not in self.logged
+        }
+
+    def is_lost_unseen(self, message: Event) -> bool:
+        """Return whether a fault may have taken a message where its bridge cannot notice."""
+        name = message["id"]
+        return name in self.removed or name in self.deleted or self.server_may_lack(message)
 
     def kills(self, what: str) -> list[Event]:
         """Return the kills of the bridge or of Mosquitto."""
@@ -176,7 +210,7 @@ class Site:
         found = self.uningested()
         last = {e["topic"]: e for e in self.published.values() if e["fate"] == "row"}
         for each in last.values():
-            if each["id"] not in self.copies and not self.server_may_lack(each):
+            if each["id"] not in self.copies and not self.is_lost_unseen(each):
                 found.append(f"{each['id']} is in no table")
         for each in self.of["undecodable"]:
             if not self.dead[each["crc"]] and not self.server_may_lack(each):

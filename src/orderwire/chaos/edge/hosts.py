@@ -24,6 +24,7 @@ class Host:
         self.dds_domain = list(network.addresses).index(name)
         self.home = folder / site
         self.home.mkdir()
+        self.spool = self.home / "orderwire" / "spool"
         self._journal = Journal(folder, "hosts")
         self._clock = host_clock.open_clock(self.home / "clock")
         self.boot()

@@ -1,7 +1,6 @@
 """Observes the log through plain Kafka clients: when records arrive, and what retention deletes."""
 
 import asyncio
-import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,14 +10,13 @@ from typing import Any
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
 
 from orderwire.chaos.edge.deployment import Deployment
-from orderwire.chaos.edge.plan import Plan
+from orderwire.chaos.edge.plan import MESSAGE_ID, Plan
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.pubsub.journal import Journal
 from orderwire.chaos.pubsub.plan import SERVER
 
 RETENTION_S = 120.0
 """Time for a retention check. The broker has one every 30 s, counted from its start."""
-_ID = re.compile(rb"round-\d+/(\w+) \S+ \d+")
 _POLL_S = 0.2
 _METADATA_S = 2.0
 _REQUEST_S = 3.0
@@ -72,7 +70,7 @@ class Log:
                 self._topics.add(topic)
 
     def _journal_record(self, record: Any) -> None:
-        if found := _ID.search(record.value() or b""):
+        if found := MESSAGE_ID.search(record.value() or b""):
             size = len(record) + len(record.key() or b"")
             size += sum(len(name) + len(value) for name, value in record.headers() or ())
             self._journal.record(

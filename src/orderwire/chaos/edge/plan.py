@@ -1,5 +1,6 @@
 """What a round does, as a function of the seed and the round's number."""
 
+import re
 from collections.abc import Sequence
 
 import msgspec
@@ -19,17 +20,22 @@ TOPICS = {
 """A site's first topic has its large messages."""
 HTTP, MQTT_PORT = "127.0.0.1:9464", 1883
 """Each site has its own network namespace."""
+MESSAGE_ID = re.compile(rb"round-\d+/(\w+) \S+ \d+")
+"""Its group is the site."""
 
 LINK_FAULTS = ("cut-uplink", "full-spool")
 CLOCK_FAULTS = ("wrong-clock", "step-clock")
 MEASURING_FAULTS = ("slow-uplink", "busy-fleet")
 """Their limits on time and bytes hold while the broker runs."""
+SILENT_FAULTS = ("delete-spool", "remove-records", "delete-rows")
+"""No component reports their losses."""
+LOSSLESS_FAULTS = ("cut-uplink", "kill-broker", "kill-ingest", "step-clock")
 HOSTS = {
     **dict.fromkeys((*LINK_FAULTS, "kill-bridge", "change-patterns", "poison"), SITES),
     "kill-mosquitto": (PLANT,),
     "kill-broker": (SERVER,),
     "kill-ingest": (SERVER,),
-    **dict.fromkeys((*CLOCK_FAULTS, "corrupt-spool", *MEASURING_FAULTS), SITES),
+    **dict.fromkeys((*CLOCK_FAULTS, "corrupt-spool", *MEASURING_FAULTS, *SILENT_FAULTS), SITES),
 }
 FAULTS = tuple(HOSTS)
 FAULTS_PER_ROUND = 4
@@ -55,6 +61,11 @@ class Plan(msgspec.Struct, frozen=True):
     standalone: list[str]
     """The sites whose bridge has `--brokers`. The others find each other and share a group time."""
     faults: list[Fault]
+
+    @property
+    def name(self) -> str:
+        """The name of its folder, with which its messages begin."""
+        return f"round-{self.number}"
 
     def prefix(self, site: str) -> str:
         """Return the `--prefix` of a site's bridge."""
@@ -86,9 +97,14 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
-    """Choose a round's faults. Consecutive rounds begin with each kind in turn."""
+    """Choose a round's faults. Consecutive rounds begin with each kind in turn.
+
+    In every other cycle, a round that begins with a lossless fault has only such faults.
+    """
     chance = stream(seed, f"edge-{number}")
     chosen = [kinds[number % len(kinds)], *chance.choices(kinds, k=FAULTS_PER_ROUND - 1)]
+    if chosen[0] in LOSSLESS_FAULTS and number // len(kinds) % 2 == 0:
+        chosen = [kind for kind in chosen if kind in LOSSLESS_FAULTS]
     faults: dict[tuple[str, str], Fault] = {}
     for kind in chosen:
         host = chance.choice(HOSTS[kind])
@@ -99,7 +115,10 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
             faults[kind, host] = fault
     shared = [site for site in SITES if chance.random() < 0.5 or ("busy-fleet", site) in faults]
     shared.append(NEIGHBOUR)
-    standalone = [site for site in SITES if chance.random() < 0.5]
+    # The proxy speaks only Kafka's protocol.
+    standalone = [
+        site for site in SITES if chance.random() < 0.5 or ("remove-records", site) in faults
+    ]
     standalone.append(NEIGHBOUR)
     return Plan(number, shared, standalone, sorted(faults.values(), key=lambda each: each.start_s))
 

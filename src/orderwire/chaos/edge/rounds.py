@@ -1,26 +1,31 @@
 """One round: start the sites, inject faults, wait for the tables, and check them."""
 
 import asyncio
-import shutil
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
 
 import msgspec
 
-from orderwire.chaos.edge import checker
+from orderwire.chaos.edge import checker, gap_checker
 from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.deployment import INGEST_S, Deployment
 from orderwire.chaos.edge.faults import inject
-from orderwire.chaos.edge.history import DEAD_LETTERS, Row, Site
+from orderwire.chaos.edge.gap_checker import Gap
+from orderwire.chaos.edge.history import DEAD_LETTERS, Event, Row, Site
 from orderwire.chaos.edge.log import Log
 from orderwire.chaos.edge.plan import CLOCK_FAULTS, Plan
+from orderwire.chaos.edge.silent_faults import Removal
 from orderwire.chaos.edge.sites import Sites, StuckError
 from orderwire.chaos.pubsub.checker import Violation
 from orderwire.chaos.pubsub.run import RoundResult
 from orderwire.chaos.status import ChaosFailed
 
+ACCOUNT_S = 40.0
+"""Time for the last status records to reach the lake after the last rows."""
 _POLL_S = 1.0
+_SHOWN_LINES_MAX = 40
 
 
 class Round:
@@ -28,13 +33,19 @@ class Round:
 
     def __init__(self, plan: Plan, deployment: Deployment, slot: int) -> None:
         self._plan, self._deployment, self._began = plan, deployment, time.monotonic()
-        self._folder = deployment.servers.folder / f"round-{plan.number}"
+        self._folder = deployment.servers.folder / plan.name
         self._sites = Sites(plan, deployment.servers, self._folder, slot)
         (self._folder / "plan.json").write_bytes(msgspec.json.encode(plan))
         self._log = Log(plan, deployment, self._sites.journal)
         self._violations: list[Violation] = []
         self._rows: list[Row] = []
+        self._gaps: list[Gap] = []
+        self._removals = {
+            site: Removal(self._sites, fault)
+            for site, fault in plan.having("remove-records").items()
+        }
         self.checked_rows = 0
+        self.diagnosis = ""
 
     @contextmanager
     def _recovering(self) -> Iterator[None]:
@@ -47,6 +58,12 @@ class Round:
 
     async def exercise(self) -> None:
         """Run the sites through the faults, and stop them when their messages are in the log."""
+        async with AsyncExitStack() as proxies:
+            for removal in self._removals.values():
+                await proxies.enter_async_context(removal.intercepting())
+            await self._run_sites()
+
+    async def _run_sites(self) -> None:
         sites = self._sites
         for fault in self._plan.having("wrong-clock").values():
             ClockFault(sites, fault).set_wrong()
@@ -56,7 +73,7 @@ class Round:
                 for site in self._plan.sites:
                     group.create_task(self._start(site))
             await sites.save_sessions()
-            await inject(sites, self._deployment)
+            await inject(sites, self._deployment, self._removals)
         if not self._violations:
             await asyncio.gather(*map(self._finish, self._plan.sites))
         await sites.stop_bridges()
@@ -75,11 +92,13 @@ class Round:
             await self._sites.ready(site)
             await self._sites.command(site, "start")
             await self._sites.forwards(site)  # DDS reveals a gap with the next sample
+            if removal := self._removals.get(site):
+                await removal.remove_last()
             await self._sites.command(site, "stop")
             await self._sites.uploaded(site)
 
     async def check(self) -> RoundResult:
-        """Wait for retention and the ingest, and apply the rules. A valid round is deleted."""
+        """Wait for retention and the ingest, and apply the rules."""
         plan = self._plan
         if plan.having("kill-ingest") and (restart := self._deployment.ingest_restart):
             await asyncio.shield(restart)
@@ -91,11 +110,15 @@ class Round:
         with self._recovering():
             await self._wait_for_tables()
         found = self._survey()
+        if not self._violations:  # a site that got stuck may still have a backlog
+            with self._recovering():
+                await self._check_gaps(found)
         self._violations += [Violation(*each) for each in checker.check(found, self._rows)]
         if self._violations:
-            (self._folder / "rows.json").write_bytes(msgspec.json.encode(self._rows))
+            self.diagnosis = keep_evidence(
+                self._folder, found, self._rows, self._gaps, self._violations
+            )
         else:
-            shutil.rmtree(self._folder)
             topics = [*plan.kafka_prefixes, plan.canary_topic]
             await self._deployment.servers.admin("delete-prefixed", topics)
         return RoundResult(
@@ -103,15 +126,28 @@ class Round:
             encrypted=False,
             faults=plan.faults,
             seconds=round(time.monotonic() - self._began, 1),
-            counts=_counts(found),
+            counts=_counts(found) | _gap_counts(found, self._gaps),
             violations=self._violations,
         )
 
     def _survey(self) -> list[Site]:
-        events = self._sites.events()
-        return [
-            Site(each, self._plan.prefix(each), events, self._rows) for each in self._plan.sites
-        ]
+        return survey(self._plan, self._sites.events(), self._rows)
+
+    async def _check_gaps(self, sites: list[Site]) -> None:
+        """Wait until the lake's report is right, or has had the time to be."""
+        deployment, began = self._deployment, time.monotonic()
+        while True:
+            deadline = max(began + ACCOUNT_S, deployment.killed_at + 2 * ACCOUNT_S)
+            is_final = time.monotonic() > deadline
+            self._gaps = (await deployment.reports.shared()).gaps
+            found = gap_checker.check(sites, self._gaps)
+            if is_final or not found:
+                break
+            deployment.check_ingest()
+        for site in sites:
+            for losses in deployment.reports.losses[site.prefix]:
+                found = found or gap_checker.check_interim(site, list(losses))
+        self._violations += [Violation(*each) for each in found]
 
     async def _wait_for_tables(self) -> None:
         began, unarrived = time.monotonic(), ["the tables have no rows"]
@@ -135,6 +171,28 @@ class Round:
         self._log.close()
 
 
+def survey(plan: Plan, events: list[Event], rows: list[Row]) -> list[Site]:
+    """Divide a round's events and rows among its sites."""
+    return [Site(each, plan.prefix(each), events, rows) for each in plan.sites]
+
+
+def keep_evidence(
+    folder: Path, sites: list[Site], rows: list[Row], gaps: list[Gap], violations: list[Violation]
+) -> str:
+    """Save an invalid round's rows and timeline, and return the part to print."""
+    timelines = {site.name: gap_checker.explain(site, gaps) for site in sites}
+    (folder / "rows.json").write_bytes(msgspec.json.encode(rows))
+    shown = [f"{each.rule}: {each.text}" for each in violations]
+    for name, lines in timelines.items():
+        path = folder / f"{name}-timeline.txt"
+        path.write_text("".join(f"{line}\n" for line in lines))
+        if any(name in each.text for each in violations):
+            shown += lines[:_SHOWN_LINES_MAX]
+            if len(lines) > _SHOWN_LINES_MAX:
+                shown.append(f"the rest is in {path}")
+    return "\n".join(f"  {line}" for line in shown)
+
+
 def _leaves(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         return [leaf for each in error.exceptions for leaf in _leaves(each)]
@@ -154,4 +212,15 @@ def _counts(sites: list[Site]) -> dict[str, int]:
         "corrupt_files": sum(len(each.of["damage"]) for each in sites),
         "lost_to_corruption": sum(len(each.corrupt - each.copies.keys()) for each in sites),
         "bytes_on_return": sum(e["bytes"] for each in sites for e in each.of["transfer"]),
+        "lost_with_spools": sum(len(each.deleted - each.removed.keys()) for each in sites),
+        "removed_by_proxy": sum(len(each.removed) for each in sites),
+        "rounds_without_loss": int(not any(each.missing for each in sites)),
+    }
+
+
+def _gap_counts(sites: list[Site], gaps: list[Gap]) -> dict[str, int]:
+    own = [gap for gap in gaps if any(gap.source == site.prefix for site in sites)]
+    return {
+        "lost_in_gaps": sum(gap.size or 0 for gap in own if gap.state == "lost"),
+        "unknown_gaps": sum(gap.state == "unknown" for gap in own),
     }

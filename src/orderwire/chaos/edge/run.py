@@ -8,19 +8,18 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from orderwire.chaos.edge import checker
+from orderwire.chaos.edge import checker, gap_checker
+from orderwire.chaos.edge.closing import Closing
 from orderwire.chaos.edge.deployment import Deployment
-from orderwire.chaos.edge.history import DEAD_LETTERS
 from orderwire.chaos.edge.plan import FAULTS, TOPICS, Plan, draw
 from orderwire.chaos.edge.rounds import Round
 from orderwire.chaos.pubsub import network
-from orderwire.chaos.pubsub.checker import Violation
 from orderwire.chaos.pubsub.plan import SERVER
 from orderwire.chaos.pubsub.run import Result, Settings, describe
 from orderwire.chaos.pubsub.servers import Servers
 from orderwire.chaos.status import ChaosFailed
 
-RULES = (*checker.RULES, "recovery")
+RULES = (*checker.RULES, *gap_checker.RULES, "recovery")
 _UP_OPTIONS = ["--broker-option=--topic-config=segment.ms=3000"]
 """Retention deletes whole segments, so in a long one a right timestamp would hide wrong ones."""
 
@@ -60,8 +59,7 @@ class _Run:
         self.result = Result(rounds=[], skipped={}, odd=[])
         self._deployment, self._parallel, self._progress = deployment, parallel, progress
         self._deadline = time.monotonic() + seconds
-        self._checked: dict[str, int] = {}
-        """The number of rows with which each round was checked."""
+        self._closing = Closing(deployment, progress)
 
     async def run(self, plans: list[Plan]) -> None:
         task = asyncio.current_task()
@@ -72,7 +70,7 @@ class _Run:
             await self._deployment.servers.start()
             self._deployment.start_ingest()
             await self._schedule(plans)
-            await self._check_later_rows()
+            await self._closing.check()
         except* ChaosFailed as errors:
             self.result.odd.append(f"the deployment failed: {errors.exceptions[0]}")
         except* asyncio.CancelledError:
@@ -91,9 +89,11 @@ class _Run:
                 del running[slot]
                 freed.set()
                 outcome = await current.check()
-            self._checked[f"round-{plan.number}"] = current.checked_rows
+            self._closing.add(plan, outcome, current.checked_rows)
             self.result.rounds.append(outcome)
             self._progress(describe(outcome))
+            if outcome.violations:
+                self._progress(current.diagnosis)
 
         async with asyncio.TaskGroup() as group:
             while waiting:
@@ -108,13 +108,3 @@ class _Run:
                 freed.clear()
                 if time.monotonic() > self._deadline:
                     break
-
-    async def _check_later_rows(self) -> None:
-        """A later round's faults must not change the rows of an earlier one."""
-        rows = await self._deployment.rows()
-        invalid = {f"round-{each.number}" for each in self.result.rounds if each.violations}
-        for name in sorted((rows.keys() | self._checked.keys()) - invalid - {DEAD_LETTERS}):
-            count, checked = len(rows.get(name, ())), self._checked.get(name, 0)
-            if count != checked:
-                text = f"the run ends with {count} rows of {name!r} instead of {checked}"
-                self.result.rounds[-1].violations.append(Violation("integrity", text))

@@ -106,6 +106,7 @@ class Sites:
             options.append(f"--spool-mib={_SMALL_SPOOL_MIB[site]}")
         if site not in plan.having("busy-fleet"):  # a position asks for the whole Kafka topic
             options.append(f"--position={prefix.replace('/', '-')}")
+        self.journal.record("started", process=site)
         self._spawn(site, "bridge", [*host.orderwire(BRIDGE_PYTHON), "bridge", *options])
 
     @asynccontextmanager
@@ -182,16 +183,16 @@ class Sites:
     async def logs_within(self, site: str, seconds: float) -> bool:
         """Return whether each topic's latest message, or a later one, reaches the log in time."""
 
-        def latest(kind: str) -> dict[str, int]:
+        def latest(*kinds: str) -> dict[str, int]:
             rejected = {each["id"] for each in self._of(site, "rejected")}
             numbers = dict.fromkeys(TOPICS[site], -1)
-            for name in {each["id"] for each in self._of(site, kind)} - rejected:
+            for name in {each["id"] for kind in kinds for each in self._of(site, kind)} - rejected:
                 _, topic, number = name.split()
                 numbers[topic] = max(int(number), numbers.get(topic, -1))
             return numbers
 
         def arrived() -> bool:
-            logged = latest("logged")
+            logged = latest("logged", "removed")
             return all(logged[topic] >= wanted[topic] for topic in TOPICS[site])
 
         wanted = latest("publish")

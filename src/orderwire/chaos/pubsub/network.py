@@ -76,6 +76,22 @@ class Network:
             self._hosts[host].run(f"nft delete table {table}")
 
     @contextmanager
+    def redirecting(self, client: str, host: str, port: int, to_port: int) -> Iterator[None]:
+        """Divert a client's new TCP connections from one port of a host to another."""
+        table = f"ip fault{next(self._tables)}"
+        rule = f"ip saddr {self.addresses[client]} tcp dport {port} redirect to :{to_port}"
+        self._hosts[host].run(
+            "nft -f -",
+            f"add table {table}",
+            f"add chain {table} arriving {{ type nat hook prerouting priority -100; }}",
+            f"add rule {table} arriving {rule}",
+        )
+        try:
+            yield
+        finally:
+            self._hosts[host].run(f"nft delete table {table}")
+
+    @contextmanager
     def limited(self, host: str, kilobits: int) -> Iterator[None]:
         """Limit the rate at which a host sends."""
         bucket = f"tbf rate {kilobits}kbit burst 32k latency 50ms"

@@ -1,0 +1,335 @@
+"""Compares the gaps that a lake reports with the messages that its tables lack.
+
+It uses neither stream numbers nor status records, and shares no code with what it checks. Times are
+seconds since 1970. A lake may give the true time, or that of the site's wrong clock.
+"""
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from functools import cached_property
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from orderwire.chaos.edge.history import CLOCK_S, MOSQUITTO_SAVE_S, STATUS_S, Event, Row, Site
+from orderwire.chaos.edge.matching import Matching
+
+STATES = "lost", "unknown", "pending", "dead_letter"
+MARGIN_S = 3.0
+"""How far an `unknown` interval may exceed its cause on a busy machine."""
+_DELAY_S = 600.0
+"""A row that is further from its publication has the time of another clock."""
+_SHOWN_MAX = 4
+
+
+class Gap(NamedTuple):
+    """An item of `orderwire lake gaps --json`. An open end is infinite."""
+
+    source: str
+    topic: str
+    start: float
+    end: float
+    state: str
+    size: int | None
+    reason: str | None = None
+
+    @classmethod
+    def parse(cls, item: dict[str, Any]) -> "Gap":
+        """Convert a JSON object."""
+        start = datetime.fromisoformat(item["start"]).timestamp() if item["start"] else -math.inf
+        end = datetime.fromisoformat(item["end"]).timestamp() if item["end"] else math.inf
+        names = item["source"], item["topic"]
+        return cls(*names, start, end, item["state"], item["count"], item["reason"])
+
+    def names(self, topic: str) -> bool:
+        """Return whether it has this topic, or a pattern that matches it."""
+        wildcards = {"*": "/[^/]+", "**": "(/[^/]+)*"}
+        levels = (wildcards.get(each, f"/{re.escape(each)}") for each in self.topic.split("/"))
+        return bool(re.fullmatch("".join(levels), f"/{topic}"))
+
+
+class _Missing(NamedTuple):
+    sent: Event
+    times: list[float]
+    """Those that the lake may know it by."""
+    is_hole: bool
+    """Whether one run of the bridge has rows of its topic before and after it."""
+
+
+class Comparison:
+    """A site's missing messages and its reported gaps."""
+
+    def __init__(self, site: Site, gaps: Iterable[Gap]) -> None:
+        self.site = site
+        self.gaps = [each for each in gaps if each.source == site.prefix]
+        self.of = {state: [g for g in self.gaps if g.state == state] for state in STATES}
+        self.clock_errors = {0, *(each["error_s"] for each in site.of["clock"])}
+        first = next(iter(site.published.values()), {"wall_ns": 0, "at": 0})
+        self._origin = first["wall_ns"] / 1e9
+        self.wall_offset = self._origin - first["at"]
+        """Converts an event's time to the true time."""
+
+    @cached_property
+    def missing(self) -> list[_Missing]:
+        """The messages without a row, by topic."""
+        topics = defaultdict(list)
+        for sent in self.site.published.values():
+            topics[sent["topic"]].append(sent)
+        return [each for messages in topics.values() for each in self._missing_of(messages)]
+
+    def _missing_of(self, messages: list[Event]) -> Iterator[_Missing]:
+        copies, bridges = self.site.copies, self.site.bridges
+        runs = [list(run) for _, run in groupby(messages, lambda each: each["id"] in copies)]
+        for index, run in enumerate(runs):
+            if run[0]["id"] in copies:
+                continue
+            before = copies[runs[index - 1][-1]["id"]][0] if index else None
+            after = copies[runs[index + 1][0]["id"]][0] if index + 1 < len(runs) else None
+            is_hole = bool(before and after and bridges[before.stream] == bridges[after.stream])
+            for sent in run:
+                yield _Missing(sent, self._times(sent, before), is_hole)
+
+    def _times(self, sent: Event, before: Row | None) -> list[float]:
+        times = [sent["wall_ns"] / 1e9 + error_s for error_s in self.clock_errors]
+        # The bridge has received it no sooner than its predecessor, which may have been delayed.
+        if before and any(0 < before.stamp_ns / 1e9 - each < _DELAY_S for each in times):
+            times.append(before.stamp_ns / 1e9)
+        if removed := self.site.removed.get(sent["id"]):
+            times.append(removed["timestamp_ms"] / 1e3)
+        return times
+
+    def covering(self, state: str, message: _Missing) -> list[int]:
+        """Return the indexes in `of[state]` of the gaps that contain a message."""
+        topic = f"{self.site.prefix}/{message.sent['topic']}"
+        return [
+            index
+            for index, gap in enumerate(self.of[state])
+            if any(gap.start - CLOCK_S <= each <= gap.end + CLOCK_S for each in message.times)
+            and gap.names(topic)
+        ]
+
+    def new_matching(self) -> Matching:
+        """Return a matching with a bin for each `lost` gap."""
+        return Matching([gap.size or 0 for gap in self.of["lost"]])
+
+    def show_time(self, seconds: float) -> str:
+        """Describe a time relative to the site's first message."""
+        since = seconds - self._origin
+        error_s = min(sorted(self.clock_errors, key=abs), key=lambda each: abs(since - each))
+        return f"{since - error_s:.2f} s" + (f" (clock {error_s:+d} s)" if error_s else "")
+
+    def show_gap(self, gap: Gap) -> str:
+        """Describe a gap."""
+        size = "" if gap.size is None else f"{gap.size} "
+        interval = f"from {self.show_time(gap.start)} to {self.show_time(gap.end)}"
+        return f"{size}{gap.state} of {gap.topic} {interval} ({gap.reason or 'no reason'})"
+
+    def show_messages(self, messages: Iterable[_Missing]) -> list[str]:
+        """Describe each run of consecutive messages."""
+
+        def run_of(item: tuple[int, Event]) -> tuple[str, int]:
+            index, sent = item
+            return sent["topic"], int(sent["id"].split()[-1]) - index
+
+        lines = []
+        for _, items in groupby(enumerate(each.sent for each in messages), run_of):
+            run = [sent for _, sent in items]
+            start, end = (self.show_time(each["wall_ns"] / 1e9) for each in (run[0], run[-1]))
+            lines.append(f"{len(run)} beginning with {run[0]['id']}, from {start} to {end}")
+        return lines
+
+
+def _some(lines: list[str]) -> str:
+    rest = len(lines) - _SHOWN_MAX
+    return "; ".join(lines[:_SHOWN_MAX]) + (f"; and {rest} more" if rest > 0 else "")
+
+
+def missed_gap(case: Comparison) -> Iterator[str]:
+    """A `lost` gap counts each missing message. Except for a hole, `unknown` may cover it."""
+    matching, outside, uncounted = case.new_matching(), [], []
+    for message in case.missing:
+        is_unknown = bool(case.covering("unknown", message))
+        if (is_unknown and not message.is_hole) or case.site.server_may_lack(message.sent):
+            continue
+        choices = case.covering("lost", message)
+        if not (choices or is_unknown):
+            outside.append(message)
+        elif not matching.add(choices):
+            uncounted.append(message)
+    if outside:
+        yield f"missing, but in no gap: {_some(case.show_messages(outside))}"
+    if uncounted:
+        yield f"missing, but not counted as lost: {_some(case.show_messages(uncounted))}"
+
+
+def false_loss(case: Comparison) -> Iterator[str]:
+    """Each `lost` gap contains as many missing messages as it counts, which no other one counts."""
+    matching = case.new_matching()
+    for message in case.missing:
+        choices = case.covering("lost", message)
+        for _ in range(_deliveries(case.site, message.sent)):
+            matching.add(choices)
+    wrong = [
+        f"{case.show_gap(gap)} has {matching.filled(index)} missing messages of its own"
+        for index, gap in enumerate(case.of["lost"])
+        if not gap.size or matching.filled(index) != gap.size
+    ]
+    if wrong:
+        yield _some(wrong)
+
+
+def _deliveries(site: Site, sent: Event) -> int:
+    """Return how often a bridge can have lost a message: MQTT repeats some after a kill."""
+    if site.is_dds or (sent["fate"] == "row" and sent["id"] not in site.removed):
+        return 1
+    repeats = sum(1 for kill in site.of["killed"] if 0 < kill["at"] - sent["at"] < MOSQUITTO_SAVE_S)
+    if sent["fate"] == "row":
+        return min(1 + repeats, sum(1 for each in site.of["removed"] if each["id"] == sent["id"]))
+    return 1 + repeats
+
+
+def needless_unknown(case: Comparison) -> Iterator[str]:
+    """An `unknown` gap lies within a time for which no bridge can account."""
+    windows = _merged(_blind_times(case.site))
+
+    def is_within(seconds: float, start: float, end: float) -> bool:
+        at = seconds - case.wall_offset
+        return any(start <= at - error_s <= end for error_s in case.clock_errors)
+
+    def is_needed(gap: Gap) -> bool:
+        if gap.end == math.inf:
+            return is_within(gap.start, *windows[-1])
+        return any(is_within(gap.start, *each) and is_within(gap.end, *each) for each in windows)
+
+    if needless := [case.show_gap(gap) for gap in case.of["unknown"] if not is_needed(gap)]:
+        yield f"the bridge was recording during {_some(needless)}"
+
+
+def _blind_times(site: Site) -> Iterator[tuple[float, float]]:
+    """Yield when a bridge was down or disconnected, or had its records in a spool that was hit."""
+
+    def reconnection(after: float) -> float:
+        times = (e["at"] for e in site.of["status"] if e["began"] > after and e["connected"])
+        return next(times, after + _DELAY_S)
+
+    for each in site.of["exited"]:
+        yield each["began"], reconnection(each["at"])
+    for each in site.of["killed"]:
+        yield each["at"] - STATUS_S, reconnection(each["at"])
+    for each in site.of["spool-deleted"] + site.of["damage"]:
+        yield each["began"] - STATUS_S, reconnection(each["at"])
+
+
+def _merged(intervals: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Widen intervals by the margin, and join those that overlap."""
+    merged: list[tuple[float, float]] = []
+    for start, end in sorted(intervals):
+        if merged and start - MARGIN_S <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(merged[-1][1], end + MARGIN_S)
+        else:
+            merged.append((start - MARGIN_S, end + MARGIN_S))
+    return merged
+
+
+def still_pending(case: Comparison) -> Iterator[str]:
+    """Nothing is `pending` once the spools are empty and the log is ingested."""
+    if case.of["pending"]:
+        yield _some([case.show_gap(gap) for gap in case.of["pending"]])
+
+
+def dead_letters(case: Comparison) -> Iterator[str]:
+    """The `dead_letter` gaps count the dead letters, under their topic."""
+    site, gaps = case.site, case.of["dead_letter"]
+    stored = sum(site.dead[each["crc"]] for each in site.of["undecodable"])
+    topics = [f"{site.prefix}/{each['topic']}" for each in site.of["undecodable"]]
+    are_named = all(any(map(gap.names, topics)) for gap in gaps)
+    if sum(gap.size or 0 for gap in gaps) != stored or not are_named:
+        shown = _some([case.show_gap(gap) for gap in gaps]) or "none"
+        yield f"the lake has {stored} dead letters, but reports {shown}"
+
+
+def malformed(case: Comparison) -> Iterator[str]:
+    """A gap has a known state, times in order, and a count unless it is `unknown`."""
+    for gap in case.gaps:
+        has_right_count = (gap.size is None) == (gap.state == "unknown")
+        if gap.state not in STATES or gap.start > gap.end or not has_right_count:
+            yield case.show_gap(gap)
+
+
+def vague_loss(case: Comparison) -> Iterator[str]:
+    """A `lost` gap begins and ends near a missing message, so other times count as complete."""
+    site = case.site
+    times = [each for message in case.missing for each in message.times]
+    # The rows next to a loss are its natural bounds, however long the topic was silent.
+    for message in case.missing:
+        name, _, number = message.sent["id"].rpartition(" ")
+        for neighbour in int(number) - 1, int(number) + 1:
+            times += [row.stamp_ns / 1e9 for row in site.copies.get(f"{name} {neighbour}", ())]
+    # So are the start and the end of a bridge, for a topic's first and last messages.
+    first_at = min(each["at"] for each in site.published.values())
+    blind = _merged([(site.of["started"][0]["at"], first_at), *_blind_times(site)])
+
+    def is_near(seconds: float) -> bool:
+        at = seconds - case.wall_offset
+        return any(abs(seconds - each) <= STATUS_S + MARGIN_S for each in times) or any(
+            start <= at - error_s <= end for start, end in blind for error_s in case.clock_errors
+        )
+
+    vague = [gap for gap in case.of["lost"] if not (is_near(gap.start) and is_near(gap.end))]
+    if times and vague:
+        yield f"far wider than the loss: {_some([case.show_gap(gap) for gap in vague])}"
+
+
+RULES: dict[str, Callable[[Comparison], Iterator[str]]] = {
+    "gap-missed": missed_gap,
+    "gap-false": false_loss,
+    "gap-vague": vague_loss,
+    "gap-unknown": needless_unknown,
+    "gap-pending": still_pending,
+    "gap-dead-letters": dead_letters,
+    "gap-format": malformed,
+}
+
+
+def check(sites: Iterable[Site], gaps: list[Gap]) -> list[tuple[str, str]]:
+    """Return each rule that a final report breaks, with its description."""
+    cases = [Comparison(site, gaps) for site in sites]
+    return [
+        (rule, f"{case.site.name}: {text}")
+        for case in cases
+        for rule, test in RULES.items()
+        for text in test(case)
+    ]
+
+
+def check_interim(site: Site, gaps: list[Gap]) -> list[tuple[str, str]]:
+    """Check a report from before the end, which may lack losses but must not invent any."""
+    texts = false_loss(Comparison(site, gaps))
+    return [("gap-false", f"{site.name}, in an interim report: {text}") for text in texts]
+
+
+def check_lake(gaps: list[Gap], sources: set[str], status: int | None) -> list[tuple[str, str]]:
+    """Check the gaps that belong to no site, and the command's exit status if it has one."""
+    found = []
+    if foreign := [str(gap) for gap in gaps if gap.source not in sources]:
+        found.append(("gap-false", f"gaps of no site: {_some(foreign)}"))
+    expected = int(any(gap.state in ("lost", "unknown") for gap in gaps))
+    if status not in (None, expected):
+        found.append(("gap-format", f"`lake gaps` exited with {status} instead of {expected}"))
+    return found
+
+
+def explain(site: Site, gaps: list[Gap]) -> list[str]:
+    """Describe a site's faults, missing messages and gaps on one time scale."""
+    case = Comparison(site, gaps)
+    kinds = "fault", "killed", "exited", "clock", "correction", "damage", "spool-deleted"
+    details = "kind", "fault", "what", "error_s", "when", "how", "file"
+    lines = []
+    for event in sorted((e for kind in kinds for e in site.of[kind]), key=lambda e: e["at"]):
+        text = " ".join(str(event[name]) for name in details if name in event)
+        lines.append(f"at {case.show_time(event['at'] + case.wall_offset)}: {text}")
+    lines += [f"missing: {each}" for each in case.show_messages(case.missing)]
+    lines += [f"reported: {case.show_gap(gap)}" for gap in case.gaps]
+    return [f"{site.prefix} {line}" for line in lines]

@@ -1,0 +1,85 @@
+"""Asks the lake for its gaps, as a user does. Rounds that wait at the same time share a report."""
+
+import asyncio
+import json
+import sys
+import time
+from collections import defaultdict
+from typing import NamedTuple
+
+from orderwire.aio.child_process import kill_group, log_tail, reap
+from orderwire.aio.launch.service import ORDERWIRE
+from orderwire.chaos.edge.gap_checker import Gap
+from orderwire.chaos.edge.sites import StuckError
+from orderwire.chaos.pubsub.plan import SERVER
+from orderwire.chaos.pubsub.servers import Servers, until
+
+_COMMAND_S = 300.0
+
+
+class Report(NamedTuple):
+    """The gaps, and the exit status if they come from `lake gaps`."""
+
+    gaps: list[Gap]
+    status: int | None
+
+
+class Reports:
+    """Its methods raise StuckError if a command prints no report."""
+
+    def __init__(self, servers: Servers, interval_s: float) -> None:
+        self._servers, self._interval_s = servers, interval_s
+        self._lake = servers.folder / "lake"
+        self._asking = asyncio.Lock()
+        self._asked_at = 0.0
+        self._latest = Report([], None)
+        self.losses: defaultdict[str, set[tuple[Gap, ...]]] = defaultdict(set)
+        """By source, the `lost` gaps of each shared report."""
+
+    async def shared(self) -> Report:
+        """Return a report from after this call. There is at most one per interval."""
+        called_at = time.monotonic()
+        async with self._asking:
+            if self._asked_at < called_at:
+                await asyncio.sleep(self._asked_at + self._interval_s - time.monotonic())
+                asked_at = time.monotonic()
+                self._latest = await self.stored()
+                self._asked_at = asked_at
+                self._remember_losses()
+            return self._latest
+
+    def _remember_losses(self) -> None:
+        lost = defaultdict(list)
+        for gap in self._latest.gaps:
+            if gap.state == "lost":
+                lost[gap.source].append(gap)
+        for source, gaps in lost.items():
+            self.losses[source].add(tuple(gaps))
+
+    async def stored(self) -> Report:
+        """Run `orderwire lake gaps`."""
+        command = [*ORDERWIRE, "lake", "gaps", f"--lake={self._lake}", "--json"]
+        return await self._run("gaps", command)
+
+    async def recomputed(self) -> Report:
+        """Have Spark recompute the gaps from the tables."""
+        command = [sys.executable, "-P", "-m", "orderwire.chaos.edge.recompute", str(self._lake)]
+        report = await self._run("recomputed-gaps", command)
+        return Report(report.gaps, None)
+
+    async def _run(self, name: str, command: list[str]) -> Report:
+        log, output = self._servers.folder / f"{name}.log", self._servers.folder / f"{name}.json"
+        with output.open("wb") as file:
+            process = self._servers.spawn(SERVER, command, log, stdout=file)
+        try:
+            await until(lambda: process.poll() is not None, _COMMAND_S)
+        finally:
+            kill_group(process.pid)
+            status = reap(process)
+        try:
+            printed = json.loads(output.read_text())
+            gaps = [Gap.parse(each) for each in printed["gaps"]]
+        except (ValueError, KeyError) as error:
+            problem = f"status {status}, {error!r}: {log_tail(log)[-500:]}"
+            raise StuckError(f"{output.name} has no report; {problem}") from error
+        return Report(gaps, status)

@@ -1,0 +1,181 @@
+"""The edge checker accepts a right report of gaps, and rejects each kind of wrong one."""
+
+import math
+from collections import Counter
+from itertools import product
+from random import Random
+
+import pytest
+
+from orderwire.chaos.edge import gap_checker
+from orderwire.chaos.edge.gap_checker import Gap
+from orderwire.chaos.edge.history import Row, Site
+from orderwire.chaos.edge.matching import Matching
+
+NS = 10**9
+RIGHT = {
+    "hole": Gap("p", "p/odom", 19, 23, "lost", 3),
+    "second hole": Gap("p", "p/odom", 29, 32, "lost", 2),
+    "hole before the kill": Gap("p", "p/odom", 57, 59, "lost", 1),
+    "kill": Gap("p", "p/**", 58, 65, "unknown", None),
+    "dead letter": Gap("p", "p/broken", 40, 40, "dead_letter", 1),
+    "tail": Gap("p", "p/odom", 97, 99, "lost", 2),
+}
+MISSING = {20, 21, 22, 30, 31, 58, *range(60, 65), 98, 99}
+
+
+def event(kind, at, **fields):
+    return {"kind": kind, "at": at, **fields}
+
+
+def site(missing, *more, name="robot"):
+    """Message N is published at second N, and the bridge stops after the hundredth."""
+    events = [event("started", -2), event("exited", 101, began=100, log=""), *more]
+    kills = [each["at"] for each in more if each.get("what") == "bridge"]
+    rows = [Row(each["crc"]) for each in more if each["kind"] == "undecodable"]
+    for at in range(100):
+        key, stream = f"r odom {at}", str(sum(kill < at for kill in kills))
+        events.append(event("publish", at, id=key, topic="odom", fate="row", wall_ns=at * NS))
+        if at not in missing:
+            rows.append(Row(at, key, "p", "p/odom", stream, at * NS, at * 1_000, at))
+    return Site(name, "p", [each | {"process": name} for each in events], rows)
+
+
+def killed(what="bridge"):
+    return event("killed", 60.5, what=what, dropped=0), event("status", 65, began=65, connected=1)
+
+
+def faulty():
+    return site(MISSING, *killed(), event("undecodable", 40, topic="broken", crc=7))
+
+
+def broken(checked, gaps):
+    return {rule.removeprefix("gap-") for rule, _ in gap_checker.check([checked], list(gaps))}
+
+
+def changed(name, **fields):
+    return {name: RIGHT[name]._replace(**fields)}
+
+
+ALLOWED = {
+    "unchanged": {},
+    "a pattern": changed("hole", topic="p/*"),
+    "merged holes": changed("hole", end=32, size=5) | {"second hole": None},
+    "a counted restart": {"kill": Gap("p", "p/odom", 59, 65, "lost", 5)},
+    "unknown since the stop": {"new": Gap("p", "p/**", 100, math.inf, "unknown", None)},
+}
+MUTANTS = {
+    "no hole": ({"hole": None}, {"missed"}),
+    "no tail": ({"tail": None}, {"missed"}),
+    "no kill": ({"kill": None}, {"missed"}),
+    "one too few": (changed("hole", size=2), {"missed"}),
+    "one too many": (changed("hole", size=4), {"false"}),
+    "right total": (changed("hole", size=2) | changed("second hole", size=3), {"missed", "false"}),
+    "counted twice": ({"new": RIGHT["hole"]._replace(topic="p/**")}, {"false"}),
+    "invented": ({"new": Gap("p", "p/odom", 25, 26, "lost", 1)}, {"false"}),
+    "empty": ({"new": RIGHT["hole"]._replace(size=0)}, {"false"}),
+    "another source": (changed("hole", source="q"), {"missed"}),
+    "another topic": (changed("hole", topic="p/odo"), {"missed", "false"}),
+    "another pattern": (changed("kill", topic="p/camera/**"), {"missed"}),
+    "another time": (changed("hole", start=24, end=28), {"missed", "false"}),
+    "too short": (changed("kill", end=62), {"missed"}),
+    "too wide": (changed("hole", end=45), {"vague"}),
+    "endless": (changed("tail", end=math.inf), {"vague"}),
+    "a hole as unknown": (changed("hole", state="unknown", size=None), {"missed", "unknown"}),
+    "a hole within unknown": ({"hole before the kill": None}, {"missed"}),
+    "unknown too early": (changed("kill", start=50), {"unknown"}),
+    "unknown too long": (changed("kill", end=70), {"unknown"}),
+    "unknown for ever": (changed("kill", end=math.inf), {"unknown"}),
+    "a pending tail": (changed("tail", state="pending"), {"missed", "pending"}),
+    "pending rows": ({"new": Gap("p", "p/odom", 80, 90, "pending", 11)}, {"pending"}),
+    "no dead letter": ({"dead letter": None}, {"dead-letters"}),
+    "two dead letters": (changed("dead letter", size=2), {"dead-letters"}),
+    "another's dead letter": (changed("dead letter", topic="p/odom"), {"dead-letters"}),
+    "unknown with a count": (changed("kill", size=5), {"format"}),
+    "reversed times": (changed("dead letter", start=41), {"format"}),
+    "a new state": ({"new": RIGHT["hole"]._replace(state="late")}, {"format"}),
+}
+
+
+@pytest.mark.parametrize("name", ALLOWED)
+def test_a_right_report_is_accepted(name):
+    assert not broken(faulty(), filter(None, (RIGHT | ALLOWED[name]).values()))
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_wrong_report_is_rejected(name):
+    change, rules = MUTANTS[name]
+    assert broken(faulty(), filter(None, (RIGHT | change).values())) == rules
+
+
+@pytest.mark.parametrize(("start", "end"), [(0, 100), (-math.inf, math.inf)])
+def test_calling_everything_unknown_is_rejected(start, end):
+    everything = Gap("p", "p/**", start, end, "unknown", None)
+    assert broken(faulty(), [everything, RIGHT["dead letter"]]) == {"missed", "unknown"}
+    assert broken(site(()), [everything]) == {"unknown"}
+
+
+def test_a_round_without_loss_has_no_lost_gap_at_any_time():
+    assert not broken(site(()), [])
+    assert broken(site(()), [RIGHT["hole"]]) == {"false"}
+    assert [rule for rule, _ in gap_checker.check_interim(site(()), [RIGHT["hole"]])] == [
+        "gap-false"
+    ]
+    assert not gap_checker.check_interim(faulty(), [RIGHT["hole"]])
+
+
+def test_a_deleted_spool_may_be_unknown_since_its_oldest_message():
+    gap = RIGHT["kill"]._replace(start=39)
+    deletion = event("spool-deleted", 61, began=39.5)
+    assert not broken(site(range(40, 65), *killed(), deletion), [gap])
+    assert broken(site(range(40, 65), *killed(), deletion), [RIGHT["kill"]]) == {"missed"}
+    assert broken(site(range(40, 65), *killed()), [gap]) == {"unknown"}
+
+
+def test_a_gap_may_have_the_time_of_its_own_wrong_clock():
+    checked = site({20, 21, 22}, event("clock", -3, error_s=7_200))
+    assert not broken(checked, [RIGHT["hole"]._replace(start=7_219, end=7_223)])
+    assert "missed" in broken(checked, [RIGHT["hole"]._replace(start=3_619, end=3_623)])
+
+
+def test_an_mqtt_account_begins_at_the_bridge():
+    assert not broken(site({59}, *killed("mosquitto"), name="plant"), [])
+    assert broken(site({50}, *killed("mosquitto"), name="plant"), []) == {"missed"}
+
+
+@pytest.mark.parametrize(
+    ("names", "source", "status", "rules"),
+    [
+        (["hole"], "p", 1, []),
+        (["dead letter"], "p", 0, []),
+        (["hole"], "p", 0, ["gap-format"]),
+        (["kill"], "p", 0, ["gap-format"]),
+        ([], "p", 1, ["gap-format"]),
+        (["hole"], "q", 1, ["gap-false"]),
+    ],
+)
+def test_the_exit_status_and_the_sources_are_checked(names, source, status, rules):
+    found = gap_checker.check_lake([RIGHT[name] for name in names], {source}, status)
+    assert [rule for rule, _ in found] == rules
+
+
+def test_the_timeline_shows_faults_messages_and_gaps():
+    assert gap_checker.explain(site({20, 21, 22, 30}, *killed()), [RIGHT["hole"]]) == [
+        "p at 60.50 s: killed bridge",
+        "p at 101.00 s: exited",
+        "p missing: 3 beginning with r odom 20, from 20.00 s to 22.00 s",
+        "p missing: 1 beginning with r odom 30, from 30.00 s to 30.00 s",
+        "p reported: 3 lost of p/odom from 19.00 s to 23.00 s (no reason)",
+    ]
+
+
+def test_the_matching_equals_an_exhaustive_search():
+    rng = Random(1)
+    for _ in range(100):
+        capacities = [rng.randint(0, 2) for _ in range(4)]
+        items = [rng.sample(range(4), rng.randint(0, 3)) for _ in range(6)]
+        best = max(
+            sum(min(count, capacities[index]) for index, count in Counter(chosen).items())
+            for chosen in product(*filter(None, items))
+        )
+        assert sum(map(Matching(capacities).add, items)) == best
