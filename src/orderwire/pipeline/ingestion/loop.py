@@ -24,6 +24,7 @@ from orderwire.pipeline.failures import FAILURES
 from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
 from orderwire.pipeline.ingestion.failures import outage_of, restarting
 from orderwire.pipeline.ingestion.journal import EVENTS
+from orderwire.pipeline.ingestion.lag import LagReporter
 from orderwire.pipeline.ingestion.planner import Batch, Planner
 from orderwire.pipeline.ingestion.progress import Progress, Totals
 from orderwire.pipeline.ingestion.resume import Recovery, Resume
@@ -121,11 +122,16 @@ class Loop:
         self._lag, self._caught_up_at = 0, time.time()
         self._outage, self._has_connected = "", False
         self._may_fetch = False
+        self._lag_reporter = LagReporter(self.source, follows=self.interval_s is not None)
 
     def run(self, *work: tuple[Wanted, Destination]) -> None:
         """Ingest each selection of topics into its destination. Raises PipelineError."""
         # A cluster runs the first batch whatever its size, so that a wrong setup shows at once.
         self._may_fetch = not prepare_executors(self.spark)
+        with self._lag_reporter:
+            self._run_through_outages(work)
+
+    def _run_through_outages(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
         while True:
             try:
                 return restarting(lambda: self._attempt(work), self.totals)
@@ -174,6 +180,7 @@ class Loop:
         planner = Planner(lake, table, brokers, self.recovery, self.totals)
         planner.shared = frozenset(catalog.shared if catalog else ())
         destination.open(planner)
+        self._lag_reporter.watch(wanted, planner)
         status = None
         if table != EVENTS:
             patterns = [*selection.patterns, *map(re.escape, sorted(selection.named))]
@@ -187,6 +194,7 @@ class Loop:
         for feed in feeds:
             self._survey(feed)
         self._count_lag(feeds)
+        self._lag_reporter.update(self._caught_up_at, outage="")
         for feed in feeds:
             while not self.stop.is_set() and self._land_next(feed):
                 self._count_lag(feeds)
@@ -246,6 +254,7 @@ class Loop:
         self._report()
 
     def _report(self) -> None:
+        self._lag_reporter.update(self._caught_up_at, self._outage)
         if self.on_progress:
             progress = Progress(
                 rows=dict(self.totals.rows),
