@@ -126,6 +126,10 @@ class Report:
             return [f"every incoming message so far was dropped: {', '.join(reasons)}"]
         return []
 
+    def drops_by_reason(self) -> dict[str, int]:
+        """Return the drops for the console, except those that the participant counts itself."""
+        return {f"{why} ({way})": n for (way, why), n in self.dropped.items() if why != "missed"}
+
     def summary(self) -> str:
         """Describe the totals in one line."""
         parts = [f"{count} {event} {way}" for (way, event), count in self.events.items()]

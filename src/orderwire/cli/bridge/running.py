@@ -377,6 +377,7 @@ class _Bridge:
 
     async def _serve(self, inbound: Inbound) -> None:
         participant = inbound.participant
+        participant._reporter.more_drops = self.report.drops_by_reason
         await participant.connect_to_all()
         logs = self._subscribe(participant)
         self._inbound = inbound
