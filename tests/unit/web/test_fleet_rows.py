@@ -37,7 +37,7 @@ def test_a_wrong_clock_changes_only_the_clock_offset(ahead_ms, is_measured):
     log(roster, NOW, serial=2, written=100, drops=[drop], backlog=backlog, **clock)
     columns = "state", "record_age_s", "rate", "backlog", "estimated_backlog", "backlog_age_s"
     assert row_at(roster, NOW + 1_000, *columns) == ("online", 2, 10, 7, 7, 4)
-    assert row_at(roster, NOW + 60_000, *columns) == ("offline", 61, None, 7, 607, 64)
+    assert row_at(roster, NOW + 60_000, *columns) == ("offline", 61, None, 7, 107, 64)
     assert row_at(roster, NOW, "lost", "clock_offset_ms") == (126, clock["clock_offset_ms"])
     (loss,) = roster.losses()
     assert (loss["start_ms"], loss["end_ms"]) == (NOW - 9_000, NOW - 5_000)

@@ -35,10 +35,11 @@ class SourceSummary:
         self._fixed: Row = {
             "source": source.name,
             "stable": source.is_stable,
-            "kinds": sorted({run.identity.kind for run in self._current} - {""}),
+            "kinds": sorted({run.identity.kind for run in source.runs} - {""}),
+            "participants": sorted({run.identity.participant for run in self._current}),
             "messages": _shared_pattern(source.name, self._latest),
             "last_record_ms": max(record_times, default=None),
-            "written": sum(run.heartbeat.written for run in source.runs),
+            "written": _written(source),
             "backlog": sum(run.heartbeat.backlog.samples for run in self._current),
             "backlog_bytes": sum(run.heartbeat.backlog.size_bytes for run in self._current),
             "lost": reasons.total(),
@@ -56,7 +57,7 @@ class SourceSummary:
         offline = [run for run in unstopped if not run.is_online(now_ms)]
         state = self._state(online, offline) if is_readable else "unknown"
         # An unreachable recorder cannot report its spool, which grows if it is still running.
-        unreported = sum(run.rate * _age_s(run.logged_ms, now_ms) for run in offline)
+        unreported = sum(_mean_rate(run) * _age_s(run.logged_ms, now_ms) for run in offline)
         last_record_ms = fixed["last_record_ms"]
         return fixed | {
             "state": state,
@@ -85,6 +86,18 @@ def _shared_pattern(name: str, run: Run) -> str | None:
         return None
     is_prefix = all(pattern.startswith(f"{name}/") for pattern in identity.patterns)
     return f"{name}/**" if is_prefix else identity.kafka_topic
+
+
+def _written(source: Source) -> int:
+    """The spool of a killed run can hold more samples than its last heartbeat has counted."""
+    announced = sum(stream.last for stream in source.streams().values())
+    return max(announced, sum(run.heartbeat.written for run in source.runs))
+
+
+def _mean_rate(run: Run) -> float:
+    """Unlike `Run.rate`, it suits slow sensors, and needs only the heartbeat that is retained."""
+    heartbeat = run.heartbeat
+    return heartbeat.written * NS_PER_S / max(NS_PER_S, heartbeat.time_ns - heartbeat.started_ns)
 
 
 def _age_s(time_ms: int, now_ms: int) -> float:
@@ -121,8 +134,11 @@ def _losses(source: Source) -> Iterator[Row]:
                 "end_ms": _log_ms(run, drop.end_ns),
             }
     for interval in source.uncovered():
-        if (successor := source.successors.get(interval.run.id)) is not None:
-            start_ms = _log_ms(interval.run, interval.start_ns)
+        if interval.end_ns is not None:
+            run, successor = interval.run, source.successors[interval.run.id]
+            while run.identity.kind and not successor.identity.kind:  # it only uploaded the spool
+                successor = source.successors[successor.id]
+            start_ms = _log_ms(run, run.covered_ns)
             yield {
                 "source": source.name,
                 "topic": "",

@@ -17,6 +17,7 @@ const estimate = ({ backlog, estimated_backlog }) => `${estimated_backlog > back
 const name = (source, row) => [
   link("fleet", { source }, source),
   line([row.kinds.length ? `${row.kinds.join(", ")} bridge` : "application", row.messages && [" · ", link("messages", { topic: row.messages }, "messages")]]),
+  !row.participants.includes(source) && line(list(row.participants)),
 ];
 const backlog = (estimated, row) =>
   [estimate(row), estimated > row.backlog ? line("if still recording") : row.backlog > 0 && line(bytes(row.backlog_bytes))];
