@@ -1,5 +1,6 @@
 """Every view of the console in headless Chromium, against real participants and a real broker."""
 
+import json
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -183,6 +184,40 @@ def test_a_followed_persistent_message_leads_to_its_causes_and_effects(page, sys
     assert page.evaluate("document.documentElement.scrollWidth") == 390
     page.locator(".event.effect a").click()
     expect(page.locator(".event samp")).to_have_text([MARKUP, "because"])
+
+
+def test_a_field_of_a_name_in_a_shared_kafka_topic_is_charted(page, system):
+    name, field = f"site/{MARKUP}", f'pose["{MARKUP}"]'
+    topic = Topic("site/**", Fifo(), durability=Persistent(kafka_topic="site"))
+    with Participant("site", domain="site", brokers=system.broker, restarted=False) as site:
+        writer = site.writer(topic)
+        for number in range(40):
+            writer.write(json.dumps({"pose": {MARKUP: number}}).encode(), key=name)
+            writer.write(b"21.5", key="site/heat")
+    page.set_viewport_size({"width": 390, "height": 800})
+    page.goto(system.url + "#messages?topic=site")
+    page.get_by_role("link", name=name).click()
+    expect(card(page, name).locator("summary")).to_have_count(25)
+    page.get_by_label("Field").select_option(field)
+    expect(page.locator(".series .point")).to_have_count(40)
+    assert page.locator(".series").evaluate("plot => plot.data[0].y") == list(range(40))
+    expect(page.locator(".legend")).to_have_text(name)
+    assert page.evaluate("document.documentElement.scrollWidth") == 390
+    card(page, name).get_by_role("button", name="Older").click()
+    expect(page.locator(".series .point")).to_have_count(15)
+
+
+def test_the_fleet_page_shows_a_participant_and_its_name_as_text(page, system, tmp_path):
+    name = f"robot{MARKUP}"
+    with Participant(name, domain="fleet", brokers=system.broker, spool=tmp_path) as robot:
+        robot.writer(Topic("odom", Fifo(), durability=Persistent())).write_many([b"x"] * 42)
+    page.set_viewport_size({"width": 390, "height": 800})
+    page.goto(system.url + "#fleet")
+    page.get_by_role("link", name=name).click()
+    expect(page.locator("td[data-label=Total]")).to_have_text(["42"])
+    expect(page.locator("td[data-label=State]")).to_contain_text("finished")
+    expect(card(page, "Losses")).to_contain_text("No reported losses")
+    assert page.evaluate("document.documentElement.scrollWidth") == 390
 
 
 def test_each_violation_has_a_diagram(page, system):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from broker_harness.monitoring import Scrape
 from certificates import Authority
 from confluent_kafka.admin import (
     AclBinding,
@@ -66,10 +67,10 @@ def test_a_secured_deployment_passes_each_login_to_the_brokers(tmp_path, monkeyp
     monkeypatch.setenv("JAVA_HOME", str(tmp_path))
     cert, key = (ca := Authority(tmp_path, "plant")).issue("up")
     (users := tmp_path / "users").touch(0o600)
-    users.write_text("root=one\nguest=two\n")
+    users.write_text("guest=two\nroot=one\n")
     options = [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca.ca}", f"--users={users}"]
     options += ["--broker-option=--authorize", "--broker-option=--super-user=User:root"]
-    options += ["--listen=127.0.0.1:0", f"--data={tmp_path / 'data'}"]
+    options += ["--listen=127.0.0.1:0", "--http=127.0.0.1:0", f"--data={tmp_path / 'data'}"]
     options += ["--web-option=--follow=root=**", "--web-option=--follow=kept/*"]
     with (
         socket.create_server(("127.0.0.1", 0)) as busy,
@@ -115,6 +116,9 @@ def test_a_secured_deployment_passes_each_login_to_the_brokers(tmp_path, monkeyp
                 ben.writer(Topic(name, Fifo(), durability=Persistent())).write(name.encode())
             until(lambda: guest.get("messages/live", topic="kept/*")["persistent"])
             assert guest.get("messages/live", topic="kept/*")["rows"] == []
+            assert root.rows("fleet/sources", source="ben")
+            assert guest.get("fleet/sources")["rows"] == []
+            until(lambda: Scrape(up["http"])("fleet_source_up", source="ben") == 1)
         assert "authorization failed" in guest.get("messages", topic="kept/closed")["error"]
         for api, readable in ((root, [True, True, True]), (guest, [False, True])):
             events = api.get("messages/causality", topic="kept/open", at=0)["events"]
