@@ -24,6 +24,7 @@ COMMANDS: Mapping[str, str] = {
     "count": "Count the bytes, characters and words in a topic with Spark.",
     "demo": "Run an end-to-end demo and audit it with Spark.",
     "doctor": "Check the installation, certificates, network and QoS.",
+    "fleet": "Retire a robot or an ingest from the console and its metrics.",
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",
     "lab": "Reproduce the papers' experiments with Spark.",
     "lake": "Query or maintain a lake, list its gaps, or erase a device.",
@@ -54,12 +55,12 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
         "doctor",
         "demo",
     ),
-    "Servers": ("broker", "cluster", "log", "bootstrap", "channel", "zookeeper", "web"),
+    "Servers": ("broker", "cluster", "log", "bootstrap", "channel", "zookeeper", "web", "fleet"),
     "Analytics": ("ingest", "lake", "audit", "metrics", "count"),
     "Testing": ("participant", "chaos", "sim", "vectors", "lab"),
 }
 EXTRA_OF: Mapping[str, str] = {
-    **dict.fromkeys(("broker", "log", "topic", "up"), "broker"),
+    **dict.fromkeys(("broker", "fleet", "log", "topic", "up"), "broker"),
     **dict.fromkeys((*GROUPS["Analytics"], "chaos", "demo", "lab", "zookeeper"), "spark"),
     "web": "web",
 }
