@@ -2,7 +2,7 @@
 
 write  Samples per second and per CPU second of a writer of 64 bytes, with and without a spool.
 short  Milliseconds for a participant to open, log one sample and close.
-idle   Bytes per second of an idle MQTT bridge: in the broker's status topic, and on its link in
+idle   Bytes per second of an idle MQTT bridge: in the log, and on its link in
        both directions with all packet headers. Needs root, Mosquitto and iproute2.
 """
 
@@ -101,7 +101,7 @@ def acknowledged(follower: StatusFollower) -> int:
 
 
 def log_bytes(site: Site) -> int:
-    return sum(each.stat().st_size for each in site.folder.glob("log/**/_orderwire_status*/*.log"))
+    return sum(each.stat().st_size for each in site.folder.glob("log/topics/*/*/*.log"))
 
 
 def idle(seconds: float) -> tuple[dict[str, float], dict[str, float]]:

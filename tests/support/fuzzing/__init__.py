@@ -15,6 +15,7 @@ TARGETS = (
     "relay",
     "records",
     "record_headers",
+    "status_records",
     "datagrams",
     "udp_segments",
     "streams",

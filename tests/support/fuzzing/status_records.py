@@ -1,0 +1,25 @@
+"""The value of a status record."""
+
+from orderwire.kernel import RemoteProtocolError
+from orderwire.persistence.status.records import (
+    Drop,
+    Heartbeat,
+    Identity,
+    Page,
+    StreamStatus,
+    decode_status,
+    encode_status,
+)
+
+
+def seeds():
+    stream, drop = StreamStatus(2, "a/b", "a.b", 9, 3, 9, 4, 5), Drop("a/b", "lost", 4, 5, 6)
+    yield encode_status(Page(1, 1, 0, (stream,), (drop,), Identity("ana", "mqtt", ("a/**",))))
+    yield encode_status(Heartbeat(1, 1, "running", 4, 5, 1))
+
+
+def parse(data):
+    record = decode_status(data)
+    if record is None:
+        raise RemoteProtocolError("malformed status record")
+    assert decode_status(encode_status(record)) == record
