@@ -1,24 +1,28 @@
 """`orderwire record --start --end` saves a window of the log, and reports what it lacks."""
 
 import json
+import random
 import time
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 from broker_harness.dated_log import DatedRun, iso, ns, window
-from broker_harness.persistent_topics import WAIT_S, administer, produce
+from broker_harness.persistent_topics import WAIT_S, administer, consume, produce
 from click.testing import CliRunner
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewTopic
 from loopback import free_members
 from mcap.reader import make_reader
+from polling import Poller
 from rosbags.highlevel import AnyReader
 
 from orderwire import Fifo, Persistent, Schema, Topic
+from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bags.recorder import McapWriter
 from orderwire.cli.main import main
-from orderwire.cli.options.times import time_ns
-from orderwire.incidents import scan
+from orderwire.cli.options.times import time_ns, time_text
+from orderwire.incidents import scan, stage
 from orderwire.persistence.records import SCHEMA_HEADER, Cause
 from orderwire.persistence.schemas import reference
 from orderwire.persistence.status.records import Drop
@@ -88,8 +92,8 @@ def test_a_partitioned_shared_topic_becomes_a_ros_bag(brokers, name, record, fil
             if value % 100 == 99:
                 writer.flush(WAIT_S)
     assert record("--end", now(), read=f"all-{name}")["samples"] == 300
-    start, end = (str(messages(file)[at].publish_time // 10**6) for at in (100, 200))
-    assert gaps(record("--start", start, "--end", end, read=f"{name}/r1/*")) == []
+    start, end = (time_text(messages(file)[at].publish_time) for at in (100, 200))
+    assert gaps(record("--start", start, "--end", end, read=f"{name}/r1/#")) == []
     with AnyReader([file]) as bag:
         saved = [(c.topic, bag.deserialize(raw, c.msgtype).data) for c, _, raw in bag.messages()]
     assert saved == [(f"/{name}/r1/t{value % 7}", value) for value in range(101, 200, 2)]
@@ -251,3 +255,44 @@ def test_wrong_options(file, options, message):
 )
 def test_time_syntax(text, fraction_ns):
     assert time_ns(None, None, text) == 1_709_978_400 * 10**9 + fraction_ns
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 12))]
+)
+def test_random_logs_with_holes_in_several_partitions(
+    brokers, name, record, file, seed, monkeypatch
+):
+    monkeypatch.setattr(scan, "SHORT_RECORDS", 0)
+    monkeypatch.setattr(stage, "QUEUED_ENTRIES", 1)
+    monkeypatch.setattr(stage, "MergeLimits", partial(stage.MergeLimits, stream_bytes=2_000))
+    administer(brokers, "create_topics", NewTopic(name, 3))
+    rng, kept = random.Random(seed), {}
+    start = rng.randrange(200)
+    inside = range(start, start + 100)
+    for robot in range(3):
+        times = sorted(rng.sample(range(robot, 900, 3), 200))
+        missing = rng.sample([each for each in times if each in inside], robot)
+        run = DatedRun(brokers, f"{name}-{robot}", name, times)
+        run.upload(without=missing, partitions=3).report(0, 900)
+        kept[robot] = [each for each in times if each in inside and each not in missing]
+    summary = record(*window(inside.start, inside.stop))
+    assert {robot: [each for each in seconds(file) if each % 3 == robot] for robot in kept} == kept
+    assert summary["dropped"] == 3
+
+
+@pytest.mark.release
+def test_compacted_records_are_reported(tmp_path, file):
+    config = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
+    with BrokerProcess.start(tmp_path / "log", tied=True) as broker:
+        administer(broker.address, "create_topics", NewTopic("state", 1, config=config))
+        produce(broker.address, "state", plain(0, key="a") + plain(1, 2, key="b"))
+
+        def is_compacted():
+            produce(broker.address, "state", [{"key": "c", "value": "x"}])
+            return consume(broker.address, "state")[1].offset() == 2
+
+        Poller(seconds=WAIT_S, interval_s=0.5).blocking(is_compacted)
+        result = invoke(file, "--brokers", broker.address, *window(0, 3))
+    assert (result.exit_code, seconds(file)) == (1, [0, 2])
+    assert "compacted" in result.stderr

@@ -10,10 +10,11 @@ from orderwire.persistence.names import kafka_name, parse_shared
 from orderwire.pipeline.source.names import Catalog
 
 _CACHED_NAMES = 4_096
+_MQTT = {"+": "*", "#": "**"}
 
 
 class Selection:
-    """Matches as a reader's patterns do. The name of a Kafka topic selects the topics in it."""
+    """Takes a reader's or MQTT's patterns. A Kafka topic's name selects the topics in it."""
 
     def __init__(self, patterns: Sequence[str], catalog: Catalog) -> None:
         """Raises LocalProtocolError for an invalid pattern."""
@@ -35,7 +36,7 @@ class Selection:
     def _meanings(self, pattern: str) -> list[str]:
         own = kafka_name(pattern)
         if pattern not in self._stored or (own != pattern and own in self._catalog.names):
-            return [pattern]
+            return ["/".join(_MQTT.get(level, level) for level in pattern.split("/"))]
         return [_pattern_of(name) for name in self._stored[pattern]]
 
     def _matches(self, name: str) -> bool:

@@ -1,13 +1,15 @@
 """Appends the records and the status of bridges, with times that a test chooses."""
 
 import time
+import zlib
 from datetime import UTC, datetime
 from itertools import count
 
 from broker_harness.persistent_topics import produce
 
 from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import HEADER, RecordHeader, encode_header
+from orderwire.persistence.records import HEADER, RecordHeader, SpreadHeader, encode_header
+from orderwire.persistence.routing import Router
 from orderwire.persistence.status.records import (
     Heartbeat,
     Identity,
@@ -41,12 +43,17 @@ class DatedRun:
         self.brokers, self.source, self.topic, self.kind = brokers, source, topic, kind
         self.seconds, self.id, self.log = list(seconds), next(_IDS), kafka_name(topic)
 
-    def upload(self, without=(), causes=()):
-        records = []
+    def upload(self, without=(), causes=(), partitions=1):
+        records, router = [], Router(lambda key, among: zlib.crc32(key) % among, 0)
+        router.partitions = partitions
         for number, second in enumerate(self.seconds, 1):
-            names = self.topic, self.log, self.source
-            header = RecordHeader(1, self.id, number, *names, ns(second), causes)
+            fields = self.id, number, self.topic, self.log, self.source, ns(second), causes
+            route = router.route(b"%d" % number, 0, ns(second), causes, 0)
+            header = RecordHeader(1, *fields)
+            if route.spread:
+                header = SpreadHeader(2, *fields, spread=route.spread)
             record = {"value": b'{"second": %g}' % second, "timestamp": ns(second) // 10**6}
+            record["partition"] = route.partition
             if second not in without:
                 records.append(record | {"headers": {HEADER: encode_header(header)}})
         produce(self.brokers, self.log, records)
