@@ -3,10 +3,11 @@
 import pytest
 from web_harness.fleet import status_records
 
+from orderwire.persistence.status.clock import BrokerClock
 from orderwire.persistence.status.records import Backlog, Drop, encode_status
 from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, BrokerClock, Roster
+from orderwire.web.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, Roster
 from orderwire.web.fleet.sources import LOSSES_MAX
 from orderwire.web.polling import Snapshot
 
@@ -45,10 +46,16 @@ def test_a_wrong_clock_changes_only_the_clock_offset(ahead_ms, is_measured):
 
 @pytest.mark.parametrize("ahead_ms", [0, 3_600_000, -3_600_000])
 def test_the_consoles_clock_follows_the_brokers(ahead_ms):
-    clock = BrokerClock()
-    clock.observe(NOW - YEAR_MS, None, NOW)
+    def read(now_ms, logged_ms):
+        clock.before_read(now_ms)
+        log(roster, logged_ms)
+        clock.after_read(now_ms, is_complete=True)
+
+    roster = Roster()
+    clock = BrokerClock(roster.fold)
+    read(NOW - 1_000, NOW - YEAR_MS)
     assert clock.offset_ms == 0  # an old record is no evidence
-    clock.observe(NOW + ahead_ms, NOW - 1_000, NOW + 1_000)
+    read(NOW + 1_000, NOW + ahead_ms)
     assert abs(clock.offset_ms - ahead_ms) <= (1_000 if ahead_ms else 0)
 
 

@@ -1,4 +1,4 @@
-"""Which sources are shown, and the brokers' clock by which they are online."""
+"""Which sources are shown."""
 
 import heapq
 from collections.abc import Collection, Container, Iterable, Mapping
@@ -12,18 +12,6 @@ UNSTABLE_MAX = 2_000
 """Sources without a stable name that are shown: those with the latest status."""
 FINISHED_MAX = 50
 """How many of them may be applications that have ended without a loss."""
-
-
-class BrokerClock:
-    """The local clock, corrected as far as the append times of new records contradict it."""
-
-    def __init__(self) -> None:
-        self.offset_ms = 0
-
-    def observe(self, logged_ms: int, earliest_ms: int | None, latest_ms: int) -> None:
-        """Take a record that was appended between these two local times."""
-        at_most_ms = 0 if earliest_ms is None else min(0, logged_ms - earliest_ms)
-        self.offset_ms = max(logged_ms - latest_ms, at_most_ms)
 
 
 class Roster:

@@ -10,13 +10,14 @@ from typing import Any
 from confluent_kafka import KafkaException
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.clock import BrokerClock
 from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.retired import RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.web.admin import Requests, kafka_admin
 from orderwire.web.client import REQUEST_S, Brokers, Client
 from orderwire.web.cluster import WARNINGS_MAX
 from orderwire.web.fleet.ingests import Ingests
-from orderwire.web.fleet.roster import BrokerClock, Roster
+from orderwire.web.fleet.roster import Roster
 from orderwire.web.log import opened
 from orderwire.web.polling import Row, Snapshot, UnavailableError
 
@@ -30,13 +31,10 @@ class Fleet:
         self._brokers = brokers
         self._roster = Roster()
         self._ingests = Ingests()
-        self._clock = BrokerClock()
+        self._clock = BrokerClock(self._roster.fold)
         self._clients: tuple[Client, StatusFollower] | None = None
         self._in_use = threading.RLock()
         """A cancelled poll continues in its thread."""
-        self._all_read_ms: int | None = None
-        """The local time at which the last complete read began."""
-        self._newest_ms = 0
         self._retired_end: int | None = None
 
     async def poll(self) -> Snapshot:
@@ -83,13 +81,9 @@ class Fleet:
 
     def _read_sources(self, follower: StatusFollower) -> list[Row]:
         began_ms = time.time_ns() // NS_PER_MS
+        self._clock.before_read(began_ms)
         changed = follower.read(REQUEST_S)
-        if changed:
-            newest_ms = max(follower.fold.topics[topic].logged_ms for topic in changed)
-            if newest_ms > self._newest_ms:  # a topic may be read again after compaction
-                self._newest_ms = newest_ms
-                self._clock.observe(newest_ms, self._all_read_ms, time.time_ns() // NS_PER_MS)
-        self._all_read_ms = None if follower.unreadable else began_ms
+        self._clock.after_read(time.time_ns() // NS_PER_MS, is_complete=not follower.unreadable)
         self._roster.update(changed, follower.unreadable)
         return self._roster.rows(began_ms + self._clock.offset_ms)
 
