@@ -65,6 +65,8 @@ def row_times(
     old shows nothing: a transient-local sample can be days old when a bridge receives it.
     """
     recorded = _first_usable(record)
+    if not payload and not (published >= 0).any():
+        return pa.array(recorded, TIME.type, mask=recorded < 0)
     is_unset = (published > 0) & (published < _YEAR_2020)
     is_wrong = (recorded >= _YEAR_2020) & (is_unset | (published > recorded + _AHEAD_MAX))
     times = np.where(is_wrong, recorded, _first_usable([*payload, published, recorded]))
@@ -85,6 +87,8 @@ def _first_usable(candidates: Sequence[np.ndarray]) -> np.ndarray:
 
 
 def _integers(values: pa.Array) -> np.ndarray:
+    if values.null_count == len(values):  # filling nulls takes much longer
+        return np.full(len(values), _MISSING, np.int64)
     integers: np.ndarray = values.cast(pa.int64()).fill_null(_MISSING).to_numpy()
     return integers
 
@@ -124,6 +128,8 @@ def _integer_field(fields: pa.Table, column: str, *path: str) -> "pa.ChunkedArra
 
 def _header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:
     """Return each record's header of this name; null unless it matches the pattern."""
+    if records["headers"].null_count == len(records):
+        return pa.nulls(len(records), pa.string())
     rows, values = header_arrays(records, name)
     if not len(rows):
         return pa.nulls(len(records), pa.string())
@@ -140,5 +146,7 @@ def _dds_times(records: pa.RecordBatch) -> np.ndarray:
 
 def _dds_numbers(records: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
     texts = _header_texts(records, DDS_SAMPLE_HEADER, _DDS_SAMPLE)
+    if texts.null_count == len(texts):
+        return texts, pa.nulls(len(texts), pa.int64())
     writers = pc.utf8_slice_codeunits(texts, 0, _GUID_DIGITS)
     return writers, pc.utf8_slice_codeunits(texts, _GUID_DIGITS + 1).cast(pa.int64())
