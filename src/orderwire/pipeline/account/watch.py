@@ -15,6 +15,7 @@ from msgspec import field
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.clock import BrokerClock
 from orderwire.persistence.status.fold import StatusFold, TopicStatus
 from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.records import StreamStatus, decode_status
@@ -72,9 +73,8 @@ class StatusWatch:
                 topic.position = 0
             self._files.replace_all(stored)
         self._fold, self._logs, self._serial = _Fold(stored.topics), stored.logs, stored.serial
-        self._clock_offset_ms = stored.clock_offset_ms
-        self._complete_ms = 0 if stored.problem else stored.read_ms
-        """When the last read began, if it reached the end of every status topic."""
+        complete_ms = 0 if stored.problem else stored.read_ms
+        self._clock = BrokerClock(self._fold, stored.clock_offset_ms, complete_ms)
         self._clients = ExitStack()
         self._existing: set[str] = set()
         self._read_ms: int | None = None
@@ -91,10 +91,9 @@ class StatusWatch:
             return
         read_ms = time.time_ns() // NS_PER_MS
         with self._timed():
-            logged = {name: topic.logged_ms for name, topic in self._fold.topics.items()}
+            self._clock.before_read(read_ms)
             problem = self._read_records()
-            self._compare_clocks(logged)
-        self._complete_ms = 0 if problem else read_ms
+            self._clock.after_read(time.time_ns() // NS_PER_MS, is_complete=not problem)
         if problem and not self._problem:
             _LOG.warning("cannot read status records, so some losses go unnoticed: %s", problem)
         self._read_ms, self._problem = read_ms, problem
@@ -110,7 +109,7 @@ class StatusWatch:
             reading = Reading(
                 serial=self._serial,
                 read_ms=self._read_ms,
-                clock_offset_ms=self._clock_offset_ms,
+                clock_offset_ms=self._clock.offset_ms,
                 patterns=self._patterns,
                 problem=self._problem,
                 logs={name: log for name, log in logs.items() if log != self._logs.get(name)},
@@ -126,20 +125,6 @@ class StatusWatch:
         began = time.thread_time()
         yield
         self._spent_s += time.thread_time() - began
-
-    def _compare_clocks(self, logged_before: Mapping[str, int]) -> None:
-        """Correct the offset by the least amount that puts the new records between two reads."""
-        new = {
-            name: topic.logged_ms
-            for name, topic in self._fold.topics.items()
-            if topic.logged_ms != logged_before.get(name)
-        }
-        if not new:
-            return
-        newest_ms, offset_ms = max(new.values()), self._clock_offset_ms
-        if self._complete_ms and new.keys() & logged_before.keys():
-            offset_ms = min(offset_ms, newest_ms - self._complete_ms)
-        self._clock_offset_ms = max(offset_ms, newest_ms - time.time_ns() // NS_PER_MS)
 
     def _read_records(self) -> str:
         """Return what went wrong, if anything did."""
