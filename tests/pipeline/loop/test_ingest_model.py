@@ -13,6 +13,9 @@ SEEDS = [
     seed if seed in (26, 77) else pytest.param(seed, marks=pytest.mark.release)
     for seed in range(200)
 ]
+TRACE_SEEDS = [
+    seed if seed < 2 else pytest.param(seed, marks=pytest.mark.slow) for seed in range(200)
+]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -26,7 +29,7 @@ def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, 
 
 @pytest.mark.spark
 @pytest.mark.release
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", TRACE_SEEDS)
 def test_each_trace_record_is_stored_or_reported_once(spark, servers, tmp_path, seed):
     with closing(Plant(servers, tmp_path, "trace", spark)) as plant:
         Model(plant, seed).run()
