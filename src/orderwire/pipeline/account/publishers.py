@@ -78,9 +78,18 @@ def _missed(gaps: list[Gap], jumps: list[Gap]) -> Iterator[Gap]:
         others = [gap for gap in gaps if _coincide(jump, gap)]
         if any(gap.state == "pending" or gap.end_ns is None for gap in others):
             continue
-        count = _total([jump]) - _total([gap for gap in others if gap.state == "lost"])
+        counted = [gap for gap in others if gap.state == "lost" and gap.reason != DELETED]
+        if not all(_belongs_to(gap, jump, jumps) for gap in counted):
+            continue  # the rest has no exact count, and stays unknown
+        count = _total([jump]) - _total(counted)
         if count > 0:
             yield replace(jump, count=count, reason="restart")
+
+
+def _belongs_to(gap: Gap, jump: Gap, jumps: Sequence[Gap]) -> bool:
+    """Return whether all of a gap's samples lie in this jump, and none in another."""
+    is_inside = jump.bounds[0] <= gap.bounds[0] and gap.bounds[1] <= jump.bounds[1]
+    return is_inside and not any(_coincide(gap, other) for other in jumps if other is not jump)
 
 
 def _coincide(first: Gap, second: Gap) -> bool:

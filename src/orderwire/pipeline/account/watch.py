@@ -117,6 +117,8 @@ class StatusWatch:
             )
             self._files.add(reading)
         self._logs, self._fold.unsaved, self._read_ms = logs, {}, None
+        if not self._due_at:
+            self._spent_s = 0.0  # the first reading also connects, and reads the history
         pause_s = min(INTERVAL_MAX_S, max(INTERVAL_S, self._spent_s / TIME_SHARE))
         self._due_at, self._spent_s = time.monotonic() + pause_s, 0.0
 

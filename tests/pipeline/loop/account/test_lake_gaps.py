@@ -132,6 +132,15 @@ def test_a_restart_counts_each_missed_sample_once(plant, keeps_spool):
         assert ingested(plant) == [killed, *lost]
 
 
+def test_a_restart_has_no_count_if_another_loss_may_be_part_of_it(plant):
+    first, second = Recorder(plant), Recorder(plant, began=20)
+    first.write(1, dds=101)
+    first.announce(1)
+    second.write(1, 3, dds=121)
+    second.announce(3)
+    assert ingested(plant) == [("unknown", None, "killed", 1, 20), ("lost", 1, None, 21, 23)]
+
+
 def test_only_an_offline_source_of_an_ingested_topic_is_unknown(plant):
     offline, stopped, other = (Recorder(plant, name) for name in ("r1", "r2", "r3"))
     offline.write(1)
