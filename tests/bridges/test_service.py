@@ -187,7 +187,7 @@ def test_the_manuals_unit_records_through_an_outage_and_a_restart(stack, tmp_pat
     server.publish("plant/boiler", lines=range(5))
     until(has_spooled, seconds=WAIT_S)
     assert service.stop() == 0
-    assert {each.name for each in service.state.iterdir()} == {"spool", "mqtt-sessions"}
+    assert {each.name for each in service.state.iterdir()} == {"spool", "mqtt-sessions", "names"}
     stack.enter_context(BrokerProcess.start(tmp_path / "log", listen=log, tied=True))
     service = start()
     until(lambda: not has_spooled() and readiness(http) == "ok\n", seconds=WAIT_S)

@@ -24,16 +24,18 @@ class Recording:
         self.delay_s = _DELAY_S
         """How long a message, or the fact of its loss, may take from the source to a writer."""
         self._run: RunStatus | None = None
-        self.opened_s = self._began_s = time.monotonic()
+        self._began_s = self.unread_since_s = time.monotonic()
+        """When the process started, or the previous run last stored its input."""
         self.ended_s: float | None = None
         self._outage: Drop | None = None
         self._has_connected = False
-        self.stored_s = self.opened_s
+        self.stored_s = self._began_s
         """The messages that were written before this time are stored, or reported as dropped."""
 
     def begin(self, run: RunStatus, prefix: str) -> None:
         """Report to a new participant's status. The source is not connected yet."""
         self._run, self.prefix = run, prefix and f"{prefix}/"
+        self.unread_since_s = self.stored_s
         self._began_s, self.ended_s = time.monotonic(), None
         self._outage, self._has_connected = None, False
         run.accounted_ns = self._accounted_ns

@@ -245,7 +245,7 @@ class Incoming:
         """`timestamp` is that of the sample after the lost ones, if there is one."""
         self._report.events["in", "lost"] += count
         text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
-        since_s = self._report.recording.opened_s
+        since_s = self._report.recording.unread_since_s
         if source.sequence:  # either clock may be wrong, so the greater age counts
             age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
             since_s = max(source.found_at, min(time.monotonic() - age_s, self._checked_s[-1]))
