@@ -14,7 +14,7 @@ from pyspark.sql.types import StructType
 from registry_harness.tables import Table
 
 from orderwire.persistence.records import HEADER, RecordHeader, encode_header
-from orderwire.pipeline import OptionError, TopicSource, ingest_table
+from orderwire.pipeline import TopicSource, ingest_table
 
 S = 10**9
 NOW = 1_760_000_000 * S
@@ -131,9 +131,12 @@ def test_upserts_keep_a_field_named_time(table):
     assert table.column("__time") == record_times(table)
 
 
-def test_the_time_cannot_partition_a_table(table):
-    with pytest.raises(OptionError, match="Use _date"):
-        table.ingest(partition_by=["_time"])
+@pytest.mark.parametrize("name", ["_time", "_publisher"])
+def test_an_undeclared_field_with_such_a_name_partitions_a_table(table, caplog, name):
+    table.ingest(json.dumps({name: "noon"}), partition_by=[name])
+    assert table.column(name) == ["noon"]
+    assert table.lake.delta("t").metadata().partition_columns == [name]
+    assert ("use _date" in caplog.text) == (name == "_time")
 
 
 def transformed(spark, table, transform, payload):

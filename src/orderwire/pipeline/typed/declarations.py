@@ -1,6 +1,7 @@
 """What the user declares about the fields of a typed table."""
 
 import codecs
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -14,6 +15,8 @@ from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.kinds import BASE64, EPOCH_MICROSECONDS, Kind, Notation
 from orderwire.pipeline.typed.spellings import zone_named
+
+_LOG = logging.getLogger(__name__)
 
 
 def declared_kind(
@@ -102,11 +105,11 @@ def with_partition_columns(kind: Kind, names: Sequence[str]) -> tuple[Kind, tupl
     columns = []
     for name in names:
         if name == kinds.TIME.name and name not in kind.fields:
-            raise OptionError(
-                f"a table cannot be partitioned by the timestamp {name}. Use _date for the "
-                "record's day; if a field has exactly this name, declare it in the schema"
+            _LOG.warning(
+                "partitioning by the records' own field _time, as text, so the timestamp column "
+                "is __time. To partition by the record's day, use _date in a new table"
             )
-        if name in (*kinds.METADATA.names, kinds.DATE.name):
+        if name in (*kinds.RECORD_METADATA.names, kinds.DATE.name):
             columns.append(name)
             continue
         known = [field for field in kind.fields if field.lower() == name.lower()]
@@ -117,7 +120,8 @@ def with_partition_columns(kind: Kind, names: Sequence[str]) -> tuple[Kind, tupl
                 "exactly this name, declare it in the schema"
             )
         if not known:
-            kind = kinds.declare(kind, kinds.as_declared(kinds.struct_of([(name, Kind("string"))])))
+            text = kinds.as_declared(kinds.struct_of([(name, Kind("string"))]))
+            kind = kinds.declare(kind, text, kinds.RESERVED - kinds.SOURCE_SPELLINGS)
         column, field = kind.fields[name if name in kind.fields else known[0]]
         if field.fields or field.element:
             raise OptionError(f"a table cannot be partitioned by the {field.name} {name!r}")
