@@ -32,6 +32,7 @@ def site(missing, *more, name="robot"):
     """Message N is published at second N, and the bridge stops after the hundredth."""
     events = [event("started", -2), event("exited", 101, began=100, log=""), *more]
     kills = [each["at"] for each in more if each.get("what") == "bridge"]
+    events += [event("started", kill + 1) for kill in kills]
     rows = [Row(each["crc"]) for each in more if each["kind"] == "undecodable"]
     for at in range(100):
         key, stream = f"r odom {at}", str(sum(kill < at for kill in kills))
@@ -70,6 +71,7 @@ MUTANTS = {
     "no kill": ({"kill": None}, {"missed"}),
     "one too few": (changed("hole", size=2), {"missed"}),
     "one too many": (changed("hole", size=4), {"false"}),
+    "an undercounted restart": ({"new": Gap("p", "p/odom", 59, 65, "lost", 4)}, {"missed"}),
     "right total": (changed("hole", size=2) | changed("second hole", size=3), {"missed", "false"}),
     "counted twice": ({"new": RIGHT["hole"]._replace(topic="p/**")}, {"false"}),
     "invented": ({"new": Gap("p", "p/odom", 25, 26, "lost", 1)}, {"false"}),
@@ -130,6 +132,12 @@ def test_a_deleted_spool_may_be_unknown_since_its_oldest_message():
     assert not broken(site(range(40, 65), *killed(), deletion), [gap])
     assert broken(site(range(40, 65), *killed(), deletion), [RIGHT["kill"]]) == {"missed"}
     assert broken(site(range(40, 65), *killed()), [gap]) == {"unknown"}
+
+
+def test_a_deleted_row_must_be_counted_even_within_an_unknown_gap():
+    checked = site(range(59, 65), *killed(), event("logged", 59, id="r odom 59"))
+    assert broken(checked, [RIGHT["kill"]]) == {"missed"}
+    assert not broken(checked, [RIGHT["kill"], Gap("p", "p/odom", 58, 59, "lost", 1)])
 
 
 def test_a_gap_may_have_the_time_of_its_own_wrong_clock():

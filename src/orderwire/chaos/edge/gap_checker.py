@@ -54,8 +54,10 @@ class _Missing(NamedTuple):
     sent: Event
     times: list[float]
     """Those that the lake may know it by."""
-    is_hole: bool
-    """Whether one run of the bridge has rows of its topic before and after it."""
+    is_countable: bool
+    """Whether the lake has had its row, or one run of the bridge has rows before and after it."""
+    restart: float | None
+    """When the bridge was started, if that happened once between those rows of a DDS topic."""
 
 
 class Comparison:
@@ -87,9 +89,26 @@ class Comparison:
                 continue
             before = copies[runs[index - 1][-1]["id"]][0] if index else None
             after = copies[runs[index + 1][0]["id"]][0] if index + 1 < len(runs) else None
-            is_hole = bool(before and after and bridges[before.stream] == bridges[after.stream])
+            is_hole, restart = False, None
+            if before and after:
+                first, second = bridges[before.stream], bridges[after.stream]
+                is_hole = first == second
+                if self.site.is_dds and second == first + 1:
+                    restart = self.site.of["started"][second]["at"] + self.wall_offset
             for sent in run:
-                yield _Missing(sent, self._times(sent, before), is_hole)
+                is_countable = is_hole or sent["id"] in self.site.logged
+                yield _Missing(sent, self._times(sent, before), is_countable, restart)
+
+    def must_count(self, message: _Missing) -> bool:
+        """Return whether `unknown` is not enough. A count across a restart must be exact too."""
+        if message.is_countable or message.restart is None:
+            return message.is_countable
+        gaps = [self.of["lost"][index] for index in self.covering("lost", message)]
+        return any(
+            gap.start < message.restart + error_s < gap.end < gap.start + _DELAY_S
+            for gap in gaps
+            for error_s in self.clock_errors
+        )
 
     def _times(self, sent: Event, before: Row | None) -> list[float]:
         times = [sent["wall_ns"] / 1e9 + error_s for error_s in self.clock_errors]
@@ -147,11 +166,11 @@ def _some(lines: list[str]) -> str:
 
 
 def missed_gap(case: Comparison) -> Iterator[str]:
-    """A `lost` gap counts each missing message. Except for a hole, `unknown` may cover it."""
+    """A `lost` gap counts each missing message. `unknown` may cover one that is not countable."""
     matching, outside, uncounted = case.new_matching(), [], []
     for message in case.missing:
         is_unknown = bool(case.covering("unknown", message))
-        if (is_unknown and not message.is_hole) or case.site.server_may_lack(message.sent):
+        if (is_unknown and not case.must_count(message)) or case.site.server_may_lack(message.sent):
             continue
         choices = case.covering("lost", message)
         if not (choices or is_unknown):

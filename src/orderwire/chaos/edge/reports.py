@@ -5,6 +5,7 @@ import json
 import sys
 import time
 from collections import defaultdict
+from datetime import datetime
 from typing import NamedTuple
 
 from orderwire.aio.child_process import kill_group, log_tail, reap
@@ -22,6 +23,8 @@ class Report(NamedTuple):
 
     gaps: list[Gap]
     status: int | None
+    as_of: float = 0.0
+    """When the ingest last read the status records, in seconds since 1970."""
 
 
 class Reports:
@@ -82,4 +85,5 @@ class Reports:
         except (ValueError, KeyError) as error:
             problem = f"status {status}, {error!r}: {log_tail(log)[-500:]}"
             raise StuckError(f"{output.name} has no report; {problem}") from error
-        return Report(gaps, status)
+        as_of = printed.get("as_of")
+        return Report(gaps, status, datetime.fromisoformat(as_of).timestamp() if as_of else 0.0)

@@ -22,8 +22,6 @@ from orderwire.chaos.pubsub.checker import Violation
 from orderwire.chaos.pubsub.run import RoundResult
 from orderwire.chaos.status import ChaosFailed
 
-ACCOUNT_S = 40.0
-"""Time for the last status records to reach the lake after the last rows."""
 _POLL_S = 1.0
 _SHOWN_LINES_MAX = 40
 
@@ -44,6 +42,7 @@ class Round:
             site: Removal(self._sites, fault)
             for site, fault in plan.having("remove-records").items()
         }
+        self._stopped_at = 0.0
         self.checked_rows = 0
         self.diagnosis = ""
 
@@ -77,6 +76,7 @@ class Round:
         if not self._violations:
             await asyncio.gather(*map(self._finish, self._plan.sites))
         await sites.stop_bridges()
+        self._stopped_at = time.time()
         sites.destroy()
         await self._log.stop_following()
 
@@ -112,7 +112,8 @@ class Round:
         found = self._survey()
         if not self._violations:  # a site that got stuck may still have a backlog
             with self._recovering():
-                await self._check_gaps(found)
+                await self._wait_for_gaps()
+                self._check_gaps(found)
         self._violations += [Violation(*each) for each in checker.check(found, self._rows)]
         if self._violations:
             self.diagnosis = keep_evidence(
@@ -126,26 +127,32 @@ class Round:
             encrypted=False,
             faults=plan.faults,
             seconds=round(time.monotonic() - self._began, 1),
-            counts=_counts(found) | _gap_counts(found, self._gaps),
+            counts=_counts(found) | _gap_counts(self._gaps),
             violations=self._violations,
         )
 
     def _survey(self) -> list[Site]:
         return survey(self._plan, self._sites.events(), self._rows)
 
-    async def _check_gaps(self, sites: list[Site]) -> None:
-        """Wait until the lake's report is right, or has had the time to be."""
+    async def _wait_for_gaps(self) -> None:
+        """Wait for a report from after the bridges' end, in which nothing of theirs is pending."""
         deployment, began = self._deployment, time.monotonic()
+        sources = {self._plan.prefix(site) for site in self._plan.sites}
         while True:
-            deadline = max(began + ACCOUNT_S, deployment.killed_at + 2 * ACCOUNT_S)
-            is_final = time.monotonic() > deadline
-            self._gaps = (await deployment.reports.shared()).gaps
-            found = gap_checker.check(sites, self._gaps)
-            if is_final or not found:
-                break
+            report = await deployment.reports.shared()
+            self._gaps = [gap for gap in report.gaps if gap.source in sources]
+            is_pending = any(gap.state == "pending" for gap in self._gaps)
+            is_late = time.monotonic() > max(began, deployment.killed_at) + INGEST_S
+            if report.as_of > self._stopped_at and (is_late or not is_pending):
+                return
+            if is_late:
+                raise StuckError(f"the ingest has read no status records for {INGEST_S:g} s")
             deployment.check_ingest()
+
+    def _check_gaps(self, sites: list[Site]) -> None:
+        found = gap_checker.check(sites, self._gaps)
         for site in sites:
-            for losses in deployment.reports.losses[site.prefix]:
+            for losses in self._deployment.reports.losses[site.prefix]:
                 found = found or gap_checker.check_interim(site, list(losses))
         self._violations += [Violation(*each) for each in found]
 
@@ -218,9 +225,8 @@ def _counts(sites: list[Site]) -> dict[str, int]:
     }
 
 
-def _gap_counts(sites: list[Site], gaps: list[Gap]) -> dict[str, int]:
-    own = [gap for gap in gaps if any(gap.source == site.prefix for site in sites)]
+def _gap_counts(gaps: list[Gap]) -> dict[str, int]:
     return {
-        "lost_in_gaps": sum(gap.size or 0 for gap in own if gap.state == "lost"),
-        "unknown_gaps": sum(gap.state == "unknown" for gap in own),
+        "lost_in_gaps": sum(gap.size or 0 for gap in gaps if gap.state == "lost"),
+        "unknown_gaps": sum(gap.state == "unknown" for gap in gaps),
     }
