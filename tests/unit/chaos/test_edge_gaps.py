@@ -42,8 +42,9 @@ def site(missing, *more, name="robot"):
     return Site(name, "p", [each | {"process": name} for each in events], rows)
 
 
-def killed(what="bridge"):
-    return event("killed", 60.5, what=what, dropped=0), event("status", 65, began=65, connected=1)
+def killed(what="bridge", log=""):
+    kill = event("killed", 60.5, what=what, dropped=0, log=log)
+    return kill, event("status", 65, began=65, connected=1)
 
 
 def faulty():
@@ -138,6 +139,13 @@ def test_a_deleted_row_must_be_counted_even_within_an_unknown_gap():
     checked = site(range(59, 65), *killed(), event("logged", 59, id="r odom 59"))
     assert broken(checked, [RIGHT["kill"]]) == {"missed"}
     assert not broken(checked, [RIGHT["kill"], Gap("p", "p/odom", 58, 59, "lost", 1)])
+
+
+@pytest.mark.parametrize(("log", "rules"), [("", {"unknown"}), ("joining again", set())])
+def test_a_rejoin_is_a_downtime(log, rules):
+    polls = event("status", 20, began=20, connected=0), event("status", 21, began=21, connected=1)
+    checked = site((), *polls, *killed(log=log))
+    assert broken(checked, [RIGHT["kill"]._replace(start=19, end=21)]) == rules
 
 
 def test_a_gap_may_have_the_time_of_its_own_wrong_clock():

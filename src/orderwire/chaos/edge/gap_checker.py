@@ -239,6 +239,11 @@ def _blind_times(site: Site) -> Iterator[tuple[float, float]]:
         yield each["at"] - STATUS_S, reconnection(each["at"])
     for each in site.of["spool-deleted"] + site.of["damage"]:
         yield each["began"] - STATUS_S, reconnection(each["at"])
+    # A bridge disconnects from its source while it joins its discovery domain again.
+    if any("joining again" in each["log"] for each in site.ends):
+        for each in site.of["status"]:
+            if not each["connected"]:
+                yield each["began"], reconnection(each["at"])
 
 
 def _merged(intervals: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
@@ -349,6 +354,9 @@ def explain(site: Site, gaps: list[Gap]) -> list[str]:
     for event in sorted((e for kind in kinds for e in site.of[kind]), key=lambda e: e["at"]):
         text = " ".join(str(event[name]) for name in details if name in event)
         lines.append(f"at {case.show_time(event['at'] + case.wall_offset)}: {text}")
+    for number, end in enumerate(site.ends, 1):
+        errors = re.findall(r" ERROR (.*)", end["log"])
+        lines += [f"error of bridge {number}: {text}" for text in errors[:_SHOWN_MAX]]
     lines += [f"missing: {each}" for each in case.show_messages(case.missing)]
     lines += [f"reported: {case.show_gap(gap)}" for gap in case.gaps]
     return [f"{site.prefix} {line}" for line in lines]
