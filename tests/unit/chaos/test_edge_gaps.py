@@ -154,6 +154,13 @@ def test_a_gap_may_have_the_time_of_its_own_wrong_clock():
     assert "missed" in broken(checked, [RIGHT["hole"]._replace(start=3_619, end=3_623)])
 
 
+def test_a_removed_record_is_known_by_the_time_at_which_its_bridge_wrote_it():
+    removed = event("removed", 3, id="r odom 0", timestamp_ms=2_000)
+    checked = site({0}, event("clock", -3, error_s=7_200), removed)
+    assert not broken(checked, [Gap("p", "p/odom", 7_202, 7_203, "lost", 1)])
+    assert broken(checked, [Gap("p", "p/odom", 7_204, 7_205, "lost", 1)]) == {"missed", "false"}
+
+
 def test_an_mqtt_account_begins_at_the_bridge():
     assert not broken(site({59}, *killed("mosquitto"), name="plant"), [])
     assert broken(site({50}, *killed("mosquitto"), name="plant"), []) == {"missed"}

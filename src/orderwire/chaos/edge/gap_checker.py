@@ -116,7 +116,8 @@ class Comparison:
         if before and any(0 < before.stamp_ns / 1e9 - each < _DELAY_S for each in times):
             times.append(before.stamp_ns / 1e9)
         if removed := self.site.removed.get(sent["id"]):
-            times.append(removed["timestamp_ms"] / 1e3)
+            # If the site's clock is wrong, the Kafka timestamp may be the brokers' time instead.
+            times += [removed["timestamp_ms"] / 1e3 + error_s for error_s in self.clock_errors]
         return times
 
     def covering(self, state: str, message: _Missing) -> list[int]:
