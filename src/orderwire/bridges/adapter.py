@@ -62,6 +62,9 @@ class Adapter(ABC):
         Count it in `report`, as `("out", "forwarded")` or otherwise.
         """
 
+    def close(self) -> None:  # noqa: B027
+        """Release what was kept for the next `run`, and count its messages as dropped."""
+
     async def stop_input(self) -> None:  # noqa: B027
         """Accept no more messages, and write those that have been accepted."""
 

@@ -4,10 +4,11 @@ import itertools
 import time
 
 import pytest
-from bridge_harness.dds import STRING, cdr, matched
+from bridge_harness.dds import STRING, cdr, matched, take
 from bridge_harness.rtps import RtpsWriter
-from broker_harness.persistent_topics import consume
+from broker_harness.persistent_topics import administer, consume, produce
 from broker_harness.status import drops, progress, source_when, states
+from confluent_kafka.admin import NewTopic
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -64,3 +65,28 @@ def test_samples_that_the_network_loses_are_reported(stack, host, bridge, log):
     (drop,) = drops(source_when(log, "fleet/r1", drops))
     assert (drop.topic, drop.reason, drop.count) == ("fleet/r1/pose", "lost", 4)
     assert drop.start_ns < lost_ns < drop.end_ns
+
+
+def test_a_bridge_that_joins_again_keeps_receiving(dds, bridge, log):
+    administer(log, "create_topics", NewTopic("fleet.r1.goal", 1, 1))
+    produce(log, "fleet.r1.goal", [{"value": cdr("dock")}])
+    talker, goals = dds.writer("rt/pose"), dds.reader("rt/goal")
+    running = bridge(*OPTIONS, f"--brokers={log}", "--out=goal", "--position=r1")
+    take(goals, 1)
+    matched(talker)
+    sent = []
+
+    def has_rejoined():
+        sent.append(f"{len(sent):07}")
+        talker.write(dds.types.String(sent[-1]))
+        return running.log.count("connected to DDS") > 1
+
+    # The position's reader fails when its topic is recreated.
+    administer(log, "delete_topics", "fleet.r1.goal")
+    administer(log, "create_topics", NewTopic("fleet.r1.goal", 1, 1))
+    until(has_rejoined)
+    produce(log, "fleet.r1.goal", [{"value": cdr("leave")}])
+    assert take(goals, 1)[0].data == "leave"
+    running.stop()
+    assert [each.value() for each in consume(log, "fleet.r1.pose")] == [*map(cdr, sent)]
+    assert not drops(source_when(log, "fleet/r1"))

@@ -81,8 +81,43 @@ class DdsAdapter(Adapter):
         self.report.recording.delay_s += merge_s
 
     async def run(self, inbound: Inbound) -> None:
-        """See `Adapter.run`."""
+        """See `Adapter.run`.
+
+        With a spool, the bridge joins again within seconds, even during an outage. Its DDS readers
+        therefore stay, and keep the samples that arrive meanwhile.
+        """
         self._member = member = inbound.participant
+        self._clock, self._joined_ns = member._clocks.clock, member.now_ns()
+        if self._incoming is None or self._outgoing is None:
+            self._connect(inbound)
+        else:
+            self._incoming.write_to(inbound)
+            self._discover(self._node, self._incoming, self._outgoing)
+        assert self._incoming is not None
+        assert self._outgoing is not None
+        _LOG.info("connected to DDS domain %d", self._domain_id)
+        waiter, spool = ThreadPoolExecutor(1, "orderwire-dds"), member.spool
+        save_s = SAVE_S if spool is None else max(SAVE_S, spool.sync_ms / 1_000)
+        saving = asyncio.create_task(
+            self._progress.keep_saving(self._incoming.writers, inbound.flush, save_s)
+        )
+        try:
+            await self._serve(self._node, inbound, self._incoming, self._outgoing, waiter)
+        finally:
+            if not saving.cancel():
+                saving.exception()  # `Inbound.keep_flushing` raises it too
+            if self._draining is not None:
+                self._draining.cancel()
+                self._draining = None
+            self.report.set_connected("dds", False)
+            self._node.interrupt()
+            waiter.shutdown()
+            self._node.resume()
+            if self._stopping or spool is None or not inbound.persistent:
+                self.close()
+
+    def _connect(self, inbound: Inbound) -> None:
+        member = inbound.participant
         naming, report, origins = self._naming, self.report, self._origins.written
         if (spool := member.spool) is not None:
             self._progress.open(
@@ -112,46 +147,36 @@ class DdsAdapter(Adapter):
             report,
             self._origins,
             max_age_s=self._max_age_s,
-            now_ns=member.now_ns,
+            now_ns=self._now_ns,
             on_reader=self._incoming.expect,
         )
-        self._joined_ns = member.now_ns()
         self._discovered_at = time.monotonic() + DISCOVERY_S
         self._holding = asyncio.create_task(self._send_held(self._outgoing))
-        _LOG.info("connected to DDS domain %d", self._domain_id)
-        waiter = ThreadPoolExecutor(1, "orderwire-dds")
-        save_s = SAVE_S if spool is None else max(SAVE_S, spool.sync_ms / 1_000)
-        saving = asyncio.create_task(
-            self._progress.keep_saving(self._incoming.writers, inbound.flush, save_s)
-        )
-        try:
-            await self._serve(node, inbound, self._incoming, self._outgoing, waiter)
-        finally:
-            if not saving.cancel():
-                saving.exception()  # `Inbound.keep_flushing` raises it too
-            if self._draining is not None:
-                self._draining.cancel()
-                self._draining = None
-            if not self._stopping:
-                with contextlib.suppress(OSError):
-                    self._incoming.take_ready(node.ready(0), time.monotonic())
-            held = len(self._incoming.merge.release(math.inf))
-            report.drop("in", "stopped", "samples were still being merged", held)
-            if self._stopping:
-                self._progress.stop(self._incoming.writers(), self._incoming.writers_with_losses())
-            self._known.save()
-            self._holding.cancel()
-            self._outgoing.stop()
-            self._unacknowledged = self._outgoing.unacknowledged
-            if not (self._stopping or self._from_log):
-                text = "samples were not acknowledged when the bridge had to join again"
-                report.drop("out", "stopped", text, self._unacknowledged)
-                self._unacknowledged = 0
-            self._incoming = self._outgoing = None
-            report.set_connected("dds", False)
-            node.interrupt()
-            waiter.shutdown()
-            node.close()
+
+    def _now_ns(self) -> int:
+        return self._clock.now()
+
+    def close(self) -> None:
+        """See `Adapter.close`."""
+        if self._incoming is None or self._outgoing is None:
+            return
+        if not self._stopping:
+            with contextlib.suppress(OSError):
+                self._incoming.take_ready(self._node.ready(0), time.monotonic())
+        held = len(self._incoming.merge.release(math.inf))
+        self.report.drop("in", "stopped", "samples were still being merged", held)
+        if self._stopping:
+            self._progress.stop(self._incoming.writers(), self._incoming.writers_with_losses())
+        self._known.save()
+        self._holding.cancel()
+        self._outgoing.stop()
+        self._unacknowledged = self._outgoing.unacknowledged
+        if not (self._stopping or self._from_log):
+            text = "samples were not acknowledged when the bridge had to join again"
+            self.report.drop("out", "stopped", text, self._unacknowledged)
+            self._unacknowledged = 0
+        self._incoming = self._outgoing = None
+        self._node.close()
 
     async def _serve(
         self,

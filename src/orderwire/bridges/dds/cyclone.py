@@ -149,6 +149,10 @@ class Node:
         """Make `ready` return at once from now on."""
         self._library.dds_waitset_set_trigger(self._waitset, True)
 
+    def resume(self) -> None:
+        """Undo `interrupt`."""
+        self._library.dds_waitset_set_trigger(self._waitset, False)
+
     def take(self, reader: int, count: int) -> list[tuple[bytes, Any]]:
         """Return up to `count` serialised samples, each with its `SampleInfo`."""
         taken = self._take(reader, ANY_STATE, count)

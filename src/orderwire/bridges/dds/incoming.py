@@ -73,6 +73,13 @@ class Incoming:
             if self._selected(profile.topic):
                 self._readers.open_ahead(profile)
 
+    def write_to(self, inbound: Inbound) -> None:
+        """Continue with another participant, also for the samples that are being merged."""
+        self._inbound = inbound
+        self._channels.clear()
+        for source in self._sources.values():
+            source.channel = self._channel(source.name, source.endpoint, source.definition.schema)
+
     def _selected(self, dds_topic: str) -> str | None:
         """Return the topic's name in Orderwire, if `--in` selects it."""
         name = self._naming.topic(dds_topic)

@@ -1,6 +1,7 @@
 """The options and the life cycle that all bridges share."""
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import logging
@@ -312,6 +313,13 @@ class _Bridge:
         ]
 
     async def run(self) -> None:
+        with contextlib.closing(self._adapter):
+            await self._keep_joining()
+        if not self._flow.position:  # otherwise the next run reads them again
+            unsent = self._outbound.pending + self._adapter.unacknowledged
+            self.report.drop("out", "stopped", f"{unsent} samples were not acknowledged", unsent)
+
+    async def _keep_joining(self) -> None:
         loop, backoff = asyncio.get_running_loop(), Backoff(REJOIN_MIN_S, REJOIN_MAX_S)
         while not self._stop.is_set():
             began, serving = loop.time(), False
@@ -338,9 +346,6 @@ class _Bridge:
             if loop.time() - began > REJOIN_MAX_S:
                 backoff.reset()
             await first_of(asyncio.sleep(backoff.next()), self._stop.wait())
-        if not self._flow.position:  # otherwise the next run reads them again
-            unsent = self._outbound.pending + self._adapter.unacknowledged
-            self.report.drop("out", "stopped", f"{unsent} samples were not acknowledged", unsent)
 
     def _log_error(self, error: Exception) -> None:
         _LOG.error("%s%s", error, "" if self._stop.is_set() else "; joining again")
