@@ -83,6 +83,7 @@ MUTANTS = {
     "another time": (changed("hole", start=24, end=28), {"missed", "false"}),
     "too short": (changed("kill", end=62), {"missed"}),
     "too wide": (changed("hole", end=45), {"vague"}),
+    "without a start": (changed("hole", start=-math.inf), {"vague"}),
     "endless": (changed("tail", end=math.inf), {"vague"}),
     "a hole as unknown": (changed("hole", state="unknown", size=None), {"missed", "unknown"}),
     "a hole within unknown": ({"hole before the kill": None}, {"missed"}),

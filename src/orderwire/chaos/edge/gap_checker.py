@@ -297,6 +297,8 @@ def vague_loss(case: Comparison) -> Iterator[str]:
     blind = _merged([(site.of["started"][0]["at"], first_at), *_blind_times(site)])
 
     def is_near(seconds: float) -> bool:
+        if seconds == -math.inf:  # the start of a hole across a step of the clock is not known
+            return len(case.clock_errors) > 1
         at = seconds - case.wall_offset
         return any(abs(seconds - each) <= STATUS_S + MARGIN_S for each in times) or any(
             start <= at - error_s <= end for start, end in blind for error_s in case.clock_errors

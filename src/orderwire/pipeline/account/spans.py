@@ -25,6 +25,8 @@ SUMMARIES = frozenset({"plain", "start", "share", "acknowledged", "partitions"})
 """A series of these kinds has one span, from its lowest to its highest number."""
 NO_OFFSET = -1
 NO_TIME = -1
+_JITTER_MS = 1_000
+"""Times can be out of order by this much without a step of the clock."""
 
 
 class Series(NamedTuple):
@@ -64,10 +66,15 @@ class Span(NamedTuple):
         return self.last - self.first + 1
 
     def interval(self) -> tuple[int | None, int | None]:
-        """Return its start and end in nanoseconds. A clock may have gone back in between."""
+        """Return its start and end in nanoseconds.
+
+        If a clock was set back in between, the samples lie outside the two times instead of between
+        them. Nothing then shows how long before the corrected time they began.
+        """
         start, end = self.first_ms, self.last_ms
         if NO_TIME not in (start, end) and end < start:
-            start, end = end, start
+            was_set_back = start - end > _JITTER_MS
+            start, end = NO_TIME if was_set_back else end, start
         return (
             None if start == NO_TIME else start * NS_PER_MS,
             None if end == NO_TIME else (end + 1) * NS_PER_MS - 1,

@@ -160,3 +160,12 @@ def test_a_window_takes_records_in_any_order_without_arrow():
     ]
     code = f"import sys, {Window.__module__}; assert not {{'numpy', 'pyarrow'}} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_hole_across_a_clock_that_was_set_back_covers_its_true_time():
+    window = Window()
+    for number, second in ((1, 7_201), (9, 9)):
+        window.add(RecordHeader(1, 1, number, "t", "t", "a", at(second)))
+    (gap,) = window.report([], ["t"]).gaps
+    assert (gap.state, gap.count) == ("lost", 7)
+    assert all(gap.overlaps(at(second), at(second)) for second in range(2, 9))
