@@ -22,7 +22,7 @@ from recorder import LOG, Site, until
 from orderwire import Fifo, Participant, Persistent, Topic
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.participant.persistent.status.reporter import IDLE_S, INTERVAL_S, StatusReporter
-from orderwire.persistence.status.follower import StatusFollower
+from orderwire.pipeline.source.status_follower import StatusFollower
 
 TOPIC = Topic("bench", Fifo(), durability=Persistent())
 WITHOUT_STATUS = """

@@ -2,7 +2,6 @@
 
 import codecs
 import errno
-import logging
 import sys
 from collections.abc import Iterable
 
@@ -47,7 +46,7 @@ def command(
     Example: orderwire lake sql 'SELECT _robot, max(_time) FROM imu.data GROUP BY _robot'
     """
     from orderwire.pipeline.queries.results import json_rows
-    from orderwire.pipeline.queries.statements import run_statement, table_names
+    from orderwire.pipeline.queries.statements import disable_error_logs, run_statement, table_names
 
     if as_json and output_format not in (None, "json"):
         raise click.UsageError(f"give --json or --format {output_format}, not both")
@@ -60,9 +59,7 @@ def command(
     except (OrderwireError, OSError) as error:
         raise click.ClickException(str(error)) from None
     with session("sql", master) as spark:
-        # Both logs would repeat an error with its Java stack trace.
-        spark.sparkContext.setLogLevel("OFF")
-        _disable_query_log()
+        disable_error_logs(spark)
         result = run_statement(spark, lake, statement)
         is_complete = _print(format_lines(result.columns, json_rows(result)))
     if not is_complete:
@@ -79,12 +76,6 @@ def _statement(query: str) -> str:
     if not statement.strip():
         raise click.UsageError("the query is empty; try 'SHOW TABLES'")
     return statement
-
-
-def _disable_query_log() -> None:
-    from pyspark.logger import PySparkLogger
-
-    PySparkLogger.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
 
 
 def _print(lines: Iterable[str]) -> bool:

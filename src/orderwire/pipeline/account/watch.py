@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.clock import BrokerClock
 from orderwire.persistence.status.fold import StatusFold, TopicStatus
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.records import StreamStatus, decode_status
 from orderwire.persistence.status.topics import is_status_topic
 from orderwire.pipeline.account.evidence import shown_topic
@@ -29,6 +28,7 @@ from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.source import names
 from orderwire.pipeline.source.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.source.offsets import TopicPartition
+from orderwire.pipeline.source.status_follower import StatusFollower
 
 _LOG = logging.getLogger(__name__)
 INTERVAL_S = 3.0

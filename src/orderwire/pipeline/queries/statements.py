@@ -1,12 +1,14 @@
 """Spark SQL in which names refer to the tables of a lake. Only the named tables are opened."""
 
 import difflib
+import logging
 import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from py4j.java_gateway import is_instance_of  # type: ignore[import-untyped]
 from pyspark.errors import AnalysisException, ParseException
+from pyspark.logger import PySparkLogger
 from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.pipeline.errors import OptionError
@@ -41,6 +43,12 @@ def _folders(lake: Lake) -> list[str]:
 
 def _is_table(lake: Lake, name: str) -> bool:
     return (lake.root / name / "_delta_log").is_dir()
+
+
+def disable_error_logs(spark: SparkSession) -> None:
+    """Keep the JVM and PySpark from repeating a query's error with its Java stack trace."""
+    spark.sparkContext.setLogLevel("OFF")
+    PySparkLogger.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
 
 
 def run_statement(spark: SparkSession, lake: Lake, statement: str) -> DataFrame:
