@@ -71,7 +71,7 @@ def test_killing_a_worker_and_the_driver_leaves_every_record_once(
     cluster.start_worker()
     for gate in ("0.0", "1.0", "0.50"):
         put(gates / f"{gate}.open", b"open", sync=False)
-    until(lambda: files_under(lake.root / f"orders/data/ingest.json.{orders}/1"))
+    until(lambda: files_under(lake.root / "orders/data/ingest/1"))
     kill_group(driver.pid)
     assert lake.rows("orders") + lake.rows("orders_dead_letters") == 100
     line = f"ingest --bootstrap {servers} --topic {orders} --table orders --lake {lake.root}"
