@@ -63,9 +63,12 @@ nav:
       - operating/deployment.md
       - operating/spark.md
       - operating/security.md
+      - operating/robots.md
       - operating/monitoring.md
       - operating/scaling.md
+      - operating/growing.md
       - operating/console.md
+      - operating/backup.md
       - operating/recovery.md
       - operating/erasure.md
       - operating/upgrades.md

@@ -54,7 +54,8 @@ def points(options: argparse.Namespace, *, durable: bool) -> Iterator[Point]:
     yield "latency", "second", 0, partial(workloads.latency, True)
     for megabits in [0] if durable else options.megabits:
         for count in options.producers:
-            yield "users", str(count), megabits, partial(workloads.users, count)
+            work = partial(workloads.users, count, partitions=options.partitions)
+            yield "users", str(count), megabits, work
         for count in (1, 3) if megabits else ():
             yield "backlog", str(count), megabits, partial(workloads.backlog, count, megabits)
     for kind, size, acks in itertools.product(("unbatched", "batched"), SIZES, ("1", "all")):
@@ -90,7 +91,12 @@ def warm_up(cluster: clusters.Cluster, seconds: int) -> None:
 
 def measure_cluster(system: str, options: argparse.Namespace, results: report.Results) -> None:
     is_kafka = system == "kafka"
-    with clusters.kafka(options.kafka) if is_kafka else clusters.orderwire(system) as cluster:
+    if is_kafka:
+        started = clusters.kafka(options.kafka)
+    else:
+        started = clusters.orderwire(system, options.brokers_per_host)
+    partitions = {"spread": PARTITIONS, "users": options.partitions}
+    with started as cluster:
         if is_kafka:
             warm_up(cluster, options.warm_up)
         for part, row, megabits, work in points(options, durable=system == "group"):
@@ -101,12 +107,14 @@ def measure_cluster(system: str, options: argparse.Namespace, results: report.Re
             # median turn counts.
             turns = options.repeats if part == "latency" or row.endswith(", batched") else 1
             seconds = options.seconds * (2 if part == "users" and megabits else 1) / min(turns, 2)
+            if part == "users" and not megabits:
+                turns = options.repeats
             found: dict[str | None, list[Figures]] = {}
             modes = [None] if is_kafka else options.modes
             if row == "second":
                 modes = [mode for mode in modes if mode == Mode.ACTIVE_ACTIVE_LANES.value]
             for mode in turns * modes:
-                with cluster.topic(mode, PARTITIONS if part == "spread" else 1) as topic:
+                with cluster.topic(mode, partitions.get(part, 1)) as topic:
                     shrinks = cluster.isr_shrinks()
                     figures = work(cluster, topic, seconds)
                     figures["isr_shrinks"] = cluster.isr_shrinks() - shrinks
@@ -139,6 +147,8 @@ def arguments() -> argparse.Namespace:
     add("--rows", default="", metavar="TEXT", help="only the rows whose name contains this")
     add("--megabits", nargs="+", type=harness.at_least(0), default=[20, 100, 0], help="0: no limit")
     add("--producers", nargs="+", type=harness.at_least(1), default=[1, 4, 16, 64], help="of users")
+    add("--partitions", type=harness.at_least(1), default=1, help="of users (default 1)")
+    add("--brokers-per-host", type=harness.at_least(1), default=1, help="of Orderwire (default 1)")
     add("--seconds", type=float, default=2.0, help="measured time per result (default 2)")
     add("--kafka", default="4.1.1", metavar="VERSION", help="from Maven Central (default 4.1.1)")
     add("--warm-up", type=harness.at_least(0), default=420, metavar="SECONDS", help="Kafka's limit")

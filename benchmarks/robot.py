@@ -41,12 +41,14 @@ LIMIT_S = 30
 def measure(system: str, name: str, options: argparse.Namespace) -> dict[str, float]:
     case = CASES[name]
     count = case.rate * (1 if options.quick else 3)
+    roles = ["pub"] + [f"sub{index}" for index in range(case.subscribers)]
+    roles += [f"hop{index}" for index in range(case.hops)]
     with testbed(1) as bed:
         nodes = [
             bed.start(0, sys.executable, NODE, system, role, name, count, bed.folder)
-            for role in ["pub", *(f"sub{index}" for index in range(case.subscribers))]
+            for role in roles
         ]
-        publisher, *subscribers = nodes
+        publisher, subscribers = nodes[0], nodes[1 : 1 + case.subscribers]
         pids = [node.process.pid for node in nodes]
         for node in reversed(nodes):
             node.expect("ready", 2 * LIMIT_S)
@@ -67,7 +69,7 @@ def measure(system: str, name: str, options: argparse.Namespace) -> dict[str, fl
     return {
         "p50_us": latencies_ns[len(latencies_ns) // 2] / 1e3,
         "p99_us": latencies_ns[len(latencies_ns) * 99 // 100] / 1e3,
-        "cpu_us": cpu_s * 1e6 / (count * case.subscribers),
+        "cpu_us": cpu_s * 1e6 / (count * (case.subscribers + case.hops)),
         "reader_mib": memory / 2**20,
     }
 

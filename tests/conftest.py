@@ -13,8 +13,12 @@ from hypothesis import HealthCheck, settings
 # Without cached bytecode each of several hundred child processes compiles its imports again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-# The manual's scripts start Spark with its defaults, which take more CPU time for so short a job.
-os.environ.setdefault("SPARK_SUBMIT_OPTS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
+# The JVM's defaults take more CPU time for jobs as short as those of the tests.
+os.environ.setdefault(
+    "SPARK_SUBMIT_OPTS",
+    "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MetaspaceSize=256m"
+    " -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote",
+)
 
 settings.register_profile(
     "ci",

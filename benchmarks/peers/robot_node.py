@@ -1,6 +1,6 @@
 """The cases of `robot.py`, and each system's publisher and subscriber.
 
-Arguments: system, role (`pub`, `sub0`, …), case, number of messages, a folder private to the run.
+Arguments: system, role (`pub`, `hop0`, `sub0`, …), case, number of messages, a private folder.
 A node prints `ready`, and the publisher starts on a line of input. A subscriber prints `done`
 after the last message. At the end of its input, it prints its latencies and exits.
 """
@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from dataclasses import dataclass
+from functools import partial
 
 TIMESTAMP = struct.Struct("<q")
 
@@ -25,6 +26,8 @@ class Case:
     """Messages per second, over all topics."""
     topics: int = 1
     subscribers: int = 1
+    hops: int = 0
+    """Nodes between the publisher and the subscriber. Each reads one topic and writes the next."""
 
 
 CASES = {
@@ -32,6 +35,7 @@ CASES = {
     "imu-4-readers": Case("320 B at 500 Hz, four readers", 320, 500, subscribers=4),
     "joints-20-topics": Case("600 B at 2 kHz on 20 topics, two readers", 600, 2000, 20, 2),
     "scan": Case("30 kB at 200 Hz, two readers", 30_000, 200, subscribers=2),
+    "chain": Case("320 B at 500 Hz through a chain of three nodes", 320, 500, hops=3),
     "camera": Case("6 MB at 15 Hz", 6_000_000, 15),
     "camera-3-readers": Case("6 MB at 15 Hz, three readers", 6_000_000, 15, subscribers=3),
 }
@@ -46,6 +50,18 @@ def publish(writes, case, count):
         time.sleep(max(0, start + i / case.rate - time.monotonic()))
         TIMESTAMP.pack_into(frame, 0, time.monotonic_ns())
         writes[i % len(writes)](frame)
+    sys.stdin.read()
+
+
+def stage_of(case, role):
+    """Return how many writes lie before a node. It writes that stage and reads the previous one."""
+    if role == "pub":
+        return 0
+    return 1 + (int(role[3:]) if role.startswith("hop") else case.hops)
+
+
+def stay():
+    print("ready", flush=True)
     sys.stdin.read()
 
 
@@ -73,17 +89,25 @@ def ours(case, role, count, folder, **reading):
     os.environ["ORDERWIRE_RUNTIME_DIR"] = os.environ["XDG_RUNTIME_DIR"] = folder
     import orderwire as ow
 
-    order = ow.DeltaCausal(lifetime_ms=2000)
+    order, stage = ow.DeltaCausal(lifetime_ms=2000), stage_of(case, role)
     with ow.sync.Participant(role) as p:
+
+        def read(callback):
+            p.reader(f"t{stage - 1}/*", order=order, callback=callback, **reading)
+
+        if role.startswith("sub"):
+            latencies = Latencies(count)
+            read(lambda sample: latencies(sample.data))
+            latencies.report()
+            return
+        writers = [p.writer(ow.Topic(f"t{stage}/{i}", order)) for i in range(case.topics)]
+        for w in writers:
+            w.wait_matched(case.subscribers, timeout_s=30)
         if role == "pub":
-            writers = [p.writer(ow.Topic(f"t/{i}", order)) for i in range(case.topics)]
-            for w in writers:
-                w.wait_matched(case.subscribers, timeout_s=30)
             publish([w.write for w in writers], case, count)
         else:
-            latencies = Latencies(count)
-            p.reader("t/*", order=order, callback=lambda sample: latencies(sample.data), **reading)
-            latencies.report()
+            read(lambda sample: writers[0].write(sample.data))
+            stay()
 
 
 def zero_copy(case, role, count, folder):
@@ -93,24 +117,34 @@ def zero_copy(case, role, count, folder):
 def zenoh(case, role, count, folder):
     import zenoh as z
 
-    config, address = z.Config(), json.dumps(["tcp/127.0.0.1:7447"])
+    config, stage = z.Config(), stage_of(case, role)
     config.insert_json5("scouting/multicast/enabled", "false")
-    config.insert_json5("listen/endpoints" if role == "pub" else "connect/endpoints", address)
+    if role != "pub":
+        config.insert_json5("connect/endpoints", json.dumps([f"tcp/127.0.0.1:{7446 + stage}"]))
+    if not role.startswith("sub"):
+        config.insert_json5("listen/endpoints", json.dumps([f"tcp/127.0.0.1:{7447 + stage}"]))
     with z.open(config) as s:
+        read = partial(s.declare_subscriber, f"t{stage - 1}/*")
+        if role.startswith("sub"):
+            latencies = Latencies(count)
+            with read(lambda sample: latencies(sample.payload.to_bytes())):
+                latencies.report()
+            return
+        block = {"congestion_control": z.CongestionControl.BLOCK}
+        writers = [s.declare_publisher(f"t{stage}/{i}", **block) for i in range(case.topics)]
         if role == "pub":
-            block = {"congestion_control": z.CongestionControl.BLOCK}
-            writers = [s.declare_publisher(f"t/{i}", **block) for i in range(case.topics)]
             while len(s.info.peers_zid()) < case.subscribers:
                 time.sleep(0.1)
             publish([w.put for w in writers], case, count)
         else:
-            latencies = Latencies(count)
-            with s.declare_subscriber("t/*", lambda sample: latencies(sample.payload.to_bytes())):
-                latencies.report()
+            with read(lambda sample: writers[0].put(sample.payload.to_bytes())):
+                while not writers[0].matching_status.matching:
+                    time.sleep(0.1)
+                stay()
 
 
 def iceoryx2(case, role, count, folder):
-    """Use a service per topic, and one event service whose event id is the topic's number."""
+    """Use a service per topic, and per stage an event service whose ids are topic numbers."""
     import iceoryx2 as iox
 
     iox.set_log_level(iox.LogLevel.Error)
@@ -120,17 +154,18 @@ def iceoryx2(case, role, count, folder):
     def service(name):
         return node.service_builder(iox.ServiceName.new(f"{os.path.basename(folder)}/{name}"))
 
-    events = service("events").event().open_or_create()
-    topics = [
-        service(i)
-        .publish_subscribe(iox.Slice[ctypes.c_uint8])
-        .subscriber_max_buffer_size(4 if case.size > 1e6 else 1024)
-        .open_or_create()
-        for i in range(case.topics)
-    ]
+    def services(stage):
+        events = service(f"{stage}/events").event().open_or_create()
+        return events, [
+            service(f"{stage}/{i}")
+            .publish_subscribe(iox.Slice[ctypes.c_uint8])
+            .subscriber_max_buffer_size(4 if case.size > 1e6 else 1024)
+            .open_or_create()
+            for i in range(case.topics)
+        ]
 
     def writer(i):
-        publisher = topics[i].publisher_builder().initial_max_slice_len(case.size).create()
+        publisher = outputs[i].publisher_builder().initial_max_slice_len(case.size).create()
         event = iox.EventId.new(i)
 
         def write(frame):
@@ -141,19 +176,33 @@ def iceoryx2(case, role, count, folder):
 
         return write
 
-    def receive():
+    def receive(take):
+        taken = 0
         for event in listener.blocking_wait():
             while (sample := readers[event.id.as_value].receive()) is not None:
-                latencies(sample.payload().as_memory_view())
+                take(sample.payload().as_memory_view())
                 sample.delete()
+                taken += 1
+        return taken
 
+    stage = stage_of(case, role)
+    if not role.startswith("sub"):
+        written, outputs = services(stage)
+        notifier = written.notifier_builder().create()
+        writes = [writer(i) for i in range(case.topics)]
     if role == "pub":
-        notifier = events.notifier_builder().create()
-        publish([writer(i) for i in range(case.topics)], case, count)
-    else:
-        readers = [topic.subscriber_builder().create() for topic in topics]
-        listener, latencies = events.listener_builder().create(), Latencies(count)
-        latencies.report(receive)
+        publish(writes, case, count)
+        return
+    arrived, inputs = services(stage - 1)
+    readers = [topic.subscriber_builder().create() for topic in inputs]
+    listener, latencies = arrived.listener_builder().create(), Latencies(count)
+    if role.startswith("sub"):
+        latencies.report(partial(receive, latencies))
+        return
+    print("ready", flush=True)
+    while count:
+        count -= receive(lambda view: writes[0](view.cast("B")))
+    sys.stdin.read()
 
 
 def main():

@@ -45,7 +45,10 @@ log.initial.task.delay.ms=0
 class Cluster:
     """Running brokers, their processes and their links."""
 
-    def __init__(self, bed: Testbed, pids: list[int], *, is_kafka: bool = False) -> None:
+    def __init__(
+        self, bed: Testbed, pids: list[int], *, is_kafka: bool = False, per_host: int = 1
+    ) -> None:
+        self._nodes = range(len(BROKERS) * per_host)
         self.bootstrap = ",".join(f"{address(host)}:9092" for host in BROKERS)
         self.pids = pids
         self.jvms = pids if is_kafka else []
@@ -55,10 +58,10 @@ class Cluster:
         deadline = time.monotonic() + START_SECONDS_MAX
         while time.monotonic() < deadline:
             with contextlib.suppress(KafkaException):
-                if len(self._admin.list_topics(timeout=2).brokers) == len(BROKERS):
+                if len(self._admin.list_topics(timeout=2).brokers) == len(self._nodes):
                     return
             time.sleep(0.2)
-        raise RunError(f"three brokers did not start within {START_SECONDS_MAX:g} s")
+        raise RunError(f"the brokers did not start within {START_SECONDS_MAX:g} s")
 
     def limit_links(self, megabits: int) -> None:
         """Limit every broker's link in both directions; 0 removes the limit."""
@@ -68,8 +71,8 @@ class Cluster:
 
     def isr_shrinks(self) -> int:
         """Count removals from an ISR. Kafka waits 30 s, which is longer than any measurement."""
-        hosts = () if self.jvms else BROKERS
-        statuses = (asyncio.run(ask_status(f"{address(host)}:9093", None)) for host in hosts)
+        nodes = () if self.jvms else self._nodes
+        statuses = (asyncio.run(ask_status(_listener(node, 9093), None)) for node in nodes)
         return sum(status["events"].get("MemberRemoved", 0) for status in statuses)
 
     @contextlib.contextmanager
@@ -84,29 +87,36 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def orderwire(flush: str) -> Iterator[Cluster]:
+def orderwire(flush: str, per_host: int = 1) -> Iterator[Cluster]:
     with _network() as bed, contextlib.ExitStack() as stack:
         settings = ZookeeperServerSettings(host=CLIENTS, insecure=True)
         server = stack.enter_context(managed_zookeeper(bed.folder / "zookeeper", settings))
 
-        def start(host: int) -> BrokerProcess:
+        def start(node: int) -> BrokerProcess:
+            host = node % len(BROKERS)
             with bed.hosts[host].entered():
                 broker = BrokerProcess.start(
-                    bed.folder / f"broker-{host}",
-                    f"--node-id={host}",
+                    bed.folder / f"broker-{node}",
+                    f"--node-id={node}",
+                    f"--rack=host-{host}",
                     f"--zookeeper={server.address}",
-                    f"--internal-listen={address(host)}:9093",
+                    f"--internal-listen={_listener(node, 9093)}",
                     f"--flush={flush}",
                     "--insecure",
-                    listen=f"{address(host)}:9092",
+                    listen=_listener(node, 9092),
                     tied=True,
                 )
             stack.callback(broker.kill)
             return broker
 
         with ThreadPoolExecutor() as pool:
-            pids = [broker.pid for broker in pool.map(start, BROKERS)]
-        yield Cluster(bed, [*pids, server.pid])
+            pids = [broker.pid for broker in pool.map(start, range(len(BROKERS) * per_host))]
+        yield Cluster(bed, [*pids, server.pid], per_host=per_host)
+
+
+def _listener(node: int, first_port: int) -> str:
+    position, host = divmod(node, len(BROKERS))
+    return f"{address(host)}:{first_port + 2 * position}"
 
 
 @contextlib.contextmanager

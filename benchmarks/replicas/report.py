@@ -62,6 +62,13 @@ def tables(results: Results) -> str:
         ("Messages per second with a backlog", ["backlog"], "rate", links, by_link),
         ("Messages per second, one request at a time", ["users"], "rate", links, by_link),
         ("Median latency in ms, one request at a time", ["users"], "p50_ms", links, by_link),
+        (
+            "CPU time of the busiest broker in µs per message",
+            ["users"],
+            "busiest_us",
+            links,
+            by_link,
+        ),
         ("Median latency in ms at a fixed rate", ["latency"], "p50_ms", paced, by_flush),
         ("99th percentile in ms at a fixed rate", ["latency"], "p99_ms", paced, by_flush),
         ("Server CPU time in µs per message", cost, "cpu_us", ["Workload"], by_name),
@@ -71,7 +78,7 @@ def tables(results: Results) -> str:
     for title, parts, figure, heads, labels in layouts:
         rows: dict[tuple[str, ...], dict[str, str]] = {}
         for key, figures in results.found.items():
-            if key.part in parts:
+            if key.part in parts and figure in figures:
                 cell = _number(figures[figure]) + " †" * bool(figures.get("isr_shrinks"))
                 rows.setdefault(tuple(labels(key)), {})[key.system] = cell
         if rows:

@@ -130,19 +130,21 @@ def latency(second: bool, cluster: Cluster, topic: str, seconds: float) -> Figur
     return measure(cluster.pids, run, seconds, cluster.jvms)
 
 
-def users(count: int, cluster: Cluster, topic: str, seconds: float) -> Figures:
+def users(count: int, cluster: Cluster, topic: str, seconds: float, partitions: int = 1) -> Figures:
     """Let each producer send one request of 16 KiB and wait for its response, again and again."""
     settings = {"batch.num.messages": REQUEST_MESSAGES, "linger.ms": 1_000}
     producers = Producers(cluster, topic, count, settings)
     payload = os.urandom(KIB)
+    cpu_before = [harness.cpu_s_of([pid]) for pid in cluster.pids]
     start = time.monotonic() + WARM_UP_SHARE * seconds
     end = start + seconds
 
     def use(producer: Producer) -> list[tuple[float, float]]:
+        partition = producers.all.index(producer) % partitions
         requests = []
         while (sent := time.monotonic()) < end:
             for _ in range(REQUEST_MESSAGES):
-                producer.produce(topic, payload, partition=0)
+                producer.produce(topic, payload, partition=partition)
             while len(producer):
                 if not producer.poll(TIMEOUT_S):
                     raise RunError(f"no response within {TIMEOUT_S} s")
@@ -153,9 +155,12 @@ def users(count: int, cluster: Cluster, topic: str, seconds: float) -> Figures:
         done = sorted(request for requests in pool.map(use, producers.all) for request in requests)
     producers.flush()
     acknowledged = [(at, REQUEST_MESSAGES * number) for number, (at, _) in enumerate(done)]
-    return _rate(acknowledged, start, end) | _percentiles(
-        [at - sent for at, sent in done if at >= start]
-    )
+    figures = _rate(acknowledged, start, end)
+    figures |= _percentiles([at - sent for at, sent in done if at >= start])
+    processes = zip(cluster.pids, cpu_before, strict=True)
+    busiest_s = max(harness.cpu_s_of([pid]) - before for pid, before in processes)
+    figures["busiest_us"] = 1e6 * busiest_s / (REQUEST_MESSAGES * len(done))
+    return figures
 
 
 def backlog(count: int, megabits: int, cluster: Cluster, topic: str, seconds: float) -> Figures:

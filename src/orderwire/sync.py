@@ -24,6 +24,7 @@ from orderwire.participant import (
     WriterEvent,
     Written,
 )
+from orderwire.participant.bursts.queue import BlockingIterator
 from orderwire.participant.discovery.backbone import GatewayState
 from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.loop_thread import LoopThread
@@ -308,7 +309,7 @@ class Writer:
             self._owner.require_guest()
         envelopes = inner._batch(data, key, headers, keys)
         try:
-            return self._loop.visit(inner._send_batch, envelopes, lifetime_ms)
+            return inner._timed(self._loop.visit, inner._send_batch, envelopes, lifetime_ms)
         except (BufferFullError, LoopBlockedError) as error:
             blocked = _blocked(error)
         return inner._send_from_thread(envelopes, lifetime_ms, timeout_s, blocked)
@@ -348,7 +349,7 @@ class Writer:
         _close(self._owner, self._inner.close)
 
 
-class Reader:
+class Reader(BlockingIterator):
     """Receives samples through `take`, iteration or a callback. See `Participant.reader`.
 
     Iteration ends when the reader or its participant is closed. If several threads share a
@@ -358,9 +359,8 @@ class Reader:
     def __init__(self, owner: LoopThread, inner: aio.Reader) -> None:
         self._owner = owner
         self._inner = inner
-        self._poll: Callable[[], Sample | None] = (
-            inner._next_in_thread if inner._callback is None else inner._poll_in_thread
-        )
+        poll = inner._next_in_thread if inner._callback is None else inner._poll_in_thread
+        super().__init__(poll, inner._read_in_thread)
         self.pattern = inner.pattern
 
     def take(self, timeout_s: float | None = None) -> Sample:
@@ -392,12 +392,6 @@ class Reader:
 
     def __iter__(self) -> Self:
         return self
-
-    def __next__(self) -> Sample:
-        try:
-            return self._poll() or self._inner._read_in_thread(None)
-        except ClosedError:
-            raise StopIteration from None
 
     @property
     def closed(self) -> bool:

@@ -450,3 +450,24 @@ def test_an_idle_link_stays_connected(connect):
         assert sink.take(reader, len(BURST)) == BURST
         assert source.next_event() == (sink.name, True)
         assert source.events.empty()
+
+
+@pytest.mark.parametrize("kind", ["Fifo", "SelectiveTotal"])
+def test_a_reopened_reader_gets_nothing_that_an_old_writer_sent_to_the_closed_one(
+    kind, connect, processes
+):
+    (old, new), _ = connect("static")
+    order = (kind, {} if kind == "Fifo" else {"relay": processes.server("old", "channel")})
+    full = new.reader("jobs", order, overflow=new.api.Overflow.HOLD, queue_samples_max=1)
+    first, writer = new.reader("map", order), old.writer("map", order)
+    old.writer("jobs", order).write(b"keeps later samples in flight")
+    until(lambda: full.pending, "the holding reader is not full")
+    writer.write(b"for the closed reader")
+    first.close()
+    until(lambda: not writer.matched, "the closed reader is still matched")
+    assert writer.write(b"skipped") is None
+    second = new.reader("map", order)
+    writer.wait_matched(1, TIMEOUT_S)
+    writer.write(b"first")
+    full.close()
+    assert new.take(second, 1, ("data", "dropped_before")) == [(b"first", 0)]

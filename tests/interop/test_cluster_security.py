@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from certificates import Authority
+from click.testing import CliRunner
 from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import (
     AclBinding,
@@ -21,6 +22,7 @@ from confluent_kafka.admin import (
     ScramMechanism,
     UserScramCredentialUpsertion,
 )
+from polling import Poller
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -28,6 +30,7 @@ from orderwire.aio.net.tls import Credentials
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.broker.coordination.layout import USERS
 from orderwire.broker.replication.settings import Mode
+from orderwire.cli.main import main
 from orderwire.kernel import OrderwireError
 
 pytestmark = pytest.mark.interop
@@ -120,6 +123,26 @@ def test_users_and_rules_of_one_broker_hold_at_all(guarded: Guarded) -> None:
     settle(roots.create_acls([rule]))
     while write(guarded.settings("ann", "secret"), "guarded") is not None:
         assert time.monotonic() < until
+
+
+def test_every_broker_disconnects_a_revoked_robot(guarded: Guarded, tmp_path: Path) -> None:
+    def fleet(*arguments: str) -> None:
+        result = CliRunner().invoke(main, ["fleet", *arguments, f"--client-config={config}"])
+        assert result.exit_code == 0, result.output
+
+    config, login = tmp_path / "root.properties", tmp_path / "r1.properties"
+    config.touch(0o600)
+    settings = guarded.settings("root", "toor-toor")
+    config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+    fleet("enrol", "fleet/r1", str(login))
+    password = login.read_text().rpartition("=")[2].strip()
+    robot = AdminClient(guarded.settings("fleet/r1", password))
+    assert robot.list_consumer_groups(request_timeout=SECONDS_MAX).result().errors == []  # asks all
+    fleet("revoke", "fleet/r1")
+    logs = [broker.log for broker in guarded.cluster.brokers]
+    Poller(seconds=SECONDS_MAX).blocking(
+        lambda: all("connections of the deleted user 'fleet/r1'" in log.read_text() for log in logs)
+    )
 
 
 def test_brokers_show_certificates_to_each_other(guarded: Guarded, tmp_path: Path) -> None:

@@ -177,15 +177,7 @@ def test_cyclic_causes_do_not_block_a_reader(merge):
     assert (fetch(merge), merge.out_of_order) == ([(1, 1), (2, 1)], 1)
 
 
-@pytest.mark.parametrize(
-    "restarts",
-    [
-        False,
-        pytest.param(
-            True, marks=pytest.mark.xfail(reason="a position omits lost causes", strict=True)
-        ),
-    ],
-)
+@pytest.mark.parametrize("restarts", [False, True])
 def test_a_cause_that_arrives_after_its_timeout_is_out_of_order(merge, restarts):
     fetch(merge, entry(2, 1, (1, 1)))
     for now in (0, 1):
@@ -196,6 +188,39 @@ def test_a_cause_that_arrives_after_its_timeout_is_out_of_order(merge, restarts)
         merge = Merge(lambda _: True, MergeLimits())
         merge.restore({merge.add_partition(offset, offset): marks}, "t")
     assert (fetch(merge, entry(1, 1)), merge.out_of_order) == ([(1, 1)], 1)
+
+
+def position(merge, unread=()):
+    return encode_marks(*merge.checkpoint(unread).of(merge.partitions[0], ["t"])[1:])
+
+
+def test_a_position_has_a_lost_cause_from_its_effect_until_its_arrival(merge):
+    stored = json.loads((Path(__file__).parent / "format-2.json").read_bytes())["lost cause"]
+    fetch(merge, effect := entry(2, 1, (1, 1)))
+    for now in (0, 1):
+        merge.probed(now, {merge.partitions[0]: 1})
+    fetch(merge)
+    assert position(merge, [effect]) == "orderwire1 0"
+    assert decode_marks(position(merge)) == decode_marks(stored)
+
+    merge = Merge(lambda _: True, MergeLimits())
+    merge.restore({merge.add_partition(1, 1): decode_marks(stored)[1]}, "t")
+    assert decode_marks(position(merge)) == decode_marks(stored)
+    assert (fetch(merge, entry(2, 2, (1, 1))), merge.lost) == ([(2, 2)], 0)
+    fetch(merge, entry(1, 1))
+    assert position(merge) == "orderwire1 0 1:1 2:2"
+
+
+def test_corrupt_offsets_count_once_if_they_are_fetched_again_or_hold_a_cause(merge):
+    partition = merge.homes["t"] = merge.partitions[0]
+    fetch(merge, entry(1, 1))
+    added = [partition.add_loss(each) for each in (range(2, 4), range(2, 4), range(1, 6))]
+    assert added == [True, False, True]
+    partition.fetched = 6
+    assert (fetch(merge, entry(2, 1, (1, 6))), merge.lost) == ([], 5)
+    for now in (0, 1):
+        merge.probed(now, {partition: 7})
+    assert (fetch(merge), merge.lost) == ([(2, 1)], 5)
 
 
 def written_at(seconds, *arguments):

@@ -96,8 +96,8 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
     assert (log["audit"]["verdict"], log["early_replies"]) == ("VALID", 0)
     seen = found["discovery"]
     assert seen["participants"] == 5
-    assert seen["known_s"] > 0
-    assert seen["restart_known_s"] > 0
+    assert 0 < seen["known_s"] < 30
+    assert 0 < seen["restart_known_s"] < 30
     assert set(seen["checks"].values()) == {"VALID"}
     assert set(seen["checks"]) == {"W1", "D1", "D3", "D4"}
     assert seen["lives"] == 6, "the guest had two"
@@ -108,7 +108,7 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
     kept = found["replicas"]
     assert (kept["mode"], kept["replicas"], kept["equal"]) == ("active-active", 3, True)
     assert kept["killed"] in range(3)
-    assert kept["in_sync_s"] > 0
+    assert 0 < kept["in_sync_s"] < 30
     assert kept["audit"]["verdict"] == "VALID", kept["audit"]
     checks = {check["id"]: check for check in kept["audit"]["checks"]}
     assert list(checks) == [f"I{number}" for number in range(1, 11)]
@@ -117,7 +117,7 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
         assert checks[invariant]["examined"] == messages
     assert {name for name, check in checks.items() if not check["promised"]} == {"I4"}
     text = next(one for one in kept["places"] if one["topic"] == "conference.text")
-    assert 0 < text["took_over_s"] <= kept["took_over_s"]
+    assert 0 < text["took_over_s"] <= kept["took_over_s"] < 30
     assert text["isr"] == [0, 1, 2]
     assert text["epoch"] > 0
     assert sum(text["taken_bytes"]) > len(TEXT.encode())

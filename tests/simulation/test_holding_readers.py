@@ -280,3 +280,98 @@ def test_members_that_wait_for_each_other_without_reading_get_an_error():
             task.cancel()
 
     simulate(scenario, links("ana", "ben"))
+
+
+async def disconnect(link, one, other, outage_s):
+    """Break the stream at once, as a lost address does, and keep the link down."""
+    link.down = True
+    one._endpoint.connections.cut(other.id)
+    other._endpoint.connections.cut(one.id)
+    await asyncio.sleep(outage_s)
+    link.down = False
+
+
+@pytest.mark.parametrize(
+    ("order", "count", "size", "loss", "outage_s"),
+    [
+        pytest.param(Fifo(), 600, 1_000, 0, 0, id="cut"),
+        pytest.param(Fifo(), 600, 1_000, 0.1, 8, id="lossy"),
+        pytest.param(Unordered(), 80, 20_000, 0.05, 8, id="segmented"),
+        pytest.param(CAUSAL, 40, 200_000, 0, 8, id="large"),
+    ],
+)
+def test_nothing_is_lost_in_a_reconnection(order, count, size, loss, outage_s):
+    topic, network = Topic("t", order), links("ana", "ben", loss=loss)
+
+    async def scenario(ana, ben):
+        reader = ben.reader(topic, **HOLD)
+        task = await start(ana, topic, count, size=size)
+        await asyncio.sleep(1)
+        reading = asyncio.create_task(read(reader, count))
+        await disconnect(network["ben"], ana, ben, outage_s)
+        assert await task == {}
+        numbers = (await reading)["ana"]
+        assert (sorted(numbers) if order == Unordered() else numbers) == list(range(count))
+
+    simulate(scenario, network)
+
+
+@pytest.mark.parametrize("topic", ["t", "created/meanwhile"])
+def test_first_writes_during_an_outage_reach_a_holding_reader(topic):
+    network = links("ana", "ben")
+
+    async def scenario(ana, ben):
+        reader = ben.reader(topic, order=Fifo(), **HOLD)
+        ben.reader(TOPIC)
+        await ana.writer(TOPIC).wait_matched()
+        outage = asyncio.create_task(disconnect(network["ben"], ana, ben, 5))
+        await asyncio.sleep(1)
+        writer = ana.writer(Topic(topic, Fifo()))
+        assert writer.matched == 0
+        assert await flood(writer, 5) == {}
+        assert await read(reader, 5) == {"ana": list(range(5))}
+        await outage
+
+    simulate(scenario, network)
+
+
+def test_a_disconnected_holding_member_is_awaited_only_for_the_timeout():
+    network = links("ana", "ben")
+
+    async def scenario(ana, ben):
+        reader = ben.reader(TOPIC, **HOLD)
+        task = await start(ana, TOPIC, 600)
+        await asyncio.sleep(3)
+        acknowledged = reader.pending
+        outage = asyncio.create_task(disconnect(network["ben"], ana, ben, 15))
+        await asyncio.sleep(9)
+        assert not task.done()
+        assert await asyncio.wait_for(task, 2) == {"ben": 600 - acknowledged}
+        await outage
+        writer = ana.writer(TOPIC)
+        await writer.wait_matched()
+        writer.write(b"last")
+        samples = [await reader.read(5)]
+        while samples[-1].data != b"last":
+            samples.append(await reader.read(5))
+        assert len(samples) + sum(each.dropped_before for each in samples) == 601
+
+    simulate(scenario, network)
+
+
+def test_closing_waits_for_a_disconnected_holding_member_only_while_it_lingers(caplog):
+    network = links("ana", "ben")
+
+    async def scenario(ana, ben):
+        ben.reader(TOPIC, **HOLD)
+        writer = ana.writer(TOPIC)
+        await writer.wait_matched()
+        outage = asyncio.create_task(disconnect(network["ben"], ana, ben, 8))
+        await asyncio.sleep(1)
+        writer.write(b"queued")
+        await asyncio.wait_for(ana.close(linger_s=2), 3)
+        assert ana.counters.unsent == 1
+        await outage
+
+    simulate(scenario, network)
+    assert "closing with unacknowledged messages" in caplog.text

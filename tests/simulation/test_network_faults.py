@@ -516,7 +516,8 @@ def test_messages_survive_a_broken_stream():
 
 
 @pytest.mark.parametrize("size", [2_000_000, 40_000])
-def test_an_urgent_message_in_its_own_ordering_domain_passes_a_backlog(size):
+@pytest.mark.parametrize("mtu", [1_500, 0], ids=["udp", "tcp"])
+def test_an_urgent_message_in_its_own_ordering_domain_passes_a_backlog(size, mtu):
     async def scenario(ana, ben):
         bulk, images = await connect(Topic("images", Fifo()), ana, ben)
         urgent, alarms = await connect(Topic("alarms", Fifo(domain="urgent")), ana, ben)
@@ -528,4 +529,4 @@ def test_an_urgent_message_in_its_own_ordering_domain_passes_a_backlog(size):
         assert alarms[0].delay_ms < 150
         assert images[-1].delay_ms > 1_500
 
-    simulate(scenario, {"ana": Link(), "ben": Link(megabits=10)})
+    simulate(scenario, {"ana": Link(), "ben": Link(megabits=10, mtu=mtu)})

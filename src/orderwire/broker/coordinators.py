@@ -132,6 +132,18 @@ class Shard(StateShard):
         """Apply one record of the log."""
         self._groups.replay(decode_record(record), now)
 
+    def replay_loss(self, offsets: range, now: Instant) -> None:
+        """Drop pending offsets: if their abort was lost, the next commit would apply them."""
+        self._groups.forget_pending()
+        if self.is_incomplete:
+            name = f"{self.partition.topic}-{self.partition.index}"
+            message = (
+                f"{name} has lost commits. Its groups keep their last intact offsets. A group that"
+                " requests any other offset gets POLICY_VIOLATION, until you set that offset or"
+                " accept the loss with `orderwire log repair`"
+            )
+            self._broker.warnings.add(f"lost commits in {name}", message, now)
+
     def prepare(self, now: Instant) -> Generator[None, Instant, None]:
         """Restart the sessions, because members could not send heartbeats during the replay."""
         for step, group_ids in enumerate(self._groups.steps(of_members=True)):

@@ -15,8 +15,10 @@ from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
+from orderwire.broker.batch_copies import build_copies, records_and_losses
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogDamaged, Refused, StorageError, StorageFull
+from orderwire.broker.log.holes import clipped
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
@@ -29,7 +31,7 @@ from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.standalone_logs import StandaloneLogs
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -158,6 +160,9 @@ class StateShard(ABC):
     therefore replace or delete a piece of state, never modify it.
     """
 
+    _copies_changes = False
+    """Whether every batch is stored twice, as those of a snapshot are."""
+
     def __init__(self, broker: ShardHost, partition: Partition) -> None:
         self.partition = partition
         self.until = partition.log.end_offset
@@ -182,6 +187,8 @@ class StateShard(ABC):
         self._bytes_since = 0
         """Bytes from the start of the snapshot in progress."""
         self._snapshot_bytes = 0
+        self._lacks_copy = False
+        """One copy of a batch is lost, so the next write begins a snapshot."""
         self._snapshot_left: deque[str] | None = None
         """Ids that the snapshot in progress still lacks."""
         self._snapshot_after: int | None = None
@@ -195,6 +202,12 @@ class StateShard(ABC):
     @abstractmethod
     def replay(self, record: Record, now: Instant) -> None:
         """Apply one record of the log."""
+
+    def replay_loss(self, offsets: range, now: Instant) -> None:  # noqa: B027
+        """Account for records that were lost at this point of the log.
+
+        The log is not trimmed until this method or the operator accepts the loss.
+        """
 
     def prepare(self, now: Instant) -> Generator[None, Instant, None]:
         """Do long work between the replay and `start`. Each `yield` pauses and returns the time."""
@@ -245,20 +258,48 @@ class StateShard(ABC):
 
     def _load(self, now: Instant) -> Generator[None, Instant, None]:
         log = self.partition.log
-        at, count = log.start_offset, 0
+        start, harmless = log.start_offset, log.damaged_ranges
+        for count, found in enumerate(records_and_losses(self._chunks()), 1):
+            if isinstance(found, Record):
+                if found.offset >= start:
+                    self.replay(found, now)
+            elif found.stop > start:
+                if not clipped(log.holes.all, found.start, found.stop):  # a repair lists them again
+                    reason = f"the records at offset {found.start} are missing"
+                    log.found_damaged(reason)
+                    raise LogDamaged(reason)
+                before = clipped(harmless, start, found.start)
+                harmless = before + clipped(harmless, found.stop, self.until)
+                self.replay_loss(found, now)
+            if count % REPLAY_RECORDS == 0:
+                now = yield
+        for hole in harmless:
+            self.accept_loss(range(hole.start, hole.end))
+            self._lacks_copy = True
+        yield from self.prepare(now)
+
+    def _chunks(self) -> Iterator[bytes]:
+        log = self.partition.log
+        at = log.start_offset
         while at < self.until:
             data = log.copy(at, _READ_BYTES, self.until)
             assert not isinstance(data, Refused)
             if not data:
                 break
             self._bytes += len(data)
-            for record in read_records(data):
-                if record.offset >= at:
-                    self.replay(record, now)
-                if (count := count + 1) % REPLAY_RECORDS == 0:
-                    now = yield
+            yield data
             at = max(header.last_offset for _, header in walk(data)) + 1
-        yield from self.prepare(now)
+
+    def accept_loss(self, offsets: range) -> None:
+        """Record that lost offsets need no decision of the operator."""
+        with suppress(StorageFull):  # the next replay tries again
+            self.partition.log.holes.lose(offsets.start, offsets.stop, accepted=True)
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether a loss of records is not accepted yet. Absent state may then have existed."""
+        log = self.partition.log
+        return bool(log.holes.all) and log.holes.blocking(log.start_offset) is not None
 
     def write(self, records: Iterable[Record], now: Instant) -> None:
         """Append records in order, with the timestamp `now`. A failure may keep only a prefix."""
@@ -319,15 +360,18 @@ class StateShard(ABC):
             return
         records, self._records = self._records, []
         self._writing, self._waiters = self._waiters, []
-        data = build_batches(records, now // NS_PER_MS)
+        build = build_copies if self._copies_changes else build_batch
+        data = build_batches(records, now // NS_PER_MS, build)
         threshold = _FULL_DISK_SNAPSHOT_FROM_BYTES if self._lacks_space else SNAPSHOT_FROM_BYTES
         is_long = self._bytes > max(threshold, 2 * self._snapshot_bytes)
-        if is_long and self._snapshot_end is None and self._snapshot_left is None:
+        is_due = (is_long or self._lacks_copy) and not self.is_incomplete
+        if is_due and self._snapshot_end is None and self._snapshot_left is None:
+            self._lacks_copy = False
             self._snapshot_left = deque(self.ids())
-            self._snapshot_after = len(records)
+            self._snapshot_after = len(records) * (2 if self._copies_changes else 1)
             self._snapshot_bytes = self._bytes_since = 0
         if self._snapshot_left is not None:
-            part = build_batches(self._part(self._snapshot_left), now // NS_PER_MS)
+            part = build_batches(self._part(self._snapshot_left), now // NS_PER_MS, build_copies)
             self._snapshot_bytes += len(part)
             self._bytes_since += len(part) if self._snapshot_after is not None else 0
             data += part
@@ -424,7 +468,9 @@ def _size(record: Record) -> int:
     return len(record.key or b"") + len(record.value or b"")
 
 
-def build_batches(records: Iterable[Record], now_ms: int) -> bytearray:
+def build_batches(
+    records: Iterable[Record], now_ms: int, build: Callable[[list[Record]], bytearray] = build_batch
+) -> bytearray:
     """Timestamp records and pack them in order."""
     data = bytearray()
     some: list[Record] = []
@@ -433,12 +479,12 @@ def build_batches(records: Iterable[Record], now_ms: int) -> bytearray:
         if some and (
             size + _size(record) > _BYTES_PER_BATCH or len(some) >= _RECORDS_PER_BATCH_MAX
         ):
-            data += build_batch(some)
+            data += build(some)
             some, size = [], 0
         some.append(Record(record.value, record.key, now_ms))
         size += _size(record)
     if some:
-        data += build_batch(some)
+        data += build(some)
     return data
 
 
@@ -577,8 +623,7 @@ class StateShards(Generic[S]):
             self._load(shard, now)
 
     def _load(self, shard: S, now: Instant) -> None:
-        log = shard.partition.log
-        if log.holes.blocking(log.start_offset) is not None:
+        if not all(hole.lost for hole in shard.partition.log.damaged_ranges):
             return  # another replica may still have those records
         try:
             shard.load(now)

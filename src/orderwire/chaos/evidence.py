@@ -98,3 +98,10 @@ def notes_of(log: Path, broker: int) -> Iterator[Note]:
             at, topic, partition, kind, rest = match.groups()
             fields = {name: value.strip("'") for name, value in _FIELD.findall(rest)}
             yield Note(at, broker, topic, int(partition), kind, fields)
+
+
+def folder_name(topic_id: Any) -> str:
+    """What brokers call the folder of a topic."""
+    word = (1 << 64) - 1
+    upper, lower = topic_id.get_most_significant_bits(), topic_id.get_least_significant_bits()
+    return f"{upper & word:016x}{lower & word:016x}"

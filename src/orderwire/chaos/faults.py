@@ -287,7 +287,7 @@ def damaged_files(kind: Kind, scope: Scope, target: Target) -> Iterator[list[int
     """A bit flips or a file is shortened, on one replica or on all."""
     assert target.disks is not None
     yield []
-    target.disks.damage(kind, scope, partial(_restart, target))
+    target.disks.damage(kind, scope)
 
 
 def flipped_bit(target: Target) -> Iterator[list[int]]:

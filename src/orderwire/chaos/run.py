@@ -15,10 +15,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import msgspec
-from confluent_kafka import KafkaException, TopicCollection
+from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -29,7 +28,9 @@ from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zook
 from orderwire.broker.coordination.layout import BROKERS
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.clients import Consuming, Producing, Sent
+from orderwire.chaos.disks.deployment import Cluster
 from orderwire.chaos.disks.rounds import DiskRounds, Violation
+from orderwire.chaos.evidence import folder_name as folder_name
 from orderwire.chaos.evidence import partition_folder, segments, stored_records
 from orderwire.chaos.faults import (
     DISKS,
@@ -213,11 +214,10 @@ class ChaosRun:
         if settings.transactions and settings.mode is Mode.ACTIVE_STANDBY:
             topics.append(TRANSACTIONAL)
         status = ClusterStatus(cluster, wires, TOPIC, self.odd.append)
-        self._create_topics(cluster, status, topics)
+        deployment = Cluster(self.folder, cluster, status, wires)
+        self._create_topics(deployment, topics)
         moves = Moves(cluster, status, self._draw)
-        disks = DiskRounds(
-            cluster, status, self.folder, settings.seed, partial(_create_topic, status)
-        )
+        disks = DiskRounds(deployment, settings.seed)
         workloads = Workloads(cluster.bootstrap, topics, settings.seed)
         producers = [
             Producing(
@@ -336,7 +336,7 @@ class ChaosRun:
         if self._has_moves:
             exercised["reassignment"] = moves.counts
         if any(each.fault in DISKS for each in self.rounds):
-            exercised["disks"] = disks.counts
+            exercised["disks"] = dict(disks.counts)
         return ChaosResult(
             rounds=self.rounds,
             histories=found() | across,
@@ -350,15 +350,14 @@ class ChaosRun:
             violations=disks.violations,
         )
 
-    def _create_topics(
-        self, cluster: ClusterProcess, status: ClusterStatus, more: Sequence[str]
-    ) -> None:
+    def _create_topics(self, cluster: Cluster, more: Sequence[str]) -> None:
         admin = AdminClient({"bootstrap.servers": cluster.bootstrap, "log_level": 0})
         self._until(lambda: len(admin.list_topics(timeout=10).brokers) == self._brokers, 30)
         topics = [NewTopic(TOPIC, self.settings.partitions, REPLICAS)]
         topics += [NewTopic(each, PARTITIONS, REPLICAS, config={**CONFIGS[each]}) for each in more]
         for topic in topics:
-            self._topic_ids[topic.topic] = _create_topic(status, admin, topic)
+            cluster.create(topic)
+            self._topic_ids[topic.topic] = folder_name(cluster.describe(topic.topic).topic_id)
 
     def _stored(self, status: ClusterStatus, topics: Sequence[str]) -> Iterator[Stored]:
         """Read these topics from the files of every replica. The brokers must be stopped."""
@@ -528,16 +527,6 @@ class ChaosRun:
             thread.join(10)
 
 
-def _create_topic(status: ClusterStatus, admin: AdminClient, topic: NewTopic) -> str:
-    """Create a topic, add it to the status, and return the name of its folder."""
-    name = topic.topic
-    admin.create_topics([topic])[name].result(30)
-    status.partitions |= {(name, each): {} for each in range(topic.num_partitions)}
-    status.wait()
-    described = admin.describe_topics(TopicCollection([name]))[name].result(30)
-    return folder_name(described.topic_id)
-
-
 def _free_port() -> int:
     """A port that nobody has, outside of the range from which the kernel gives ports away."""
     while True:
@@ -545,13 +534,6 @@ def _free_port() -> int:
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port
-
-
-def folder_name(topic_id: Any) -> str:
-    """What brokers call the folder of a topic."""
-    word = (1 << 64) - 1
-    upper, lower = topic_id.get_most_significant_bits(), topic_id.get_least_significant_bits()
-    return f"{upper & word:016x}{lower & word:016x}"
 
 
 def _end_of_records(producers: list[Producing], partition: int) -> int:

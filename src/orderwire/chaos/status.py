@@ -18,7 +18,17 @@ HEAL_SECONDS_MAX = 60.0
 """Every replica must be in the ISR this long after a fault; longer is a violation of I8."""
 _FLAPPING_SECONDS_MAX = 300.0
 _POLL_S = 0.15
-_SHOWN = ("epoch", "original", "replicas", "isr", "role", "high_watermark", "end_offset", "orphans")
+_SHOWN = (
+    "epoch",
+    "original",
+    "replicas",
+    "isr",
+    "role",
+    "high_watermark",
+    "end_offset",
+    "orphans",
+    "damaged",
+)
 _REOPENINGS_MAX = 100_000
 
 Place: TypeAlias = tuple[str, int]
@@ -35,7 +45,11 @@ class ClusterStatus:
     """The latest status of every partition, and the high watermarks seen of one topic."""
 
     def __init__(
-        self, cluster: ClusterProcess, wires: Wires, topic: str, report: Callable[[str], None]
+        self,
+        cluster: ClusterProcess,
+        wires: Wires | None,
+        topic: str,
+        report: Callable[[str], None],
     ) -> None:
         """`report` receives anomalies."""
         self.partitions: dict[Place, Replicas] = {}
@@ -131,7 +145,8 @@ class ClusterStatus:
                     if not self.exit_expected:
                         self._report(f"broker {index} exited unexpectedly")
                     self._cluster.restart(index)
-                    self._wires.reopen(index)
+                    if self._wires is not None:
+                        self._wires.reopen(index)
             time.sleep(_POLL_S)
 
     def newest(self, place: Place) -> Mapping[str, Any]:

@@ -19,6 +19,7 @@ from orderwire.aio.server.server import BrokerLimits, BrokerServer
 from orderwire.broker.consumer_groups.group_model import GroupSettings
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.flush import Flush
+from orderwire.broker.health import offline_partitions
 from orderwire.broker.metadata.topic_config import check_configs
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
@@ -335,6 +336,10 @@ def command(
         if as_json:
             if server.host is not None:
                 listening["internal"] = join_address(*server.host.links.address)
+            else:
+                listening["offline"] = list(offline_partitions(server.broker))
+            if server.security_warnings:
+                listening["warnings"] = server.security_warnings
             emit_json(listening)
         else:
             emit(f"listening on {address}")

@@ -6,8 +6,9 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import msgspec
 from click.core import ParameterSource
 
 from orderwire.broker.replication.settings import Mode
+from orderwire.chaos.disks import run as disks
 from orderwire.chaos.edge import plan as edge_plan
 from orderwire.chaos.edge import run as edge
 from orderwire.chaos.faults import FAULTS
@@ -37,10 +39,16 @@ _SHOWN_PER_ROUND = 10
 _OWN_OPTIONS = {
     "broker": "mode partitions session_ms compaction transactions pause_ms history engine master"
     " first_round",
-    "pubsub": "encryption first_round",
+    "pubsub": "encryption first_round older_python",
     "edge": "first_round parallel",
+    "disks": "mode session_ms first_round",
 }
-_FAULTS = {"broker": tuple(FAULTS), "pubsub": plan.FAULTS, "edge": edge_plan.FAULTS}
+_FAULTS = {
+    "broker": tuple(FAULTS),
+    "pubsub": plan.FAULTS,
+    "edge": edge_plan.FAULTS,
+    "disks": tuple(disks.FAULTS),
+}
 
 
 @click.command(epilog="Example:  orderwire chaos --mode active-active --rounds 20 --seed 7")
@@ -49,8 +57,8 @@ _FAULTS = {"broker": tuple(FAULTS), "pubsub": plan.FAULTS, "edge": edge_plan.FAU
     default="broker",
     show_default=True,
     type=click.Choice(list(_OWN_OPTIONS)),
-    help="Test Kafka clients and replication (broker), participants (pubsub), or the way from "
-    "devices through bridges to tables (edge).",
+    help="Test Kafka clients and replication (broker), participants (pubsub), the way from "
+    "devices through bridges to tables (edge), or damaged logs and their repair (disks).",
 )
 @click.option(
     "--encryption",
@@ -58,6 +66,12 @@ _FAULTS = {"broker": tuple(FAULTS), "pubsub": plan.FAULTS, "edge": edge_plan.FAU
     show_default=True,
     type=click.Choice(["both", "on", "off"]),
     help="pubsub: with both, even rounds are encrypted and run alongside the odd ones.",
+)
+@click.option(
+    "--older-python",
+    type=click.Path(exists=True, dir_okay=False, executable=True),
+    help="pubsub: a Python with an older release (0.4.0 or later), which runs one or two members "
+    "of each round.",
 )
 @click.option(
     "--first-round",
@@ -78,8 +92,8 @@ _FAULTS = {"broker": tuple(FAULTS), "pubsub": plan.FAULTS, "edge": edge_plan.FAU
     "--mode",
     default=Mode.ACTIVE_ACTIVE.value,
     show_default=True,
-    type=click.Choice([mode.value for mode in Mode]),
-    help="Replication mode to test.",
+    type=click.Choice([*(mode.value for mode in Mode), disks.STANDALONE]),
+    help="Replication mode to test. Only the disks workload takes standalone.",
 )
 @click.option(
     "--rounds",
@@ -173,6 +187,7 @@ def command(
     encryption: str = "both",
     first_round: int = 1,
     parallel: int = 1,
+    older_python: str | None = None,
 ) -> None:
     """Inject random faults into a cluster and audit the result.
 
@@ -190,16 +205,32 @@ def command(
     compares what was published with the tables, the bridges' counts and `lake gaps`. Wrong clocks
     are simulated inside the bridges. It needs root, Mosquitto and the extras mqtt and ros2.
 
+    The disks workload damages plain, compacted, transactional and internal topics, and runs
+    `orderwire log repair`. It checks what a read_committed consumer and consumer groups see.
+
     Exit status: 0 if valid, 1 otherwise.
     """
     _check_options(workload, fault, data)
     if workload != "broker":
         options = {"rounds": rounds, "first_round": first_round, "seed": seed}
         chosen = pubsub.Settings(
-            **options, faults=fault or _FAULTS[workload], encryption=encryption, seconds_max=seconds
+            **options,
+            faults=fault or _FAULTS[workload],
+            encryption=encryption,
+            seconds_max=seconds,
+            older_python=older_python,
         )
-        _run_rounds(workload, chosen, data, parallel, as_json=as_json)
+        rules: Sequence[str]
+        if workload == "edge":
+            rules, run = edge.RULES, partial(edge.run, chosen, parallel=parallel)
+        elif workload == "disks":
+            rules, run = disks.RULES, partial(disks.run, chosen, mode=mode, session_ms=session_ms)
+        else:
+            rules, run = tuple(RULES), partial(pubsub.run, chosen)
+        _run_rounds(run, rules, data, as_json=as_json)
         return
+    if mode == disks.STANDALONE:
+        raise click.UsageError("--mode standalone needs --workload disks")
     if transactions and Mode(mode) is not Mode.ACTIVE_STANDBY:
         raise click.UsageError(f"{mode} has no transactions; use --mode active-standby")
     settings = ChaosSettings(
@@ -348,18 +379,18 @@ def lines(told: dict[str, Any]) -> list[str]:
 
 
 def _run_rounds(
-    workload: str, settings: pubsub.Settings, data: Path | None, parallel: int, *, as_json: bool
+    run: Callable[[Path, Callable[[str], None]], pubsub.Result],
+    rules: Sequence[str],
+    data: Path | None,
+    *,
+    as_json: bool,
 ) -> None:
-    """Run the pubsub or edge workload. Without `data`, files are kept only if it is not valid."""
-    rules = edge.RULES if workload == "edge" else tuple(RULES)
+    """Run a workload that checks each round. Without `data`, a valid run keeps no files."""
     folder = data or Path(tempfile.mkdtemp(prefix="orderwire-chaos-"))
     began = time.monotonic()
     keep = data is not None
     try:
-        if workload == "edge":
-            result = edge.run(settings, folder, progress, parallel)
-        else:
-            result = pubsub.run(settings, folder, progress)
+        result = run(folder, progress)
         invalid = [each for each in result.rounds if each.violations]
         verdict = Verdict.INVALID if invalid else Verdict.UNKNOWN if result.odd else Verdict.VALID
         keep |= verdict is not Verdict.VALID

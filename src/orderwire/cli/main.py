@@ -24,7 +24,7 @@ COMMANDS: Mapping[str, str] = {
     "count": "Count the bytes, characters and words in a topic with Spark.",
     "demo": "Run an end-to-end demo and audit it with Spark.",
     "doctor": "Check the installation, certificates, network and QoS.",
-    "fleet": "Retire a robot or an ingest from the console and its metrics.",
+    "fleet": "Enrol, revoke and retire robots.",
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",
     "lab": "Reproduce the papers' experiments with Spark.",
     "lake": "Query or maintain a lake, list its gaps, or erase a device.",

@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 import msgspec
@@ -23,6 +23,9 @@ from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.shared_topics import SharedName
 from orderwire.schemas import json_text
+
+if TYPE_CHECKING:
+    from orderwire.cli.shell.losses import Losses
 
 REQUEST_SECONDS = 15.0
 """How long an administrative request may take."""
@@ -410,7 +413,11 @@ def read(
     On standard output, messages with a Protobuf or ROS 2 schema become lines of JSON. With --json a
     summary is printed, and messages are written only if --out is given. TOPIC may also be one of
     the names in a shared Kafka topic, such as fleet/r1/odom.
+
+    If the brokers have lost offsets to corruption, it names them and exits with status 1.
     """
+    from orderwire.cli.shell.losses import Losses
+
     check_output(out, overwrite=overwrite)
     existing, name = _topics(_admin(servers), servers), SharedName(topic)
     own, shared = _holders(servers, topic, existing)
@@ -425,8 +432,9 @@ def read(
         sink = out.open("wb")
     count = size = 0
     show = None if raw or out is not None else _decoding(servers)
+    losses = Losses({"bootstrap.servers": servers.bootstrap, **servers.more})
     try:
-        for message in _messages(servers, wanted, follow=follow):
+        for message in _messages(servers, wanted, follow=follow, losses=losses):
             if shared and message.topic() in shared and not name.matches(message.key()):
                 continue
             count += 1
@@ -437,20 +445,27 @@ def read(
                     sink.flush()
             if count == messages:
                 break
+        losses.report()
     finally:
+        losses.close()
         if sink is not None:
             sink.flush()
         if out is not None and sink is not None:
             sink.close()
-    if not own and not count and partition is None:
+    if not own and not count and partition is None and not losses.found:
         raise click.ClickException(
             f"{servers.bootstrap} has no topic {topic!r}, and no message of that name in the "
             f"shared Kafka topic {', '.join(shared)}"
         )
     if as_json:
-        emit_json({"topic": topic, "messages": count, "bytes": size})
+        summary: dict[str, Any] = {"topic": topic, "messages": count, "bytes": size}
+        if losses.found:
+            summary["lost"] = [each._asdict() for each in losses.found]
+        emit_json(summary)
     else:
         progress(f"{topic}: {count} messages, {size} bytes")
+    if losses.found:
+        sys.exit(EXIT_FAILED)
 
 
 def _holders(servers: Servers, name: str, existing: Container[str]) -> tuple[list[str], list[str]]:
@@ -492,7 +507,11 @@ def _decoding(servers: Servers) -> Callable[[Any], bytes | None]:
 
 
 def _messages(
-    servers: Servers, partitions: list[tuple[str, int]], *, follow: bool
+    servers: Servers,
+    partitions: list[tuple[str, int]],
+    *,
+    follow: bool,
+    losses: "Losses | None" = None,
 ) -> Iterator[Any]:
     from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 
@@ -504,7 +523,7 @@ def _messages(
     }
     if not follow:
         settings["fetch.wait.max.ms"] = 10  # waited for at the end of each partition
-    consumer = servers.client(Consumer, **settings)
+    consumer: Any = servers.client(Consumer, **settings)
     ended: set[tuple[str | None, int | None]] = set()
     lost = ""
     try:
@@ -515,12 +534,16 @@ def _messages(
                 last = time.monotonic()
                 error = message.error()
                 if error is None:
+                    if losses:
+                        losses.at_record(message)
                     yield message
                     continue
                 topic = message.topic() or partitions[0][0]
                 where = topic, message.partition()
                 if error.code() == KafkaError._PARTITION_EOF:
                     ended.add(where)
+                    if losses:
+                        losses.at_end(message)
                 elif error.code() == KafkaError.INVALID_MSG:
                     if not follow and where in ended:
                         continue
@@ -532,6 +555,8 @@ def _messages(
                         raise click.ClickException(lost + _REPAIR)
                 elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # we are in none
                     raise click.ClickException(f"{topic}: {error.str()}")
+            if follow and losses:
+                losses.report()
             if not follow and time.monotonic() - last > READ_SECONDS:
                 waiting = sorted(each for each in partitions if each not in ended)
                 topic = waiting[0][0]

@@ -8,8 +8,10 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from orderwire.aio.cluster.health import summary
 from orderwire.aio.launch.console import CONSOLE_LISTEN, start_console
-from orderwire.aio.launch.hosts import HostSupervisor, find_own_host
+from orderwire.aio.launch.host_list import find_own_host
+from orderwire.aio.launch.hosts import HostSupervisor
 from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
 from orderwire.aio.net.addresses import (
     is_loopback,
@@ -22,11 +24,15 @@ from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.ingesting.supervised import checked_ingests
-from orderwire.cli.options.broker_security import read_users
+from orderwire.cli.options.broker_security import DEFAULT_SUPER_USER, login_options, read_users
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_until_stopped
+
+LEADERS_S = 20.0
+"""How long to wait for every partition to have a leader; longer than a broker's session."""
+_OFFLINE_POLL_S = 2.0
 
 
 @server_command("up", epilog="Example:  orderwire up --data plant-data --replicas 3")
@@ -42,6 +48,12 @@ from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_
     metavar="HOST[:PORT],…",
     help="Form one deployment with these 3 to 9 hosts, this one included, which survives the loss "
     "of any one. Run the same command on each. --listen then only selects this host's entry.",
+)
+@click.option(
+    "--change-hosts",
+    is_flag=True,
+    help="Keep the data of a deployment that ran on one host or with another --hosts: add hosts, "
+    "or change their addresses. Give it on every host. It has no effect once that is done.",
 )
 @click.option(
     "--replicas",
@@ -63,6 +75,18 @@ from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_
     "--users",
     type=FILE,
     help="File of NAME=PASSWORD lines (mode 0600). Brokers then require SCRAM-SHA-256.",
+)
+@click.option(
+    "--authorize",
+    is_flag=True,
+    help="Enforce ACLs. Without it, every user is an administrator.",
+)
+@click.option(
+    "--super-user",
+    "super_users",
+    multiple=True,
+    metavar="User:NAME",
+    help=f"User that is exempt from ACLs. Repeatable. Default: {DEFAULT_SUPER_USER}.",
 )
 @click.option(
     "--broker-option",
@@ -115,17 +139,21 @@ def command(
     tied: bool = False,
     hosts: str | None = None,
     ingest_files: tuple[Path, ...] = (),
+    authorize: bool = False,
+    super_users: tuple[str, ...] = (),
+    change_hosts: bool = False,
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
     Prints one address for participants, orderwire commands and Kafka clients. Without Java it runs
     one broker and discovery. Runs until SIGINT or SIGTERM.
     """
+    if change_hosts and hosts is None:
+        raise click.UsageError("--change-hosts needs --hosts with the new list")
     check_listen(listen, is_protected=insecure or tls_cert is not None)
     source = click.get_current_context().get_parameter_source("listen")
     chosen = None if source is ParameterSource.DEFAULT else listen
-    if users is not None:
-        broker_options = ("--sasl=SCRAM-SHA-256", f"--users={users}", *broker_options)
+    broker_options = (*login_options(users, super_users, authorize=authorize), *broker_options)
     ingests = checked_ingests(ingest_files, secured=users is not None or tls_cert is not None)
 
     async def work(stop: asyncio.Event) -> int:
@@ -135,7 +163,11 @@ def command(
         listed: tuple[str, ...] = ()
         own, cause = listen, f"--listen {listen}"
         if hosts is not None:
-            listed, own = await find_own_host(hosts, chosen, split_address(listen)[1])
+            finding = asyncio.create_task(find_own_host(hosts, chosen, split_address(listen)[1]))
+            await first_of(asyncio.wait([finding]), stop.wait())
+            if finding.cancel():  # it was still waiting
+                return EXIT_GOOD
+            listed, own = finding.result()
             cause = "--hosts"
         _, (host, port) = await looked_up(own)
         secured = credentials(tls_cert, tls_key, tls_ca) is not None
@@ -171,22 +203,36 @@ def command(
             for ingest in ingests:
                 await ingest.start(supervisor, address if listed else found.brokers)
             http = monitor(supervisor.source(), stop)
+            offline = await supervisor.offline_partitions(LEADERS_S)
+            if offline:
+                progress(
+                    f"warning: {summary({'offline': offline})}; the others are served. Start the "
+                    f"hosts that are down, or see {data}/broker-*.log"
+                )
             if as_json:
                 emit_json(
-                    {"address": address} | http | msgspec.structs.asdict(found) | {"web": url}
+                    {"address": address}
+                    | http
+                    | msgspec.structs.asdict(found)
+                    | {"web": url, "offline": offline}
                 )
             else:
                 if url is not None:
                     progress(f"web console: {url}")
                 if is_wildcard(host):
                     progress(f"other hosts use port {ports.brokers[0]} of any address of this one")
-                progress(f"ready, with data in {data}; in other terminals, run:")
+                state = "degraded" if offline else "ready"
+                progress(f"{state}, with data in {data}; in other terminals, run:")
                 emit(f"export {ADDRESS_VARIABLE}={address}")
+            if offline:
+                while await supervisor.offline_partitions(0):
+                    await asyncio.sleep(_OFFLINE_POLL_S)
+                progress("ready: every partition is online")
             await stop.wait()
 
         async with AsyncExitStack() as stack:
             supervisor = (
-                HostSupervisor(settings, stack, listed, own)
+                HostSupervisor(settings, stack, listed, own, may_change=change_hosts)
                 if listed
                 else Supervisor(settings, stack)
             )

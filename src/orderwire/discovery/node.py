@@ -72,6 +72,7 @@ class Node(ABC):
         self._id_source = entrance
         self._rng = chance
         self._timers = Timers()
+        self._checked_at: Instant | None = None
         self.roster = Roster(settings, address)
         self.own = Own(address, self.roster, form if form is not None else WholeMaps())
         self._early: list[tuple[Instant, Address, Addressed]] = []
@@ -210,11 +211,24 @@ class Node(ABC):
         if name == HEARTBEAT:
             return self._send_heartbeat(now)
         if name == CHECK:
-            self.roster.expire(now)
-            self._timers.set(CHECK, Instant(now + self.settings.fail_ns // 4))
+            self._check_peers(now)
             return []
         assert name == LEAVE, name
         return self._finish_leave()
+
+    def _check_peers(self, now: Instant) -> None:
+        """Expire unresponsive peers, unless this process was paused and could not hear them.
+
+        They then get a whole timeout. That is not repeated, so a busy process still expires them.
+        """
+        fail_ns = self.settings.fail_ns
+        if self._checked_at is not None and now - self._checked_at > fail_ns // 2:
+            self._checked_at = None
+            self._timers.set(CHECK, Instant(now + fail_ns))
+            return
+        self._checked_at = now
+        self.roster.expire(now)
+        self._timers.set(CHECK, Instant(now + fail_ns // 4))
 
     # -- joining and leaving ------------------------------------------------------------------
 
@@ -243,6 +257,7 @@ class Node(ABC):
         self.own.announce_snapshot()
         self._restart_heartbeat(now)
         if self._mechanisms.detect:
+            self._checked_at = now
             self._timers.set(CHECK, Instant(now + self.settings.fail_ns // 4))
         effects = [Indicate(Joined(granted.id, granted.inc)), *self._announce_join(now)]
         early, self._early, self._early_bytes = self._early, [], 0

@@ -161,6 +161,7 @@ def _gaps(
     for log, until_ns in scan.expired().items():
         gaps.append(unknown("", names[log], start_ns, until_ns, "expired"))
     gaps += [unknown("", names[log], start_ns, end_ns, "compacted") for log in scan.compacted()]
+    gaps += [unknown("", names[log], start_ns, end_ns, "corrupt") for log in scan.corrupt()]
     gaps += [unknown("", it, start_ns, end_ns, "no_schema") for it in sorted(scan.without_schema)]
     if request.end_ns is not None and request.end_ns > end_ns:
         gaps.append(unknown("", "**", end_ns, request.end_ns, "future"))

@@ -23,6 +23,7 @@ from orderwire.persistence.records import HEADER, RecordHeader, decode_header_ca
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.pipeline.account.window import Window
+from orderwire.pipeline.source import anchors
 from orderwire.pipeline.source.kafka_client import KafkaClient, Polled
 from orderwire.pipeline.source.offsets import Bounds, OffsetRange, TopicPartition, refuse_unanswered
 
@@ -136,6 +137,23 @@ class Scan:
         sparse = {log for (log, _), it in self._ranges.items() if it.records < it.end - it.start}
         policies = self._client.compacted(sparse) if sparse else {}
         return sorted(log for log, is_compacted in policies.items() if is_compacted)
+
+    def corrupt(self) -> list[str]:
+        """Return the Kafka topics whose lost offsets may have held unannounced records."""
+        ranges = {
+            where: each
+            for where, each in self._ranges.items()
+            if where.topic in self.without_status or not self._edges[where.topic]
+        }
+        # A range may begin at a marker. The loss can then lie between it and the record before.
+        floors = {where: each.low for where, each in ranges.items()}
+        firsts = {where: min(each.start + 1, each.end) for where, each in ranges.items()}
+        before = anchors.find(self._client.last_records, floors, firsts)
+        wanted = [
+            OffsetRange(*where, before[where].offset if where in before else each.low, each.end)
+            for where, each in ranges.items()
+        ]
+        return sorted({lost.topic for lost in self._client.lost_offsets(wanted)})
 
     def _has_all_starts(self, log: str) -> bool:
         """Whether status records from before the window show that none of it was deleted."""

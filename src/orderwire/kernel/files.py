@@ -2,6 +2,7 @@
 
 import errno
 import os
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -40,6 +41,20 @@ def make_directories(directory: Path) -> None:
         make_directories(directory.parent)
         directory.mkdir(exist_ok=True)
         sync_directory(directory.parent)
+
+
+def make_private_directory(directory: Path) -> None:
+    """Create a directory with mode 0700. An existing one gets that mode only if it is empty."""
+    make_directories(directory)
+    if all(entry.name == "lost+found" for entry in directory.iterdir()):
+        with suppress(OSError):  # a volume may have another owner, or no modes
+            directory.chmod(0o700)
+
+
+def is_readable_by_all(directory: Path) -> bool:
+    """Return whether every local user can reach the files in a directory."""
+    path = directory.resolve()
+    return all(each.stat().st_mode & stat.S_IXOTH for each in (path, *path.parents))
 
 
 @contextmanager

@@ -45,6 +45,7 @@ cdef class BurstCursor:
     @cython.locals(flags=int64_t, step=int64_t)
     cpdef bint advance(self) except -1
 
+    cpdef bint is_last(self) except -1
     cpdef bytes data(self)
     cpdef Py_ssize_t data_bytes(self)
     cdef bytes _field(self)

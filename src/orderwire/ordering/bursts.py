@@ -27,6 +27,8 @@ from orderwire.ordering.pdu import Delivered, Discarded, DiscardReason, Sent
 BURST_SAMPLES_MAX = _SAMPLES_MAX = 4_096
 
 _TOPIC, _KEY, _HEADERS, _META, _SHARED, _SKIPS = 1, 2, 4, 8, 16, 32
+FIELD_FLAGS = _TOPIC, _KEY, _HEADERS, _META, 0
+"""The flag of each field of a sample. The data needs none."""
 _RESERVED_BYTES = 28
 """Upper bound of the table size, the age and one table entry."""
 _HEADER_BYTES = 16
@@ -223,11 +225,16 @@ class BurstCursor:
         self._skip()
         return True
 
+    def is_last(self) -> bool:
+        """Whether the burst ends exactly with the current sample."""
+        return self._entry == self._table_end and self._end == self._size
+
     def data(self) -> bytes:
         """Return the current sample's data."""
         if self._end <= len(self._front):
             return self._front[self._start : self._end]
-        return bytes(self._payload[self._start : self._end])
+        data = self._payload[self._start : self._end]
+        return data.tobytes() if type(data) is memoryview else bytes(data)
 
     def data_bytes(self) -> int:
         """Return the size of the current sample's data."""

@@ -121,7 +121,7 @@ class _Incoming:
         """Sequence number of the next copy to deliver."""
         self.waiting: dict[int, tuple[FifoPdu, Instant]] = {}
         self._order: list[int] = []
-        """Heap of the waiting sequence numbers, and of some that no longer wait."""
+        """Heap of the waiting sequence numbers."""
         self.skipped: deque[tuple[int, int]] = deque(maxlen=GAPS_REMEMBERED)
         self.lost: deque[tuple[int, int]] = deque(maxlen=GAPS_REMEMBERED)
 
@@ -132,9 +132,13 @@ class _Incoming:
 
     def first_waiting(self) -> int:
         """Return the smallest waiting sequence number; there is one."""
-        while self._order[0] not in self.waiting:
-            heapq.heappop(self._order)
         return self._order[0]
+
+    def take_next(self) -> tuple[FifoPdu, Instant] | None:
+        """Remove the next copy, if it has arrived."""
+        while self._order and self._order[0] <= self.next:
+            heapq.heappop(self._order)
+        return self.waiting.pop(self.next, None)
 
     def skip_to(self, sequence: int) -> None:
         """Give up on everything before this copy."""
@@ -311,7 +315,7 @@ class Fifo:
     ) -> None:
         """Deliver what no longer waits for anything."""
         while True:
-            found = incoming.waiting.pop(incoming.next, None)
+            found = incoming.take_next()
             if found is not None:
                 pdu, arrived = found
                 incoming.next += 1

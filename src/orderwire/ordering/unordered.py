@@ -164,6 +164,14 @@ class Unordered:
             self._seen[source] = set(kept)
         return False
 
+    def newest_stamps(self) -> dict[int, Instant]:
+        """Return the largest timestamp that has been delivered from each other member."""
+        return {
+            source: self._clock.instant(max(seen))
+            for source, seen in enumerate(self._seen)
+            if seen and source != self._me
+        }
+
     def wake(self, now: Instant) -> Effects:
         """Do nothing: no message ever waits."""
         self._clock.advance(now)

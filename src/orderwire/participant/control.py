@@ -69,6 +69,8 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag=4):
     topics: tuple[Declare, ...]
     continues: bool = False
     """Whether another `State` follows with further topics."""
+    reports_starts: bool = False
+    """Whether the sender responds to `Subscribe.asks_start`, as releases since 0.5.0 do."""
 
 
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -78,6 +80,8 @@ class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=5):
     pattern: Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
     domain: Annotated[str, msgspec.Meta(max_length=DOMAIN_KEY_BYTES_MAX)]
     durability: _Rank = VOLATILE
+    asks_start: bool = False
+    """Whether the reader waits for a `Start`."""
 
 
 class Unsubscribe(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -125,9 +129,17 @@ class HistoryRequest(msgspec.Struct, frozen=True, array_like=True, tag=17):
     ranges: Annotated[list[tuple[_Sequence, _Sequence]], _BOUNDED]
 
 
+class Start(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    """Where the sequence of the reader with this token begins."""
+
+    token: int
+    number: _Sequence
+    """No sample for the reader has skipped its member from this message number on."""
+
+
 HistoryMessage: TypeAlias = HistoryChunk | HistoryAck | HistoryEnds | HistoryRequest
 Message: TypeAlias = (
-    Declare | Withdraw | Want | State | Subscribe | Unsubscribe | HistoryMessage | Batch
+    Declare | Withdraw | Want | State | Subscribe | Unsubscribe | Start | HistoryMessage | Batch
 )
 
 _encoder = msgspec.msgpack.Encoder()

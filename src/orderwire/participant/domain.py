@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, assert_never, cast
 import msgspec
 
 from orderwire.aio.pubsub.channel import Channel
+from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.aio.pubsub.host import Host
 from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered
@@ -38,7 +39,11 @@ from orderwire.ordering.pdu import (
     Restarted,
     Sent,
 )
+from orderwire.ordering.prediction.base import Predictor
+from orderwire.ordering.prediction.cores import predictor_for
 from orderwire.ordering.recovery import Recovering, create_core
+from orderwire.ordering.unordered import Unordered
+from orderwire.participant.bursts.lone import LoneReceiver, LoneSender
 from orderwire.participant.bursts.receiving import ByName, ByNumber, Delivery, route_of, samples_of
 from orderwire.participant.bursts.sending import Coalescer
 from orderwire.participant.clocks import Clocks
@@ -48,6 +53,7 @@ from orderwire.participant.flow.backpressure import Backpressure
 from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.flow.gaps import SkipTotals
 from orderwire.participant.flow.holding import Holding
+from orderwire.participant.flow.pace import TIMED_BYTES
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.lifetimes import handed_over_within_ns
 from orderwire.participant.matching import Matching
@@ -58,6 +64,7 @@ from orderwire.participant.routing.declared_schemas import Postponed, Undeclared
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.routing.route_table import Route, Routes
 from orderwire.participant.routing.senders import Former, Senders
+from orderwire.participant.routing.skips import Skips
 from orderwire.participant.samples import Counters, Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.transient.reader import TransientReader
@@ -125,13 +132,16 @@ class Domain(TopicDomain):
         self._holding = holding = Holding(self.channel, me, members, self._routes, self.causal)
         self._backpressure = Backpressure(self.channel, me, members, clocks.clock.now, holding)
         matching.absences[self.key] = self._backpressure
+        matching.starts.skips[self.key] = Skips(lambda: self.counters.written)
         self._skip_totals = SkipTotals()
         self._unsent: dict[ProcessId, tuple[int, int]] = {}
         """The links' `dropped` and `unconfirmed` when `excused` last looked."""
         self.channel.on_missed, self.channel.on_skipped = self._lost_in_transit, self._skipped_by
+        self.channel.is_in_use, self.channel.on_failed = matching.shares_topics, self._peer_failed
         if order.delivery_ns is None and order.algorithm != "unordered":
             self.channel.limit_lead(settings.waiting_messages_max // 8)
         core = create_core(entry, me, settings)
+        self._unordered = core if isinstance(core, Unordered) else None
         self._recovers = isinstance(core, Recovering)
         if isinstance(core, Recovering):
             core.on_skip = self._skipped
@@ -162,7 +172,42 @@ class Domain(TopicDomain):
             else inputs.open(order.label, order.algorithm, me, settings),
         )
         self._opened_at = self._traced_at = self._host.now
-        matching.on_reset.append(lambda member: self._senders.end(member, self._host.now))
+        matching.on_reset.append(self._end_sender)
+        self._lone_sender: LoneSender | None = None
+        self._lone_receiver: LoneReceiver | None = None
+        predictor = predictor_for(core, me, settings)
+        if predictor is not None and endpoint.predicts and inputs is None:
+            self._predict_with(predictor)
+
+    def _predict_with(self, predictor: Predictor) -> None:
+        self._lone_sender = LoneSender(
+            predictor, self._host, self.channel, self._holding, self._counters
+        )
+        self._lone_receiver = LoneReceiver(
+            predictor,
+            self._host,
+            self,
+            self._routes,
+            self._postponed.bursts,
+            self._holding,
+            self._route_by_name,
+            partial(observe, self.past) if self.causal else None,
+        )
+        self._bursts.lone_sender = self._lone_sender
+        self.channel.on_pdu = self._lone_receiver.on_pdu
+
+    @property
+    def predicted(self) -> int:
+        """The PDUs that were sent or received by header prediction."""
+        return sum(each.predicted for each in (self._lone_sender, self._lone_receiver) if each)
+
+    def _deliver_fully_until(self, arrived: int) -> None:
+        if (receiver := self._lone_receiver) is not None:
+            receiver.direct_after = max(receiver.direct_after, arrived)
+
+    def _end_sender(self, member: ProcessId) -> None:
+        self._senders.end(member, self._host.now)
+        self._deliver_fully_until(self._host.now)
 
     def trace(
         self, run: str, sink: "Sink", *, one_clock: bool, timer_slack_ns: int, found: bool
@@ -185,6 +230,9 @@ class Domain(TopicDomain):
         self._start_trace = partial(Tracer, f"{run}/{self.order.label}", self._me, sink, settings)
         self._tracer = self._start_trace(self.clock.now())
         self._bursts.mixes = False  # the audit expects a message to wait only for its own causes
+        self._deliver_fully_until(NEVER)
+        if self._lone_sender is not None:
+            self._lone_sender.trace = self._account
         self._traced_at = max(self._traced_at, self.clock.now())
 
     @property
@@ -201,14 +249,25 @@ class Domain(TopicDomain):
             return
         self._opened_at = self._traced_at = self._host.now = self.clock.now()
         self._senders = Senders(self.members, self._routes)
+        if self._lone_receiver is not None and self._tracer is None:
+            self._lone_receiver.direct_after = 0
         if self._tracer is not None and self._tracer.events == 1:
             self._tracer = self._start_trace(self._opened_at)
 
     def peer_changed(self, peer: ProcessId, reachable: bool) -> None:
         """Notify a core that recovers from outages."""
-        if self._recovers:
+        if self._recovers and not self.channel.awaits(peer):
             self._bursts.seal()
             self._host.submit(Reachable(peer, reachable), begun=True)
+
+    def overtaking_stamps(self) -> dict[str, int]:
+        """See `TopicDomain`."""
+        newest = {} if self._unordered is None else self._unordered.newest_stamps()
+        return {self.members[source]: stamp for source, stamp in newest.items()}
+
+    def _peer_failed(self, peer: ProcessId) -> None:
+        self.matching.failed(peer, self.key)
+        self.peer_changed(peer, False)
 
     def add_reader(self, reader: Reader) -> None:
         """Match a new reader."""
@@ -221,7 +280,7 @@ class Domain(TopicDomain):
         self._holding.remove(reader)
 
     def _restarted(self, member: ProcessId) -> OrderingCommand:
-        self._senders.end(member, self._host.now)
+        self._end_sender(member)
         return Restarted(member)
 
     def _skipped(self, source: ProcessId) -> None:
@@ -273,7 +332,7 @@ class Domain(TopicDomain):
         destinations = outlet.destinations
         if not destinations:
             self._counters.unread += 1
-        elif self.channel.full or self._holding.full:
+        elif self.channel.full or self._holding.full or size * samples > TIMED_BYTES:
             destinations = self._backpressure.admit(outlet, size, samples)
         outlet.samples += samples
         return destinations
@@ -342,6 +401,7 @@ class Domain(TopicDomain):
             f"{samples} messages written earlier in {self.order.label} could not be sent: {error}"
         )
         self._failure.__cause__ = error
+        self._bursts.lone_sender = None  # it would bypass `admit`
         _LOG.error("%s", self._failure)
 
     def deliver_own(self, outlet: Outlet, envelopes: Sequence[Envelope], written: Written) -> None:
@@ -366,6 +426,7 @@ class Domain(TopicDomain):
     def _raise_failure(self) -> None:
         if self._failure is not None:
             failure, self._failure = self._failure, None
+            self._bursts.lone_sender = None if self._host.closed else self._lone_sender
             raise failure
 
     async def drain(self, outlet: Outlet | None = None) -> None:
@@ -427,6 +488,7 @@ class Domain(TopicDomain):
     async def close(self, linger_s: float) -> None:
         """Feed the core no more and end the trace."""
         self._bursts.seal()
+        self._bursts.lone_sender = None
         self._host.close()
         self._holding.close()
         self._postponed.retry(wait=False)

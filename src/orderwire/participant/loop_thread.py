@@ -52,10 +52,7 @@ class LoopThread:
             raise LocalProtocolError(
                 "a participant cannot be used in a forked child process; create a new one there"
             )
-        try:
-            return asyncio.get_running_loop() is self.loop
-        except RuntimeError:
-            return False
+        return asyncio._get_running_loop() is self.loop
 
     def check(self) -> None:
         """Raise LocalProtocolError in any thread or process but the loop's."""

@@ -27,6 +27,7 @@ from orderwire.participant.control import (
     HistoryMessage,
     HistoryRequest,
     Message,
+    Start,
     State,
     Subscribe,
     Unsubscribe,
@@ -40,6 +41,7 @@ from orderwire.participant.routing.declared_schemas import SharedSchemas, state_
 from orderwire.participant.routing.mismatches import is_compatible
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.routing.route_table import RETIRED_MAX, Routes, RouteTable, Subscriber
+from orderwire.participant.routing.starts import Starts
 from orderwire.participant.routing.topic_index import NameIndex
 from orderwire.participant.subscriptions import ANY_DOMAIN, Subscriptions
 from orderwire.schemas import Schema
@@ -55,11 +57,20 @@ class Absences(Protocol):
     def left(self, member: ProcessId, outlet: Outlet) -> None:
         """A destination has become unreachable."""
 
+    def is_absent(self, member: ProcessId, outlet: Outlet) -> bool:
+        """Whether a destination has `left` and has not been matched again."""
+
     def reconnected(self, member: ProcessId, reads: Callable[[Outlet], bool]) -> None:
         """A member has advertised all its readers."""
 
     def matched(self, member: ProcessId, outlet: Outlet) -> None:
         """A member is about to become a destination."""
+
+    def awaits(self, member: ProcessId) -> bool:
+        """Whether a disconnected member stays a destination, until `Matching.failed`."""
+
+    def wanted(self, member: ProcessId) -> None:
+        """This participant is about to request a topic from a member."""
 
 
 class Matching:
@@ -95,6 +106,7 @@ class Matching:
             me, members, self._connected, self._seated, self._subscriptions[me], self._want
         )
         self.routes = self.table.routes
+        self.starts = Starts(me, members, self._connected, self._outlets_by_name, send)
         self.on_offers: Callable[[], None] | None = None
         """Called when this participant writes or reads something else than before."""
         self.absences: dict[str, Absences] = {}
@@ -113,7 +125,7 @@ class Matching:
         self.on_first_write: Callable[[Outlet], None] | None = None
         self.on_withdrawn: Callable[[Outlet], None] | None = None
         self.on_history: Callable[[ProcessId, HistoryMessage], None] | None = None
-        self.on_reset: list[Callable[[ProcessId], None]] = []
+        self.on_reset: list[Callable[[ProcessId], None]] = [self.starts.disconnected]
         """Called when the connection to a member has ended or is being replaced."""
         self.on_known: Callable[[ProcessId], None] | None = None
         """Called when a member that has connected has sent its topics and readers."""
@@ -158,6 +170,7 @@ class Matching:
                 history=history,
                 schema=schema,
                 sent_live=self.sent_live[domain],
+                skips=self.starts.skips.get(domain),
             )
             if durability == PERSISTENT:
                 self.logged_domains.add(domain)
@@ -208,6 +221,7 @@ class Matching:
         """A writer of this outlet was closed."""
         outlet.writers -= 1
         if outlet.writers == 0:
+            outlet.record_skips()
             outlet.audience.update(outlet.samples, Destinations(0))
             del self._outlets[
                 outlet.name, outlet.domain, outlet.durability, outlet.history, outlet.schema
@@ -276,10 +290,12 @@ class Matching:
                 reader.matches_changed()
                 self.table.report_writers(reader)
 
-    def add_reader(self, reader: Subscriber, durability: int = VOLATILE) -> None:
+    def add_reader(
+        self, reader: Subscriber, durability: int = VOLATILE, asks_start: bool = False
+    ) -> None:
         """Advertise and match a reader."""
         self.table.add_reader(
-            reader, self.subscribe(reader.pattern.text, reader.domain_key, durability)
+            reader, self.subscribe(reader.pattern.text, reader.domain_key, durability, asks_start)
         )
         self._offers_changed()
 
@@ -289,9 +305,11 @@ class Matching:
         self.table.remove_reader(reader)
         self._offers_changed()
 
-    def subscribe(self, pattern: str, domain: str, durability: int = VOLATILE) -> Subscribe:
+    def subscribe(
+        self, pattern: str, domain: str, durability: int = VOLATILE, asks_start: bool = False
+    ) -> Subscribe:
         """Advertise a reader or responder."""
-        subscribe = Subscribe(secrets.randbits(63), pattern, domain, durability)
+        subscribe = Subscribe(secrets.randbits(63), pattern, domain, durability, asks_start)
         self._subscriptions[self._me].add(subscribe)
         self._tell_all(subscribe)
         self.wake()
@@ -403,13 +421,34 @@ class Matching:
         parts = list(state_parts(self.table.declared[self._me].values()))
         for count, part in enumerate(parts, 1):
             continues = count < len(parts)
-            self._send(member, encode(State(PROTOCOL_VERSION, self._group, part, continues)))
+            state = State(PROTOCOL_VERSION, self._group, part, continues, reports_starts=True)
+            self._send(member, encode(state))
         # Wants follow the member's own State, since they are about the topics in it.
 
     def disconnected(self, member: ProcessId) -> None:
-        """Nothing is known of this member's readers until it is back, but of those with seats."""
+        """Unmatch a member's readers. It stays a destination where it has a seat or is awaited."""
         self._connected.discard(member)
-        self._forget_readers(member, [*self._seated])
+        awaiting = [domain for domain in self.absences if self._awaits(member, domain)]
+        for outlet in self._numbers.values():
+            if outlet.domain in awaiting and outlet.is_read_by(member):
+                outlet.set_readers(member, 0)
+                outlet.expect(member)
+        self._forget_readers(member, [*self._seated, *awaiting])
+
+    def failed(self, member: ProcessId, domain: str) -> None:
+        """Remove an awaited member from the destinations of an ordering domain."""
+        for outlet in self._numbers.values():
+            if outlet.domain == domain and outlet.is_read_by(member):
+                self._unmatch(member, outlet)
+
+    def _awaits(self, member: ProcessId, domain: str) -> bool:
+        return domain in self.absences and self.absences[domain].awaits(member)
+
+    def _unmatch(self, member: ProcessId, outlet: Outlet) -> None:
+        absences = self.absences.get(outlet.domain)
+        if absences and (outlet.destinations & ~outlet.audience.replaying) >> member & 1:
+            absences.left(member, outlet)
+        outlet.set_readers(member, 0)
 
     def close_readers(self, member: ProcessId) -> None:
         """Unmatch the readers of a member that left cleanly, so that it counts as missing nothing.
@@ -442,10 +481,7 @@ class Matching:
             self.table.report_writers(reader, member)
         for outlet in self._numbers.values():
             if outlet.is_read_by(member) and outlet.domain not in but:
-                absences = self.absences.get(outlet.domain)
-                if absences and (outlet.destinations & ~outlet.audience.replaying) >> member & 1:
-                    absences.left(member, outlet)
-                outlet.set_readers(member, 0)
+                self._unmatch(member, outlet)
         self.wake()
         for reset in self.on_reset:
             reset(member)
@@ -480,6 +516,8 @@ class Matching:
                     outlet.set_readers(member, message.readers if allowed else 0)
             case Subscribe() | Unsubscribe():
                 self._reader_changed(member, message)
+            case Start():
+                self.starts.receive(member, message)
             case HistoryChunk() | HistoryAck() | HistoryEnds() | HistoryRequest():
                 if self.on_history is not None and self.is_known(member):
                     self.on_history(member, message)
@@ -513,6 +551,9 @@ class Matching:
             self.wake()
             for outlet in self.outlets():
                 self._review(member, outlet, self._subscriptions[member].of(outlet.name))
+            self.starts.connected(member, state.reports_starts)
+            for each in self._subscriptions[member]:
+                self.starts.respond(member, each)
             if self.on_known is not None:
                 self.on_known(member)
 
@@ -528,13 +569,17 @@ class Matching:
             self.wake()
             for outlet in self._outlets_by_name.matching(reader.pattern):
                 self._review(member, outlet, added)
+            for each in added:
+                self.starts.respond(member, each)
 
     def _review(self, member: ProcessId, outlet: Outlet, new: Iterable[Subscribe]) -> None:
         """React to a change in a member's readers of this topic."""
+        starting = False  # no sample may skip the member once its reader's start is reported
         for each in new:
+            starting |= each.asks_start and each.domain == outlet.domain
             self._check(self._me, self.table.declared[self._me][outlet.number], member, each)
         # All histories for a reader are sent together, so they do not wait for each Want.
-        if outlet.history or member in outlet.expected:
+        if starting or outlet.history or member in outlet.expected:
             reads = self._advertises(member, outlet)
             if reads and outlet.domain in self.absences:
                 self.absences[outlet.domain].matched(member, outlet)
@@ -560,8 +605,9 @@ class Matching:
         self.table.mismatches.check(writer, topic, member, reader, self._subscriptions[member])
 
     def _advertises(self, member: ProcessId, outlet: Outlet) -> bool:
+        is_kept = outlet.domain in self._seated or self._awaits(member, outlet.domain)
         return (
-            (member in self._connected or outlet.domain in self._seated)
+            (member in self._connected or is_kept)
             and any(
                 is_compatible(each, outlet.domain, outlet.durability)
                 for each in self._subscriptions[member].of(outlet.name)
@@ -578,6 +624,9 @@ class Matching:
         if member == self._me:
             self._numbers[number].set_readers(member, readers)
         elif member in self._connected:
+            absences = self.absences.get(self.table.declared[member][number].domain)
+            if readers and absences:
+                absences.wanted(member)
             self._send(member, encode(Want(number, readers)))
 
     def _tell_all(self, message: Message) -> None:

@@ -6,7 +6,6 @@ import inspect
 import logging
 import time
 import weakref
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from enum import Enum
 from functools import partial
@@ -23,15 +22,16 @@ from orderwire.kernel import (
     MembershipLostError,
     ProcessId,
 )
+from orderwire.participant.bursts.queue import BACKLOG_BYTES as BACKLOG_BYTES
+from orderwire.participant.bursts.queue import BACKLOG_SAMPLES as BACKLOG_SAMPLES
 from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
 from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
 from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
 from orderwire.participant.matching import Matching
-from orderwire.participant.process.guest_input import Sleeper
-from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order
 from orderwire.participant.readers.status import ReaderStatus, WriterEvent
+from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.route_table import WriterState
 from orderwire.participant.samples import MemberChange, Sample
@@ -54,8 +54,6 @@ FULL_TURN_S = 0.05
 """The same while the queue is more than half full: what comes meanwhile waits in the kernel."""
 PROGRESS_S = 0.002
 """A blocking participant waits for a thread with such a queue if it takes a sample this often."""
-BACKLOG_SAMPLES, BACKLOG_BYTES = 1_024, 16 << 20
-"""It does not wait for a queue below both sizes, whose owner wants only the latest samples."""
 
 EXPIRY_PAUSE_S = 0.05
 """How often those who wait for an empty queue look whether something in it has expired."""
@@ -144,17 +142,12 @@ class Reader(ReaderBase):
         self._on_error = on_error
         self._own = own
         self._overflow = overflow
-        self._needs_sweep = self._lifetime_ns is not None
         self._abandoned = False
         self._wants_changes = False
         self._drop_told_at = self._expiry_told_at = 1
         self._waiter: asyncio.Future[None] | None = None
-        self._sleepers: deque[Sleeper] = deque()
-        """Each blocks a thread that waits for a sample."""
-        self._idle: asyncio.Future[None] | None = None
         self._matched: list[tuple[int, asyncio.Future[None]]] = []
-        self._loop = loop = asyncio.get_running_loop()
-        self._shared = loop if isinstance(loop, SharedLoop) else None
+        self._loop = asyncio.get_running_loop()
         self._pumping = False
         self._task: asyncio.Task[None] | None = None
         self._progress = 0
@@ -169,6 +162,10 @@ class Reader(ReaderBase):
         self._status: ReaderStatus | None = None
         """Present with `deadline_ms` or `on_writer`."""
         self._release_writers: Callable[[], None] | None = None
+        self._on_arrival: Callable[[Sequence[Sample]], None] | None = None
+        self._opened_ns = domain.clock.monotonic_ns()
+        self._gate: Gate | None = None
+        """Present while samples from before this reader's sequence may arrive."""
 
     def __del__(self) -> None:
         self.counters.abandoned += sum(isinstance(each, Sample) for each in self._queue)
@@ -431,7 +428,11 @@ class Reader(ReaderBase):
         """Unsubscribe. Queued samples can still be read, or are passed to the callback."""
         if not self.closed:
             self._owner.check()
+            if self._gate is not None:
+                self._gate.close()
+                self._remove_gate()
             self.closed = True
+            self._domain.matching.starts.withdrawn_ns[self.domain_key] = self._clock.monotonic_ns()
             self._domain.matching.remove_reader(self)
             self._domain.forget_reader(self)
             if self._status is not None:
@@ -503,13 +504,55 @@ class Reader(ReaderBase):
         def writer_changed(member: ProcessId, declared: Declare, state: WriterState) -> None:
             status.writer_changed((member, declared), self._writer_event(member, declared, state))
 
-        def put(samples: Sequence[Sample]) -> None:
-            status.arrived(samples)
-            type(self).put(self, samples)
-
         self._domain.matching.table.watchers[self] = writer_changed
         if status.deadline_s is not None:
-            vars(self)["put"] = put
+            self._on_arrival = status.arrived
+            vars(self)["put"] = self._put_checked
+
+    @property
+    def asks_start(self) -> bool:
+        """Internal: whether the writers must report where this reader's sequence begins."""
+        return self._gate is not None
+
+    def _add_gate(self, withdrawn_ns: int) -> Gate:
+        """Check arriving samples, because writers may have skipped this member since that time."""
+        opened_ns = (self._parent or self)._opened_ns
+        estimate_ns = min(opened_ns, (withdrawn_ns + opened_ns) // 2)
+        self._gate = Gate(self, self._domain.order, self._clock, estimate_ns)
+        vars(self)["put"] = self._put_checked
+        return self._gate
+
+    def _remove_gate(self) -> None:
+        if self._gate is not None:
+            self._gate = None
+            matching = self._domain.matching
+            del matching.starts.gates[self.domain_key][matching.table.token_of(self)]
+            if self._on_arrival is None and vars(self).get("put") == self._put_checked:
+                del vars(self)["put"]
+
+    def _put_checked(self, samples: Sequence[Sample]) -> None:
+        """Takes the place of `put` while the reader has a gate or a deadline."""
+        if self._gate is None:
+            self._pass(samples)
+        else:
+            self._gate.put(samples)
+
+    def _pass(self, samples: Sequence[Sample]) -> None:
+        if self._on_arrival is not None:
+            self._on_arrival(samples)
+        type(self).put(self, samples)
+
+    def _drop_unconfirmed(self, samples: int) -> None:
+        if not self.counters.dropped:
+            _LOG.warning(
+                "new reader of %r dropped %d samples because their writer has not confirmed it",
+                self.pattern.text,
+                samples,
+            )
+        self.counters.delivered += samples
+        self.counters.dropped += samples
+        self._drop_told_at = max(self._drop_told_at, self.counters.dropped + 1)
+        self._has_gaps = True
 
     def _writer_event(self, member: ProcessId, topic: Declare, state: WriterState) -> WriterEvent:
         return WriterEvent(
@@ -610,11 +653,13 @@ class Reader(ReaderBase):
         """Internal: drop and count expired samples at the front of the queue."""
         queue = self._queue
         if self._lifetime_ns is not None and self._taking.acquire(blocking=False):
+            self._takers += 1
             try:
                 while queue and self._has_expired(queue[0]):
                     self._discard_oldest()
                     self._expire()
             finally:
+                self._takers -= 1
                 self._taking.release()
             if not queue:
                 self._tell_idle()
@@ -677,35 +722,13 @@ class Reader(ReaderBase):
         finally:
             self._waiter = None
 
-    def _sleep(self, deadline: float | None) -> bool:
-        """Block this thread until the queue may have changed; return False at the deadline."""
-        if self._shared is not None and self._shared.held:
-            self._shared.send_held()
-        if self._idle is not None:
-            self._owner.post(self._tell_idle)
-        sleeper = Sleeper(self._shared)
-        self._sleepers.append(sleeper)
-        if self._queue or self.closed:
-            return True
-        if sleeper.wait(deadline):
-            return True
-        with contextlib.suppress(ValueError):
-            self._sleepers.remove(sleeper)
-        return deadline is not None and time.monotonic() < deadline
-
     def _wake(self) -> None:
-        while self._sleepers:
-            try:
-                self._sleepers.popleft().wake()
-            except IndexError:  # its thread has just timed out
-                break
+        self._wake_threads()
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
     def _has_backlog(self) -> bool:
-        large = (
-            len(self._queue) > BACKLOG_SAMPLES or self._bytes_in - self._bytes_out > BACKLOG_BYTES
-        )
+        large = self._is_large()
         drops = self._release_writers is None
         return large and drops and self.crowded and self._progress != self.counters.handed_over
 

@@ -216,9 +216,11 @@ def _view_array(data: bytes | memoryview) -> Any:
         array.flags.writeable = False
         return array
     shape, fortran, dtype = layout
-    return np.frombuffer(view, dtype, math.prod(shape), start).reshape(
-        shape, order="F" if fortran else "C"
-    )
+    array = np.frombuffer(view, dtype, math.prod(shape), start)
+    if not array.flags.aligned:  # only shared memory aligns its payloads
+        array = array.copy()
+        array.flags.writeable = False
+    return array.reshape(shape, order="F" if fortran else "C")
 
 
 @lru_cache(64)

@@ -151,10 +151,14 @@ class TopicDomain(ABC):
         """Return the samples that have missed a destination since the last call."""
         return Losses(Counter(), Counter())
 
+    def overtaking_stamps(self) -> dict[str, int]:
+        """Return each source's newest delivered timestamp, if older samples may still follow."""
+        return {}
+
     def add_reader(self, reader: Reader) -> None:
         """Let this reader take part."""
         self.readers[reader] = None
-        self.matching.add_reader(reader, reader.durability)
+        self.matching.add_reader(reader, reader.durability, reader.asks_start)
 
     def forget_reader(self, reader: Reader) -> None:
         """This reader was closed."""

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from threading import get_ident
 from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
@@ -271,9 +272,8 @@ class Writer(WriterBase):
             if blocked is None or (blocked.by_callback and timeout_s is not None):
                 patience = WRITE._replace(usual_s=max(WRITE.usual_s, timeout_s or 0))
                 try:
-                    return self._owner.run(
-                        lambda: write_with_backpressure(self, send, timeout_s), patience
-                    )
+                    write = partial(write_with_backpressure, self, send, timeout_s)
+                    return self._timed(self._owner.run, write, patience)
                 except LoopBlockedError as error:
                     if error.by_callback and timeout_s is not None and batch.claim.acquire(False):
                         raise
@@ -282,6 +282,15 @@ class Writer(WriterBase):
             batch.claim.acquire(False)  # it must not be sent after the caller's next write
             raise
         return []
+
+    def _timed(self, write: Callable[..., T], *arguments: object) -> T:
+        """Make a write from another thread than the loop's, and measure that thread's pace."""
+        if (pacing := self._outlet.pacing) is not None:
+            pacing.enter()
+        result = write(*arguments)
+        if (pacing := self._outlet.pacing) is not None:
+            pacing.leave()
+        return result
 
     def _queue(self, batch: Batch) -> None:
         """Accept a write without the loop's help. Any thread may call this, at any point."""

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from orderwire.persistence.epochs import Epochs
+from orderwire.persistence.marks import with_lost_causes
 from orderwire.persistence.records import Cause, Spread
 
 
@@ -29,6 +30,34 @@ class Entry(msgspec.Struct, gc=False):
     """`Merge.bounds` from before its release, if a position needs that."""
     correction_ns: int = 0
     """`stamp` minus the group time of the write."""
+    lost_so_far: int = 0
+    """`Merge.lost` at its release; 0 within a run of records, where that does not change."""
+    preceding: Sequence[Any] = ()
+    """The samples between the previous entry and this one, which `size` includes.
+
+    They and both entries have one stream, equal causes and consecutive offsets.
+    """
+
+    def split(self) -> "list[Entry]":
+        """Return one entry for each of the samples."""
+        samples = [*self.preceding, self.sample]
+        overhead, rest = divmod(self.size - sum([len(each.data) for each in samples]), len(samples))
+        entries = [
+            Entry(
+                self.stream,
+                self.sequence + distance,
+                self.topic,
+                self.source,
+                sample.stamp,
+                self.causes,
+                overhead + len(sample.data),
+                self.offset + distance,
+                sample,
+            )
+            for distance, sample in enumerate(samples, -len(self.preceding))
+        ]
+        entries[-1].size += rest
+        return entries
 
 
 class Partition:
@@ -59,6 +88,24 @@ class Partition:
         self.epochs = Epochs()
         self.absent = 0
         """Offsets without a record, or already counted as lost. They explain gaps in streams."""
+        self.losses: list[range] = []
+        """All offsets that were skipped because of corruption."""
+        self.losses_ahead: deque[tuple[int, int]] = deque()
+        """First offset and size of each loss that has not been counted yet."""
+        self.corrupt = 0
+        """Counted losses that no gap in a stream and no absent cause has been attributed to."""
+
+    def add_loss(self, lost: range) -> bool:
+        """Record offsets that are lost to corruption; return whether any of them are new."""
+        new = [lost]
+        for known in self.losses:
+            before = [range(each.start, min(each.stop, known.start)) for each in new]
+            after = [range(max(each.start, known.stop), each.stop) for each in new]
+            new = [each for each in before + after if each]
+        if new:
+            self.losses += new
+            self.losses_ahead.append((lost.start, sum(map(len, new))))
+        return bool(new)
 
     def extend(self, entries: Sequence[Entry], fetched: int) -> None:
         """Add fetched records. Offsets may have gaps."""
@@ -91,6 +138,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
     epochs: dict[Partition, dict[int, int]] = {}
     uneven: dict[int, dict[Partition, int]] = {}
     """Stream with abandoned samples → its mark in each partition, above which they may appear."""
+    lost_causes: dict[int, int] = {}
+    """Stream → its last sample that the log lacked when an effect was consumed, newest last."""
 
     def of(self, partition: Partition, topics: Collection[str]) -> tuple[int, int, dict[int, int]]:
         """Return offset, plain records' mark and streams' marks of a partition of these topics."""
@@ -102,6 +151,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
                     marks[stream] = min(mark, self.uneven[stream].get(partition, mark))
                 elif is_home:
                     marks[stream] = mark
+        if is_home:
+            marks = with_lost_causes(marks, self.lost_causes)
         offset = self.low_water.get(partition, 0)
         for entry in self.unread:
             if entry.stream == partition.plain:

@@ -6,6 +6,11 @@ Version 2 also identifies the log, by its topic id and its last leader epochs.
 import re
 from collections.abc import Mapping
 
+LOST_CAUSE = 1 << 63
+"""Added to a stream's id in the mark of a lost cause. Older releases see an idle stream."""
+LOST_CAUSES_MAX = 32
+_ACTIVE_STREAMS = 150
+"""The marks of this many streams have priority over lost causes."""
 _BYTES_MAX = 4_096
 """The default of Kafka's `offset.metadata.max.bytes`."""
 _MARK_BYTES_MAX = 34
@@ -28,6 +33,13 @@ def encode_marks(
     words = [f"{stream:x}:{sequence:x}" for stream, sequence in reversed(list(marks.items()))]
     text = " ".join([f"orderwire2 {log}" if log else "orderwire1", f"{plain:x}", *words])
     return text if len(text) <= _BYTES_MAX else text[: text.rindex(" ", 0, _BYTES_MAX)]
+
+
+def with_lost_causes(marks: Mapping[int, int], causes: Mapping[int, int]) -> dict[int, int]:
+    """Return the marks of streams and of lost causes, in ascending priority."""
+    streams = list(marks.items())
+    lost = [(LOST_CAUSE + stream, sequence) for stream, sequence in causes.items()]
+    return dict(streams[:-_ACTIVE_STREAMS] + lost[-LOST_CAUSES_MAX:] + streams[-_ACTIVE_STREAMS:])
 
 
 def has_all_marks(text: str | None) -> bool:

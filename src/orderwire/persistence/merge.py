@@ -17,10 +17,12 @@ from math import inf
 import msgspec
 
 from orderwire.kernel import NS_PER_S
+from orderwire.persistence.enrolled import covering_alias
 from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
 from orderwire.persistence.entries import Held
 from orderwire.persistence.entries import Partition as Partition
+from orderwire.persistence.marks import LOST_CAUSE
 from orderwire.persistence.records import Cause, in_record_time
 from orderwire.persistence.spread import SpreadStream
 
@@ -28,6 +30,8 @@ ENTRY_BYTES = 512
 """Approximate memory of an entry without its payload."""
 BEHIND_RECORDS = 16_384
 """With more history than this left, live samples would be in the log before they are due."""
+ORPHANS_MAX = 1_024
+"""Lost causes whose first effect is remembered."""
 APPEND_DELAY_NS = NS_PER_S
 """A reader that starts at the end skips new records up to this much older than itself.
 
@@ -84,7 +88,7 @@ class Merge:
         self.agreed = False
         """Set by the runtime if the causes express a total order."""
         self.lost = 0
-        """Causes and samples that the log lacks, and offsets deleted before they were fetched."""
+        """Causes and samples that the log lacks, and offsets that were deleted or corrupt."""
         self.out_of_order = 0
         self._latest = 0, 0, 0, 0
         """In a total order: the last release's stream, sequence number, time and correction."""
@@ -101,6 +105,8 @@ class Merge:
         """Stream → its last new record while others waited; the same by topic for a backlog."""
         self._waived: dict[int, int] = {}
         """Stream → highest sequence number that effects no longer wait for."""
+        self._orphans: dict[tuple[int, int], tuple[int, int]] = {}
+        """Stream and sequence number of a lost cause → those of its first effect released."""
         self._presumed: dict[int, int] = {}
         """Stream → the last sample that is skipped only because of the timestamp of a cause."""
         self._incarnations: dict[tuple[str, str], int] = {}
@@ -158,7 +164,11 @@ class Merge:
         by_stream: dict[int, dict[Partition, int]] = {}
         for partition, some in marks.items():
             for stream, sequence in some.items():
-                by_stream.setdefault(stream, {})[partition] = sequence
+                if stream < LOST_CAUSE:
+                    by_stream.setdefault(stream, {})[partition] = sequence
+                elif sequence > self._waived.get(stream - LOST_CAUSE, 0):
+                    self._waived[stream - LOST_CAUSE] = sequence
+                    self._orphans[stream - LOST_CAUSE, sequence] = 0, 0
         for stream, found in by_stream.items():
             self.resume(stream, last := max(found.values()), topic)
             if (low := min(found.values())) < last and stream not in self._spread:
@@ -187,6 +197,7 @@ class Merge:
         """
         assert not partition.queue
         partition.epochs.cut(offset)
+        partition.losses = [each for each in partition.losses if each.start < offset]
         partition.start = min(partition.start, offset)
         partition.fetched = min(partition.fetched, offset)
         for held in self._held.values():
@@ -226,7 +237,12 @@ class Merge:
         epochs = {partition: partition.epochs.known() for partition in self.partitions}
         uneven = {stream: some for stream, it in self._spread.items() if (some := it.marks())}
         copies = list(map(copy, firsts.values()))
-        return Checkpoint(marks, dict(self.topics), copies, self._low_waters(), epochs, uneven)
+        lost: dict[int, int] = {}
+        for (stream, sequence), (effect_stream, effect) in self._orphans.items():
+            if effect <= marks.get(effect_stream, 0) and sequence > marks.get(stream, 0):
+                lost[stream] = max(sequence, lost.pop(stream, 0))
+        topics = dict(self.topics)
+        return Checkpoint(marks, topics, copies, self._low_waters(), epochs, uneven, lost)
 
     def bounds(self) -> dict[int, int] | None:
         """Return `low_water` by `Partition.plain`, if any topic has several partitions."""
@@ -382,12 +398,16 @@ class Merge:
             while heads and self._has_room():
                 at = heads[0][2]
                 partition = partitions[at]
+                if partition.losses_ahead:
+                    self._count_losses(partition)
                 entry = partition.queue.popleft()
                 partition.size -= entry.size
                 changed = self._examine(partition, entry)
                 continues = partition.queue and partition.queue[0].stream == entry.stream
-                if changed and continues and self._is_plain_run(entry):
+                if changed and continues and self._is_plain_run(partition, entry):
                     self._release_run(partition, entry, min(heads[1:3])[0] if heads[1:] else inf)
+                if continues and partition.queue and partition.queue[0].preceding:
+                    self._release_joined(partition, is_alone=len(heads) == 1)
                 if changed and self._held:
                     self._release_held()
                     if any(each.rewound for each in partitions):
@@ -400,9 +420,20 @@ class Merge:
                     heappop(heads)
         for partition in partitions:
             partition.scanned = max(partition.scanned, partition.position)
+            if partition.losses_ahead and not partition.queue:
+                self._count_losses(partition)
 
-    def _is_plain_run(self, first: Entry) -> bool:
-        return first.stream not in self._held and first.stream not in self._spread
+    def _count_losses(self, partition: Partition) -> None:
+        """Count the corrupt offsets that the scan has passed."""
+        ahead = partition.losses_ahead
+        while ahead and ahead[0][0] < partition.position:
+            _, size = ahead.popleft()
+            self.lost += size
+            partition.corrupt += size
+
+    def _is_plain_run(self, partition: Partition, first: Entry) -> bool:
+        stream = first.stream
+        return not (partition.losses_ahead or stream in self._held or stream in self._spread)
 
     def _release_run(self, partition: Partition, first: Entry, before: float) -> None:
         """Release the successors of a released record that have its causes, up to a timestamp."""
@@ -435,6 +466,30 @@ class Merge:
             self.delivered[stream], self._offsets[stream] = sequence, run[-1].offset
             self._out += run
             self._size = size
+
+    def _release_joined(self, partition: Partition, *, is_alone: bool) -> None:
+        """Release an entry of several samples after its predecessor, or else split it."""
+        joined = partition.queue.popleft()
+        stream, more = joined.stream, len(joined.preceding)
+        last = self._out[-1] if self._out else None
+        if (
+            is_alone
+            and last is not None
+            and (last.stream, last.offset) == (stream, joined.offset - more - 1)
+            and self._is_plain_run(partition, last)
+            and stream not in self._live
+            and stream not in self._waived
+            and len(self._out) + more < self._count
+            and joined.size <= self._size
+        ):
+            self.delivered[stream], self._offsets[stream] = joined.sequence, joined.offset
+            self._logged[stream] = max(joined.sequence, self._logged[stream])
+            self._out.append(joined)
+            self._count -= more
+            self._size -= joined.size
+            partition.size -= joined.size
+        else:
+            partition.queue.extendleft(reversed(joined.split()))
 
     def _examine(self, partition: Partition, entry: Entry) -> bool:
         """Release, hold or skip a record; return whether other records may have become ready."""
@@ -598,6 +653,7 @@ class Merge:
             self._since == -inf and (last or not any(each.start for each in partitions))
         ):
             gap = max(0, entry.sequence - 1 - max(last, self._waived.get(stream, 0)))
+            gap = _without_corrupt(gap, partitions)
             for each in partitions:
                 explained = min(gap, each.absent)
                 each.absent -= explained
@@ -643,7 +699,9 @@ class Merge:
                 self._waived[stream] = sequence
                 # Of an unknown stream, retention may have deleted the rest before reading began.
                 if not self._precedes_start(cause):
-                    self.lost += sequence - max(last, waived) if last else 1
+                    home = self.homes.get(covering_alias(topic))
+                    missing = sequence - max(last, waived) if last else 1
+                    self.lost += _without_corrupt(missing, home.siblings if home else [])
         return True
 
     def _is_being_uploaded(self, cause: Cause) -> bool:
@@ -659,7 +717,7 @@ class Merge:
 
     def _precedes_start(self, cause: Cause) -> bool:
         """Whether an absent cause was deleted or consumed before this reader began."""
-        home = self.homes.get(cause.topic)
+        home = self.homes.get(covering_alias(cause.topic))
         if home is None or cause.stream in self.delivered:
             return False
         return self._is_trimmed(home.siblings, cause.stamp)
@@ -676,7 +734,7 @@ class Merge:
 
         Age alone is not enough: after an outage, its writer may be about to append it.
         """
-        home = self.homes.get(cause.topic)
+        home = self.homes.get(covering_alias(cause.topic))
         if home is None or cause.stamp >= self._old or not _has_scanned_history(home):
             return False
         replaced = self._replaced.get(cause.stream, cause.stamp)
@@ -685,6 +743,9 @@ class Merge:
     def _release(self, entry: Entry) -> None:
         stream, sequence = entry.stream, entry.sequence
         self.delivered[stream], self._offsets[stream] = sequence, entry.offset
+        entry.lost_so_far = self.lost
+        if self._waived and entry.causes:
+            self._record_orphan(entry)
         if self._predecessors:
             self._predecessors.pop(stream, None)
         overtaken = self.agreed and stream > 0 and self._follow_latest(entry)
@@ -698,6 +759,13 @@ class Merge:
                 entry.sample = live.sample
         self._out.append(entry)
         self._size -= entry.size
+
+    def _record_orphan(self, effect: Entry) -> None:
+        for stream, sequence, _, _ in effect.causes:
+            if self.delivered.get(stream, 0) < sequence <= self._waived.get(stream, 0):
+                self._orphans.setdefault((stream, sequence), (effect.stream, effect.sequence))
+                if len(self._orphans) > ORPHANS_MAX:
+                    del self._orphans[next(iter(self._orphans))]
 
     def _follow_latest(self, entry: Entry) -> bool:
         """Make an entry the last one released; return whether it belongs before the previous one.
@@ -867,6 +935,15 @@ class Merge:
 def _head(entry: Entry, partition: int) -> tuple[int, int, int]:
     """The samples of a burst have one timestamp."""
     return entry.stamp, entry.sequence if entry.spread else 0, partition
+
+
+def _without_corrupt(missing: int, partitions: list[Partition]) -> int:
+    """Return how many missing samples were not already counted as corrupt offsets."""
+    for each in partitions:
+        counted = min(missing, each.corrupt)
+        each.corrupt -= counted
+        missing -= counted
+    return missing
 
 
 def _has_scanned_history(partition: Partition) -> bool:

@@ -9,6 +9,8 @@ import msgspec
 
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.enrolled import owner_of
+from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import ARRAY_SCHEMA, SCHEMA_HEADER
 from orderwire.schemas import Schema, SchemaError
 
@@ -18,10 +20,26 @@ ARRAY = Schema("numpy.ndarray", "npy")
 READ_S = 10.0
 """Maximum wait for the next response while reading the schemas."""
 _POLL_S = 0.1
+_UNREQUESTED_BYTES_MAX = 16 << 20
+"""Limit on the schemas of enrolled sources that are cached before a record needs them."""
 
 _PREFIX = b'{"$id":"urn:orderwire:1:'
 _REFERENCE = re.compile(re.escape(_PREFIX) + rb'([0-9a-f]{32})"')
 _decode = msgspec.msgpack.Decoder(tuple[Literal[1], Schema]).decode
+
+
+def schemas_topic(kafka_topic: str) -> str:
+    """Return where the writers of a Kafka topic store their schemas.
+
+    An enrolled source has its own, because compaction would let it erase the schemas of others.
+    """
+    owner = owner_of(kafka_topic)
+    return SCHEMAS_TOPIC if owner is None else f"{SCHEMAS_TOPIC}.{kafka_name(owner)}"
+
+
+def is_schemas_topic(kafka_topic: str) -> bool:
+    """Return whether a Kafka topic holds schemas."""
+    return kafka_topic.partition(".")[0] == SCHEMAS_TOPIC
 
 
 def encode_schema(schema: Schema) -> bytes:
@@ -52,6 +70,7 @@ class LogSchemas:
         self.known: dict[str, Schema] = {}
         self.missing: set[str] = set()
         """Writers store a schema before its records, so these are not looked up again."""
+        self._unrequested_bytes = 0
 
     def of(self, headers: Iterable[tuple[str, bytes | None]] | None) -> Schema | None:
         """Return the schema of a record with these headers. Raises `SchemaError`."""
@@ -80,7 +99,7 @@ class LogSchemas:
         return self.known.get(schema_id)
 
     def load(self, schema_ids: Iterable[str]) -> None:
-        """Read the schemas topic until these are known. Raises `SchemaError`."""
+        """Read the schemas topics until these are known. Raises `SchemaError`."""
         with optional_imports():
             import confluent_kafka as kafka
 
@@ -96,34 +115,42 @@ class LogSchemas:
         settings = self._settings
         consumer = settings(fixed) if callable(settings) else kafka.Consumer(settings | fixed)
         try:
-            topic = consumer.list_topics(SCHEMAS_TOPIC, READ_S).topics[SCHEMAS_TOPIC]
-            if topic.error is not None:
-                raise kafka.KafkaException(topic.error)
-            consumer.assign([kafka.TopicPartition(SCHEMAS_TOPIC, 0, kafka.OFFSET_BEGINNING)])
-            self._read(consumer, wanted)
+            topics = set(filter(is_schemas_topic, consumer.list_topics(timeout=READ_S).topics))
+            consumer.assign([kafka.TopicPartition(t, 0, kafka.OFFSET_BEGINNING) for t in topics])
+            self._read(consumer, topics, wanted)
         except kafka.KafkaException as failure:
-            if not _is_absent(error := failure.args[0]):
-                raise SchemaError(f"cannot read {SCHEMAS_TOPIC}: {error.str()}") from None
+            raise SchemaError(f"cannot read {SCHEMAS_TOPIC}: {failure.args[0].str()}") from None
         finally:
             consumer.close()
         self.missing |= wanted - self.known.keys()
 
-    def _read(self, consumer: Any, wanted: set[str]) -> None:
+    def _read(self, consumer: Any, unread: set[str], wanted: set[str]) -> None:
         waited_s, problem = 0.0, "timed out"
-        while not wanted <= self.known.keys():
+        while unread and not wanted <= self.known.keys():
             if (waited_s := waited_s + _POLL_S) > READ_S:
-                raise SchemaError(f"cannot read {SCHEMAS_TOPIC}: {problem}")
+                raise SchemaError(f"cannot read {min(unread)}: {problem}")
             if (record := consumer.poll(_POLL_S)) is None:
                 continue
             if (error := record.error()) is None:
                 waited_s = 0.0
                 with contextlib.suppress(*UNREADABLE):
-                    schema = _decode(record.value() or b"")[1]
-                    self.known[schema.id] = schema  # not the key, which any client can write
-            elif error.name() == "_PARTITION_EOF" or _is_absent(error):
-                return
+                    self._add(record.topic(), record.value() or b"", wanted)
+            elif record.topic() in unread and (
+                error.name() == "_PARTITION_EOF" or _is_absent(error)
+            ):
+                waited_s = 0.0
+                unread.remove(record.topic())
             else:
                 problem = error.str()
+
+    def _add(self, topic: str, value: bytes, wanted: set[str]) -> None:
+        schema = _decode(value)[1]
+        schema_id = schema.id  # not the key, which any client can write
+        if topic != SCHEMAS_TOPIC and schema_id not in wanted and schema_id not in self.known:
+            self._unrequested_bytes += len(value)
+            if self._unrequested_bytes > _UNREQUESTED_BYTES_MAX:
+                return
+        self.known[schema_id] = schema
 
 
 def _is_absent(error: Any) -> bool:

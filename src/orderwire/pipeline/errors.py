@@ -57,6 +57,10 @@ class ReadStuckError(PipelineError):
     """No progress within the time limit.  Not a loss: the records may still be there."""
 
 
+class CorruptLogError(ReadStuckError):
+    """The brokers refuse to serve offsets until the log is repaired."""
+
+
 class SparkMemoryError(PipelineError):
     """Spark's JVM ran out of memory."""
 

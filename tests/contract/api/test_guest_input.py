@@ -11,7 +11,7 @@ from loopback import free_members
 from polling import Poller
 
 from orderwire import EndpointSettings, Fifo, Topic, sync
-from orderwire.participant.domain import Domain
+from orderwire.participant.reader import Reader
 
 pytestmark = [
     pytest.mark.network,
@@ -49,13 +49,13 @@ def writer_of(participant, topic):
 
 def test_a_callback_thread_receives_its_own_samples(pair, monkeypatch):
     ana, ben = pair
-    receivers, taken, delivered = [], [], Domain._delivered
+    receivers, taken, put = [], [], Reader.put
 
-    def record(self, burst):
+    def record(self, samples):
         receivers.append(threading.current_thread().name)
-        delivered(self, burst)
+        put(self, samples)
 
-    monkeypatch.setattr(Domain, "_delivered", record)
+    monkeypatch.setattr(Reader, "put", record)
     ben.reader(WANTED, callback=taken.append)
     writer = writer_of(ana, WANTED)
     while "orderwire-reader" not in receivers:  # the loop reads while the thread is not waiting
@@ -134,3 +134,23 @@ def test_a_guest_may_close_a_socket_whose_event_the_loop_has_received(monkeypatc
         assert handled.wait(WAIT_S)
         loop.visit(close)
         assert ana.flush(WAIT_S) == {}
+
+
+def test_a_thread_that_sleeps_again_at_once_is_woken_only_once():
+    """Waking releases the GIL, so the thread may empty the queue before the waker continues."""
+
+    class Quick:
+        wakes = 0
+
+        def wake(self):
+            self.wakes += 1
+            if self.wakes < 100:
+                sleepers.append(self)
+
+    with sync.Participant("ana", members=free_members("ana"), restarted=False) as ana:
+        reader, thread = ana.reader(WANTED), Quick()
+        sleepers = reader._inner._sleepers
+        sleepers.append(thread)
+        writer_of(ana, WANTED).write(b"x")
+        ana.flush(WAIT_S)
+        assert (reader.pending, thread.wakes) == (1, 1)

@@ -85,12 +85,14 @@ def produce_request(topic, records, index=0):
 
 
 class Client(RawClient):
-    def create(self, topic, partitions=1, **config):
+    def create(self, topic, partitions=1, replicas=(), **config):
         configs = [
             create_topics.CreatableTopicConfig(key.replace("_", "."), str(value))
             for key, value in config.items()
         ]
-        asked = [create_topics.CreatableTopic(topic, partitions, -1, configs=configs)]
+        assignments = [create_topics.CreatableReplicaAssignment(0, replicas)] if replicas else []
+        count = -1 if replicas else partitions
+        asked = [create_topics.CreatableTopic(topic, count, -1, assignments, configs)]
         request = create_topics.CreateTopicsRequest(asked, 20_000)
         return self.ask(ApiKey.CREATE_TOPICS, 7, request).topics[0].error_code
 
@@ -217,38 +219,47 @@ def test_a_cluster_survives_full_disks(tmp_path, mode):
         def wait_for_full_isr(topic="t"):
             until(lambda: in_sync(cluster.bootstrap, topic) == [0, 1, 2], "a replica is missing")
 
+        def let_the_follower_lag(topic):
+            """Return how many records were acknowledged at least."""
+            for _ in range(70):
+                until(lambda: client.write(topic).error_code == 0, "the write was refused")
+            wait_for_full_isr(topic)
+            fill(others[follower])
+            until(
+                lambda: (
+                    client.write(topic).error_code == 0
+                    and follower not in in_sync(cluster.bootstrap, topic)
+                ),
+                "the full replica stayed in the ISR",
+            )
+            return 71
+
         clients[0].create("t", orderwire_round_timeout_ms=500)
         leader = leader_of(cluster, "t")
         client, follower = clients[leader], (leader + 1) % 3
+        ahead = [leader, (leader + 2) % 3]
         wait_for_full_isr()
         check_validation(client)
 
         # Writes continue without a full replica, which frees space when records are deleted.
-        for _ in range(70):
-            until(lambda: client.write("t").error_code == 0, "the write was refused")
-        fill(others[follower])
-        until(
-            lambda: (
-                client.write("t").error_code == 0
-                and follower not in in_sync(cluster.bootstrap, "t")
-            ),
-            "the full replica stayed in the ISR",
-        )
+        let_the_follower_lag("t")
         until(lambda: client.delete_records("t") == 0, "DeleteRecords failed")
         wait_for_full_isr()
         others[follower].unlink()
 
-        # With every disk full, each broker restarts, and reads and deletion still work.
-        until(lambda: client.create("u") == 0, "the topic was not created")
-        count = 1 + clients[leader_of(cluster, "u")].write_until_full("u")
-        wait_for_full_isr("u")  # a replica falls behind if it still has the deleted files of "t"
+        settings = {"replicas": [*ahead, follower], "orderwire_round_timeout_ms": 500}
+        until(lambda: client.create("u", **settings) == 0, "the topic was not created")
+        count = let_the_follower_lag("u") + client.write_until_full("u")
+
+        # With every disk full, each broker restarts. The lagging replica stays out of the ISR,
+        # and reads and deletion still work.
         for number, other in enumerate(others):
             assert cluster.brokers[number].is_running
             cluster.brokers[number].kill()
             fill(other)
             cluster.restart(number)
-        wait_for_full_isr("u")
-        client = stack.enter_context(Client(cluster.bootstrap))
+        until(lambda: in_sync(cluster.bootstrap, "u") == sorted(ahead), "the ISR has changed")
+        client = stack.enter_context(Client(cluster.brokers[leader].address))
         until(lambda: client.read("u").count(VALUE) >= count, "acknowledged records are missing")
         assert client.delete_topic("u") == 0
         leader_of(cluster, "t")

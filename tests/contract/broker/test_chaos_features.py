@@ -47,6 +47,32 @@ def test_bad_disks_cost_only_the_records_without_an_intact_copy(tmp_path, mode):
     assert 0 < disks["records_lost"] <= disks["records_destroyed"]
 
 
+@pytest.mark.network
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("mode", "fault", "number", "exercised"),
+    [
+        pytest.param("standalone", "corrupt-one", 7, "repairs", marks=pytest.mark.extended),
+        pytest.param("standalone", "corrupt-one", 25, "trims", marks=pytest.mark.release),
+        pytest.param("active-standby", "corrupt-same", 7, "repairs", marks=pytest.mark.release),
+        pytest.param("active-active", "lag-no-space", 1, "rounds_plain", marks=pytest.mark.release),
+    ],
+    ids=["marker", "offsets-snapshot", "replicated-transactions", "lagging-replica"],
+)
+def test_a_round_of_the_disks_workload_is_valid(tmp_path, mode, fault, number, exercised):
+    options = [f"--mode={mode}", f"--fault={fault}", f"--first-round={number}", "--rounds=1"]
+    options += ["--workload=disks", "--session-ms=6000", "--json", f"--data={tmp_path}"]
+    done = CliRunner().invoke(main, ["chaos", *options])
+    assert done.exit_code == 0, done.output
+    assert json.loads(done.stdout)["exercised"][exercised] == 1
+
+
+def test_only_the_disks_workload_runs_standalone():
+    done = CliRunner().invoke(main, ["chaos", "--mode=standalone"])
+    assert done.exit_code == 2
+    assert "needs --workload disks" in done.output
+
+
 def test_transactions_are_refused_in_a_mode_without_them():
     done = CliRunner().invoke(main, ["chaos", "--mode=active-active", "--transactions"])
     assert done.exit_code == 2

@@ -174,7 +174,7 @@ def test_a_standalone_broker_reports_a_missing_partition_directory(tmp_path, cap
         path = tmp_path / "topics" / server.broker.topics.get("t").topic_id.hex() / "0"
         shutil.rmtree(path)
         await (await BrokerServer.start(tmp_path)).close()
-        assert f"t-0 starts empty at offset 0, because {path} is missing" in caplog.text
+        assert f"t-0: {path} is missing" in caplog.text
 
     run(work)
 

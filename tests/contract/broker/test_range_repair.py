@@ -22,11 +22,18 @@ from broker_harness.corruption import (
     run,
     until,
 )
+from broker_harness.logs import NOW_MS
+from broker_harness.lost_markers import History, damage, stored_batches, visible
+from broker_harness.nodes import fetch_request
+from msgspec.structs import replace
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.log import DiskStorage
+from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
 from orderwire.broker.metadata.topics import TopicSettings
+from orderwire.broker.repair import repairs
+from orderwire.broker.repair.opening import accept_losses
+from orderwire.broker.repair.salvage import Survey, salvage
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.settings import BrokerSettings
@@ -268,5 +275,90 @@ def test_a_corrupt_state_file_of_the_last_replica_costs_no_record(
             await brokers.elect(0)
             assert await brokers.write(b"next") == END
             await brokers.serves(0)
+
+    run(work)
+
+
+async def read_committed(server: BrokerServer, offset: int, end: int) -> list[int]:
+    """Return the visible offsets, retrying after errors."""
+    found: list[int] = []
+    while offset < end:
+        request = replace(fetch_request("t", [(0, offset)], wait_ms=100), isolation_level=1)
+        (response,) = (await ask(server, ApiKey.FETCH, 12, request)).responses[0].partitions
+        if response.error_code:
+            await asyncio.sleep(0.01)
+        else:
+            offsets, offset = visible(response, offset)
+            found += offsets
+    return found
+
+
+@pytest.mark.parametrize(
+    "killed",
+    [(0,), *(pytest.param(each, marks=pytest.mark.release) for each in [(0, 1, 2), (1, 2)])],
+    ids=str,
+)
+def test_one_brokers_repair_restores_the_markers_of_all_replicas(
+    tmp_path: Path, killed: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a broker that was not killed has a snapshot with the outcomes."""
+    monkeypatch.setattr(repairs, "_LOST_RETRY_NS", 50 * NS_PER_MS)
+
+    def add_transactions_and_lose_markers(storage: DiskStorage, *, clean: bool) -> None:
+        history = History(PartitionLog.open(storage, LogConfig(), NOW_MS))
+        for outcomes in ([False, True, False], [True, False, False]):
+            for producer in range(3):
+                history.write(producer)
+            history.write_plain()
+            for producer, commit in enumerate(outcomes):
+                history.end(producer, commit)
+        history.log.sync(checkpoint=False)
+        if clean:
+            history.log.close()
+        for batch in stored_batches(storage)[END + 3 : END + 7]:
+            damage(storage, batch)
+
+    async def work() -> None:
+        committed = [END + 1, END + 7, END + 10]
+        async with filled(tmp_path, Mode.ACTIVE_STANDBY) as brokers:
+            await brokers.stop(2, 1, 0)
+            storages = [DiskStorage(brokers.folder(node)) for node in range(3)]
+            for node, storage in enumerate(storages):
+                add_transactions_and_lose_markers(storage, clean=node not in killed)
+            salvage(storages[0], LogConfig(), NOW_MS, None)
+            undecided = Survey(storages[0]).transactions.undecided
+            assert len(undecided) == (3 if 0 in killed else 0)
+            decisions = [each.ended(commit=each.start in committed) for each in undecided]
+            accept_losses(storages[0], LogConfig(), NOW_MS, decisions, only_copy=False)
+            await brokers.start(0, 1, 2)
+            for server in brokers.servers.values():
+                assert await read_committed(server, END, END + 14) == committed
+            await brokers.stop(2)
+            shutil.rmtree(brokers.folder(2))
+            await brokers.start(2)
+            assert await read_committed(brokers.servers[2], END, END + 14) == committed
+
+    run(work)
+
+
+@ONE_MODE
+def test_a_replica_without_its_epochs_regains_the_first_batch_of_an_epoch(
+    tmp_path: Path, mode: Mode
+) -> None:
+    async def work() -> None:
+        async with filled(tmp_path, mode) as brokers:
+            await brokers.stop(0, 1, 2)
+            await brokers.start(0, 1, 2)
+            first, last = [await brokers.write(value) for value in VALUES[:2]]
+            await until(brokers.everywhere(lambda each: partition(each).high_watermark > last))
+            await brokers.stop(2)
+            brokers.flip(2, first)
+            flip(brokers.folder(2) / "epochs", 10)
+            salvage(DiskStorage(brokers.folder(2)), LogConfig(), NOW_MS, None)
+            await brokers.start(2)
+            await until(lambda: brokers.states(2) == [])
+            await brokers.serves(2)
+            await until(brokers.everywhere(lambda each: partition(each).high_watermark > last))
+            assert (await fetched(brokers.servers[2], first))[1][0] == VALUES[0]
 
     run(work)

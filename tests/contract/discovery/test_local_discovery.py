@@ -13,7 +13,12 @@ import pytest
 from discovered import first, in_a_loop, until
 
 from orderwire import Fifo, LocalProtocolError, Participant, Topic, sync
-from orderwire.aio.discovery.local import DIRECTORY_VARIABLE, registry_path
+from orderwire.aio.discovery.local import (
+    DIRECTORY_VARIABLE,
+    local_deployment,
+    registered_deployment,
+    registry_path,
+)
 
 TOPIC = Topic("t", Fifo())
 MEMBER = """
@@ -109,6 +114,25 @@ async def test_a_deleted_directory_is_restored() -> None:
         shutil.rmtree(registry_path("default").parent)
         async with Participant("ben", wish=2) as ben:
             await until(lambda: ben.members == ("ana", "ben"))
+
+
+@in_a_loop
+async def test_a_deployment_restores_its_deleted_file():
+    with registered_deployment("default", "127.0.0.1:1", joinable=True):
+        for _ in range(2):
+            private = registry_path("default").parent
+            shutil.rmtree(private.rename(private.with_name("deleted")))
+            await until(lambda: local_deployment("default") == "127.0.0.1:1")
+    assert local_deployment("default") is None
+
+
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs a bind mount")
+def test_one_directory_may_be_mounted_at_different_paths(tmp_path):
+    mount = f'mount --bind "${DIRECTORY_VARIABLE}" "$0" && {DIRECTORY_VARIABLE}="$0" exec "$@"'
+    program = "from orderwire.sync import Participant\nprint(*Participant('ben').members)"
+    command = ["unshare", "--mount", "sh", "-c", mount, tmp_path, sys.executable, "-c", program]
+    with sync.Participant("ana"):
+        assert sorted(subprocess.check_output(command, text=True).split()) == ["ana", "ben"]
 
 
 @in_a_loop

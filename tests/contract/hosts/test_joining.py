@@ -2,19 +2,16 @@
 
 import asyncio
 import shutil
-import socket
-from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 import msgspec
 import pytest
 from click.testing import CliRunner
+from process_harness.exchanging_hosts import logged, runner
 
-from orderwire import Credentials
-from orderwire.aio.launch import host_exchange
-from orderwire.aio.launch.host_exchange import EXCHANGE_OFFSET, REQUEST, HostExchange
+from orderwire.aio.launch.host_exchange import EXCHANGE_OFFSET, REQUEST
+from orderwire.aio.launch.host_list import find_own_host
 from orderwire.aio.launch.host_record import read_host_record
-from orderwire.aio.launch.hosts import find_own_host
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.security.authority import Authority
@@ -26,85 +23,9 @@ pytestmark = pytest.mark.network
 FIXTURE = Path(__file__).parents[2] / "compat/hosts-1.json"
 
 
-async def close(server):
-    """asyncio leaks a connection that it has accepted in the iteration before `close`."""
-    asyncio.get_running_loop().remove_reader(server.sockets[0].fileno())
-    await asyncio.sleep(0)
-    server.close()
-
-
-class Hosts:
-    """Three hosts on loopback, without their services."""
-
-    def __init__(self, folder):
-        self.folder, self.running = folder, {}
-        with ExitStack() as stack:
-            free = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(4)]
-            ports = [each.getsockname()[1] - EXCHANGE_OFFSET for each in free]
-        *hosts, self.spare = sorted(f"127.0.0.1:{port}" for port in ports)
-        self.hosts = tuple(hosts)
-        self.authority = Authority.create(folder / "keys")
-        self.server = self.issue("server")
-
-    def issue(self, name, authority=None, **options):
-        authority = authority or self.authority
-        cert, key = authority.issue(name, **options)
-        return Credentials.load(cert=cert, key=key, ca=authority.ca)
-
-    async def start(self, index, disk, *, hosts=None, credentials=...):
-        """Return a task that ends when the host has joined."""
-        (data := self.folder / disk).mkdir(exist_ok=True)
-        credentials = self.server if credentials is ... else credentials
-        exchange = HostExchange(data, hosts or self.hosts, self.hosts[index], credentials)
-        await self.stop(index)
-        stack = self.running[index] = AsyncExitStack()
-        stack.push_async_callback(close, await exchange.listen("127.0.0.1"))
-
-        async def follow():
-            await joined
-            await exchange.follow()
-
-        joined = asyncio.create_task(exchange.join())
-        following = asyncio.create_task(follow())
-        stack.push_async_callback(asyncio.gather, following, return_exceptions=True)
-        stack.callback(following.cancel)
-        return joined
-
-    async def stop(self, *indexes):
-        for index in indexes:
-            await self.running.pop(index, AsyncExitStack()).aclose()
-
-    async def found(self, disks="abc"):
-        await asyncio.gather(*[await self.start(*each) for each in enumerate(disks)])
-
-    def record(self, disk):
-        return read_host_record(self.folder / disk)
-
-    def may_vote_empty(self, disk):
-        return (self.folder / disk / "ensemble/initialize").exists()
-
-
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    monkeypatch.setattr(host_exchange, "POLL_S", 0.02)
-    monkeypatch.setattr(host_exchange, "STARTING_POLL_S", 0.02)
-    monkeypatch.setattr(host_exchange, "RESPONSE_S", 60)
-
-    async def bounded(scenario):
-        hosts = Hosts(tmp_path)
-        try:
-            await asyncio.wait_for(scenario(hosts), 60)
-        finally:
-            await hosts.stop(*list(hosts.running))
-            while others := asyncio.all_tasks() - {asyncio.current_task()}:
-                await asyncio.wait(others)  # the listeners' connections, whose peers have gone
-
-    return lambda scenario: asyncio.run(bounded(scenario))
-
-
-async def logged(caplog, text):
-    while text not in caplog.text:
-        await asyncio.sleep(0.01)
+    return runner(tmp_path, monkeypatch)
 
 
 def test_the_first_start_needs_all_hosts_and_later_ones_a_majority(run, caplog):
@@ -202,8 +123,21 @@ def test_only_a_hosts_certificate_obtains_the_secrets(run):
 
         await hosts.found()
         assert await secrets(hosts.server)
+        assert await secrets(hosts.issue("member")) is None  # names loopback, as all do
         assert await secrets(hosts.issue("app", hosts=["192.0.2.1"])) is None
         assert await secrets(hosts.issue("s", identity=Identity("s", publish=("a",)))) is None
+
+    run(scenario)
+
+
+def test_hosts_on_loopback_can_each_have_their_own_certificate(run):
+    async def scenario(hosts):
+        joining = [
+            await hosts.start(index, name, credentials=hosts.issue(name))
+            for index, name in enumerate("abc")
+        ]
+        await asyncio.gather(*joining)
+        assert len({hosts.record(name).secrets for name in "abc"} - {None}) == 1
 
     run(scenario)
 
@@ -224,7 +158,8 @@ FIRST = "--listen=127.0.0.1:9092"
         (["--hosts=127.0.0.1,127.0.0.2,127.0.0.1:9092"], "expected 3 to 9 different hosts"),
         (["--hosts=127.0.0.1,,127.0.0.2"], "is no host name or address"),
         (["--hosts=0.0.0.0,127.0.0.1,127.0.0.2"], "cannot connect to 0.0.0.0"),
-        (["--hosts=192.0.2.1,192.0.2.2,192.0.2.3"], "list this host's address"),
+        ([LOCAL, "--listen=127.0.0.1:9392"], "list this host's address"),
+        (["--change-hosts"], "needs --hosts"),
         (["--hosts=localhost,192.0.2.2,192.0.2.3"], "other hosts cannot reach"),
         ([LOCAL], "choose one with --listen"),
         ([LOCAL, FIRST, "--replicas=2"], "counts the brokers of all 3 hosts"),
@@ -239,7 +174,7 @@ def test_a_wrong_option_is_explained(options, message, tmp_path, monkeypatch):
     for folder in ("single/broker-0", "stored", "newer"):
         Path(folder).mkdir(parents=True)
     shutil.copy(FIXTURE, "stored/hosts.json")
-    Path("newer/hosts.json").write_text(FIXTURE.read_text().replace('"version":1', '"version":2'))
+    Path("newer/hosts.json").write_text(FIXTURE.read_text().replace('"version":1', '"version":3'))
     result = CliRunner().invoke(main, ["up", *options])
     assert (result.exit_code, message in result.stderr) == (2, True), result.output
 

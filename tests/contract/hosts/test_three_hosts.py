@@ -1,23 +1,20 @@
 """The three-host guide, run in network namespaces under traffic while one link is captured."""
 
 import json
-import os
 import shutil
 import socket
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
 import pytest
 from namespaces import INTERFACE, network
+from process_harness.local_hosts import SCP, power_off, shell
 from snippets import ROOT, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(600)]
 
 ETH_P_ALL = 3
-SCP = 'scp() { local to=${!#}; cp -p "${@:1:$#-1}" "../${to%:}"; }\n'
 
 
 class Guide:
@@ -36,9 +33,7 @@ class Guide:
         assert self.start(hosts[3], SCP + certs.code).wait(60) == 0
 
     def start(self, host, code):
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        folder = self.folder / host.address
-        return host.start("bash", "-ec", code, cwd=folder, env=os.environ | {"PATH": path})
+        return shell(host, code, self.folder / host.address)
 
     def run(self, block, more=""):
         """Return the status and output of a block, on the host that its comment names."""
@@ -57,14 +52,6 @@ class Guide:
         deadline = time.monotonic() + 120
         while self.run(self.check)[0]:
             assert time.monotonic() < deadline
-
-
-def power_off(server):
-    processes = [parent := psutil.Process(server.pid), *parent.children(recursive=True)]
-    for process in processes:
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
-    server.wait()
 
 
 def captured(tap):

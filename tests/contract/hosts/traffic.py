@@ -21,7 +21,7 @@ KAFKA = {
     "security.protocol": "SASL_SSL",
     "ssl.ca.location": "keys/ca.pem",
     "sasl.mechanism": "SCRAM-SHA-256",
-    "sasl.username": "app",
+    "sasl.username": "admin",
     "sasl.password": Path("password.txt").read_text().strip(),
     "socket.timeout.ms": 5_000,
 }

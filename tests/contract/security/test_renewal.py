@@ -26,6 +26,7 @@ from orderwire.aio.security.authority import Authority
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ZookeeperClient
+from orderwire.aio.zookeeper.errors import ZookeeperRefused
 from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
 from orderwire.cli.main import main
 
@@ -242,6 +243,29 @@ def test_zookeeper_serves_a_renewed_certificate(ca):
         wait(lambda: serves(server.address, cert, client))
     finally:
         server.stop()
+
+
+@pytest.mark.extended
+@in_a_loop
+async def test_zookeeper_keeps_clients_apart_and_ends_a_revoked_one(ca):
+    def client(name, **access):
+        cert, key = ca.issue(name)
+        access = ZookeeperAccess(ca=ca.ca, cert=cert, key=key, **access)
+        return ZookeeperClient(server.address, access=access)
+
+    async def has_left():
+        return not await ana.exists("/eve")
+
+    cert, key = ca.issue("server")
+    tls = ZookeeperTls(cert=cert, key=key, ca=ca.ca)
+    server = ManagedZookeeper(None, ZookeeperServerSettings(tls=tls, session_ms_max=2_000))
+    async with server, client("ana", digest="ana:secret") as ana, client("eve") as eve:
+        await ana.create("/private", b"")  # its ACL also names the creator's certificate
+        with pytest.raises(ZookeeperRefused):
+            await eve.children("/private")
+        await eve.create("/eve", b"", ephemeral=True)
+        ca.revoke("eve")
+        await until(has_left)
 
 
 @pytest.mark.parametrize(

@@ -382,8 +382,7 @@ def test_a_zookeeper_client_without_a_certificate_checks_its_ca_and_the_host_nam
 
 
 @pytest.mark.extended
-def test_zookeeper_loads_only_accepted_ca_files(tmp_path, monkeypatch):
-    monkeypatch.setattr("orderwire.aio.zookeeper.server.CHECK_S", 0.05)
+def test_zookeeper_loads_only_accepted_ca_files(tmp_path):
     paths = install(tmp_path, ANA, ca=ROOT.pem, crl=None)
     ben, cem = (TlsFiles(**install(tmp_path / str(n), each)) for n, each in enumerate((BEN, CEM)))
     server = ManagedZookeeper(None, ZookeeperServerSettings(tls=ZookeeperTls(**paths)))
@@ -403,7 +402,7 @@ def test_zookeeper_loads_only_accepted_ca_files(tmp_path, monkeypatch):
     try:
         write(tmp_path, {"ca.pem": SECOND_ROOT.pem})
         server.kill()
-        server.start()  # reads its files at once, so the test need not wait for its watcher
+        server.start()
         assert (admits(ben), admits(cem)) == (True, False)
         write(tmp_path, {"ca.pem": BUNDLE})
         while not admits(cem):

@@ -328,13 +328,18 @@ async def test_a_member_that_got_the_backlog_gets_the_next_samples_before_it_is_
 
     monkeypatch.setattr(TotalDomain, "_greeted_by", ignore_ben)
     async with fixed("ana", "ben") as (order, ana, ben):
-        monkeypatch.setattr(ben._endpoint.connections, "send_control", lambda *_: None)
+        connections, delayed = ben._endpoint.connections, []
+        connections.send_control = lambda *message: delayed.append(message)
         topic = Topic("book", order)
         own, remote, writer = ana.reader(topic), ben.reader(topic), ana.writer(topic)
         for data in (b"while joining", b"after joining"):
             writer.write(data)
             assert await take(own, 1) == [("book", "ana", data)]
-            assert (await remote.read(timeout_s=10)).data == data
+        await until(lambda: ben.counters.delivered == 2)
+        del connections.send_control
+        for message in delayed:  # the reader begins once Ana has confirmed it
+            connections.send_control(*message)
+        assert [data for *_, data in await take(remote, 2)] == [b"while joining", b"after joining"]
 
 
 @pytest.mark.extended

@@ -1,6 +1,7 @@
 """Members of one host: a Unix socket and shared memory, with the network path as the fallback."""
 
 import asyncio
+import gc
 import os
 import signal
 import socket
@@ -33,6 +34,7 @@ from orderwire import (
     TransientLocal,
     Unordered,
 )
+from orderwire.aio.net import datagram
 from orderwire.aio.pubsub import shared_memory
 from orderwire.aio.pubsub.local_pairing import Pairing
 from orderwire.trace import MemorySink
@@ -342,6 +344,7 @@ async def test_steady_traffic_is_acknowledged_without_a_flush():
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 @in_a_loop
 async def test_a_view_that_a_forked_child_may_have_is_not_overwritten():
     async with group(ana={}, ben={}) as (ana, ben):
@@ -349,9 +352,88 @@ async def test_a_view_that_a_forked_child_may_have_is_not_overwritten():
         writer = await matched(ana, TOPIC)
         writer.write(frame(1))
         sample = await reader.read(WAIT_S)
-        shared_memory._count_fork()
-        del sample
-        await until(lambda: not slots(ana))
+        parent, child = socket.socketpair()
+        with parent, child:
+            if not (pid := os.fork()):
+                try:
+                    parent.close()
+                    child.recv(1)  # until the parent has written again
+                    os._exit(int(sample.data != frame(1)))
+                finally:
+                    os._exit(2)
+            del sample
+            await writer.flush(WAIT_S)
+            await until(lambda: not local(ana, ben).borrowed)
+            writer.write(frame(2))
+            assert (await reader.read(WAIT_S)).data == frame(2)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+
+
+@in_a_loop
+async def test_kept_views_need_no_descriptors():
+    gc.collect()
+    before = len(os.listdir("/proc/self/fd"))
+    async with group(ana={}, ben={}) as (ana, ben):
+        reader = ben.reader(TOPIC, zero_copy=True)
+        writer = await matched(ana, TOPIC)
+        for number in range(10):
+            writer.write(frame(number))
+        kept = [each.data for each in await take(reader, 10)]
+        await writer.flush(WAIT_S)
+    assert shared_mappings() == ["r--s"] * 10
+    assert len(os.listdir("/proc/self/fd")) <= before
+    assert kept == [frame(number) for number in range(10)]
+
+
+@pytest.mark.parametrize("link", [{}, NETWORK], ids=["local", "network"])
+@in_a_loop
+async def test_zero_copy_arrays_are_aligned(link):
+    topic = Topic("arrays", Fifo(), type=np.ndarray)
+    async with group(ana={}, ben=link) as (ana, ben):
+        reader = ben.reader(topic, zero_copy=True)
+        writer = await matched(ana, topic)
+        for count in (5, 5_000, 20_000, 100_000):
+            for key in ("a", "ab", "abc"):
+                writer.write(np.arange(count, dtype="f8"), key=key)
+                array = (await reader.read(WAIT_S)).data
+                assert (array.flags.aligned, array.flags.writeable) == (True, False)
+                assert np.array_equal(array, np.arange(count))
+
+
+@pytest.mark.parametrize("link", [{}, NETWORK], ids=["local", "network"])
+@in_a_loop
+async def test_frames_that_are_written_together_reach_an_idle_reader(link, monkeypatch):
+    monkeypatch.setattr("orderwire.aio.pubsub.channel.CATCH_UP_NS", 10**12)
+    topic, image = Topic("cameras", CAUSAL), bytes(1920 * 1080 * 3)
+    async with group(ana={}, ben=link) as (ana, ben):
+        reader = ben.reader(topic, zero_copy=True)
+        writer = await matched(ana, topic)
+        for camera in range(8):
+            writer.write(image, key=bytes([camera]))
+        assert await writer.flush(WAIT_S) == {}
+        assert [each.key[0] for each in await take(reader, 8)] == list(range(8))
+
+
+@pytest.mark.parametrize("buffer_bytes", [212_992, 4 << 20], ids=["default", "raised"])
+@pytest.mark.parametrize("size", [30_000, 100_000], ids=["socket", "shared"])
+@in_a_loop
+async def test_an_urgent_domain_passes_two_transfers_that_share_the_socket(
+    size, buffer_bytes, monkeypatch
+):
+    monkeypatch.setattr(datagram, "SOCKET_BUFFER_BYTES", buffer_bytes)
+    topics = [Topic(name, Fifo(domain=name)) for name in ("scans", "maps", "alarms")]
+    arrivals, count = [], 7_000_000 // size
+    async with group(ana={}, ben={}) as (ana, ben):
+        for topic in topics:
+            ben.reader(topic, callback=lambda sample: arrivals.append(sample.topic))
+        *transfers, alarms = [await matched(ana, topic) for topic in topics]
+        for writer in transfers:
+            for _ in range(count):
+                writer.write(bytes(size))
+        alarms.write(b"stop")
+        await until(lambda: len(arrivals) == 2 * count + 1)
+    assert arrivals.index("alarms") * size < 4_000_000
+    assert arrivals.index("maps") * size < 4_000_000
 
 
 @in_a_loop

@@ -51,7 +51,7 @@ class Node:
 
     def _open(self, topic: Topic, index: int, config: LogConfig) -> PartitionLog:
         storage = self.logs.setdefault((topic.topic_id, index), MemoryStorage())
-        return open_log(storage, config, self.now // NS_PER_MS, accept_loss=topic.is_internal)
+        return open_log(storage, config, self.now // NS_PER_MS)
 
     def _remove(self, topic: Topic) -> None:
         self.removed.append(topic.name)

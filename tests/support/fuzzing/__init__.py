@@ -23,6 +23,7 @@ TARGETS = (
     "ordering",
     "hosts",
     "local_frames",
+    "prediction",
     "peer_requests",
 )
 

@@ -1,14 +1,17 @@
 """Up to four pub/sub datagrams or merged buffers, through the endpoint into a new link."""
 
+from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
 from orderwire.aio.pubsub.link import Link
 from orderwire.aio.pubsub.packet import Packet
+from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
 from orderwire.kernel import RemoteProtocolError
 
 WAY = Way(source=1, session=2, target=3, channel=0)
 NOW = 1 << 40
+CLOCK = GroupClock(monotonic_ns=lambda: NOW, origin_ns=0)
 SEPARATOR = b"||"
 STRIDE = segments.HEADER_BYTES + 4
 
@@ -30,6 +33,17 @@ class Offline(Endpoint):
         self._by_address, self._channels = {"peer": link}, {0: Ignoring()}
         self._touched, self._paths, self.connections = {}, {}, Ignoring()
         self._addresses = {}
+        self.clock, self.multicasts, self.predicts = CLOCK, False, True
+        self._predictor = ReceivePredictor(
+            CLOCK,
+            dispatch=self._dispatch_local,
+            touched=self._touch,
+            polled=Ignoring().call,
+            failed=self.callback_failed,
+        )
+
+    def callback_failed(self, error):
+        raise error
 
 
 def seeds():

@@ -38,6 +38,7 @@ PARSERS = (
     payload.decode,
     read_name,
     fragments,
+    payload.decode_starts,
 )
 
 
@@ -58,6 +59,7 @@ def seeds():
     yield b"\2" + payload.head("a/b", several=True) + payload.encode_stamp(STAMP) + wrapped
     yield b"\3" + name_prefix("a/b", 0)
     yield b"\4" + b"||".join(struct.pack("<BII2s", 1, at, 4, b"ab") for at in (0, 2))
+    yield b"\5" + payload.encode_starts([payload.Start(1, 2)])
 
 
 def parse(data):

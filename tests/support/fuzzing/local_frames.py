@@ -6,10 +6,9 @@ import socket
 import struct
 from types import SimpleNamespace
 
-from fuzzing.datagrams import NOW, WAY, Ignoring, Offline
-from orderwire.aio.net.clock import GroupClock
+from fuzzing.datagrams import CLOCK, NOW, WAY, Ignoring, Offline
 from orderwire.aio.net.turn import Turn
-from orderwire.aio.pubsub import frames, local_link, shared_memory
+from orderwire.aio.pubsub import frames, shared_memory
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.host import Host
 from orderwire.aio.pubsub.link import Link
@@ -24,7 +23,6 @@ from orderwire.ordering.settings import OrderingSettings
 
 SETTINGS = OrderingSettings(members=2, lifetime_ns=10**9)
 JANG = algorithm("bounded-jang")
-CLOCK = GroupClock(monotonic_ns=lambda: NOW, origin_ns=0)
 
 
 def _burst():
@@ -62,7 +60,7 @@ def frame(kind, content):
 
 def datagram(number, payload):
     (send, *_) = JANG.create(1, SETTINGS).submit(Multicast(payload, 1), NOW)
-    return frames.data_head(WAY, number, NOW, 1, local_link.SINGLE) + send.pdu.control + payload
+    return frames.data_head(WAY, number, NOW, 1, frames.LONG) + send.pdu.control + payload
 
 
 def seeds():
@@ -86,8 +84,6 @@ def _parse(data):
     link = Link(0, 1, WAY.target, Ignoring(), monotonic_ns=lambda: NOW)
     link.set_peer_session(WAY.session)
     endpoint, problems = Offline(link), []
-    endpoint.clock, endpoint.multicasts = CLOCK, False
-    endpoint.callback_failed = lambda error: Loop().call_exception_handler({"exception": error})
     channel = endpoint._channels[0] = Channel(endpoint, 0, SETTINGS.lifetime_ns)
     channel.join(link, 1_400)
 
@@ -102,10 +98,9 @@ def _parse(data):
     links = LocalLinks(
         SimpleNamespace(name_of=lambda _: problems.append("closed") if not link.local else ""),
         {1: link},
-        endpoint._channels,
         Turn(),
         CLOCK.now,
-        dispatch=endpoint._dispatch_streamed,
+        dispatch=endpoint._predictor.receive_local,
         drained=lambda: None,
         watch=endpoint.watch,
     )

@@ -1,20 +1,41 @@
 """The three hosts of `orderwire up --hosts`, on the loopback interface of a network namespace."""
 
 import json
+import os
 import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
 
+import psutil
 from view_cluster import until
 
 HOSTS = [f"localhost:{port}" for port in (9092, 9192, 9292)]
 ADDRESS = f"--address={','.join(HOSTS)}"
 WAIT_S = 120
+SCP = 'scp() { local to=${!#}; cp -p "${@:1:$#-1}" "../${to%:}"; }\n'
+"""Copies to the neighbouring folder that has the name of the host."""
+
+
+def power_off(server):
+    processes = [parent := psutil.Process(server.pid), *parent.children(recursive=True)]
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    server.wait()
+
+
+def shell(host, code, folder):
+    """Start a block of the manual on a host."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    return host.start("bash", "-ec", code, cwd=folder, env=os.environ | {"PATH": path})
 
 
 class LocalHosts:
     """Host N keeps its data in `folder/N`. `cwd=` selects a release from `released.check_out`."""
 
-    def __init__(self, machine, folder):
-        self._machine, self._folder = machine, folder
+    def __init__(self, machine, folder, data="{}"):
+        self._machine, self._folder, self._data = machine, folder, data
 
     def start(self, *arguments, cwd=None, **options):
         return self._machine.python(
@@ -32,7 +53,7 @@ class LocalHosts:
         """Return the command of a host."""
         common = "up", f"--hosts={','.join(reversed(HOSTS))}", "--no-web", "--json"
         own = f"--listen={HOSTS[index]}", f"--http=127.0.0.1:800{index}"
-        return *common, *own, f"--data={self._folder / str(index)}"
+        return *common, *own, f"--data={self._folder / self._data.format(index)}"
 
     def serve(self, indexes, *arguments, **options):
         """Start these hosts, and return their processes once they serve."""
@@ -52,5 +73,5 @@ class LocalHosts:
 
     def wait_healthy(self):
         """Wait until every replica is in sync."""
-        check = "cluster", "status", "--data=0", "--check"
+        check = "cluster", "status", f"--data={self._data.format(0)}", "--check"
         until(lambda: self.start(*check, stdout=None).wait(WAIT_S) == 0, seconds=WAIT_S)

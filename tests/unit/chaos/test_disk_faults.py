@@ -14,7 +14,7 @@ import pytest
 from crc32c import crc32c
 
 from orderwire.chaos.disks import checker, files, syscalls
-from orderwire.chaos.disks.checker import Observed, check
+from orderwire.chaos.disks.checker import NO_OFFSET, Observed, ObservedGroup, check, check_group
 from orderwire.chaos.evidence import lost_offsets
 from orderwire.chaos.status import ClusterStatus
 from orderwire.verify.replicated.kafka_batches import HEADER
@@ -30,7 +30,39 @@ CORRECT = Observed(
     reported=[range(3, 5)],
 )
 REUSED = [(0, b"v8"), (1, b"v9")]
+OUTCOMES = {b"v1": False, b"v2": True, b"v5": True, b"v6": None}
+COMMITTED = [SERVED[0], *SERVED[2:]]
+KEYS = {b"v0": b"a", b"v1": b"a", b"v2": b"b", b"v6": b"b"}
+IN_DOUBT = {"outcomes": OUTCOMES, "read": RECORDS[:1], "refused_at": 2, "ends": [10]}
 MUTANTS = {
+    "serves an aborted record": ({"outcomes": OUTCOMES}, {"aborted-read": "1"}),
+    "hides the commits after a lost abort marker": (
+        {"outcomes": OUTCOMES, "read": [RECORDS[0], *RECORDS[7:]]},
+        {"needless-loss": "2, 5", "silent-loss": "2, 5"},
+    ),
+    "claims to be empty": (
+        {"read": [], "ends": [0]},
+        {"false-end": "0-9", "needless-loss": "0-2, 5-9", "silent-loss": "0-2, 5-9"},
+    ),
+    "lowers the end to a transaction in doubt": (
+        IN_DOUBT | {"ends": [2]},
+        {"false-end": "2-5, 7-9"},
+    ),
+    "refuses after the repair": (IN_DOUBT | {"is_repaired": True}, {"needless-error": "2"}),
+    "refuses although all is intact": (IN_DOUBT | {"destroyed": ()}, {"needless-error": "2"}),
+    "refuses plain records": ({"read": RECORDS[:2], "refused_at": 2}, {"needless-error": "2"}),
+    "loses a record before it refuses": (
+        IN_DOUBT | {"read": []},
+        {"needless-loss": "0", "silent-loss": "0"},
+    ),
+    "compacts a key's last value": (
+        {"keys": KEYS, "read": SERVED[2:]},
+        {"needless-loss": "1", "silent-loss": "1"},
+    ),
+    "lets uncommitted values replace committed ones": (
+        {"keys": KEYS, "outcomes": OUTCOMES, "read": [RECORDS[5], *RECORDS[7:]]},
+        {"needless-loss": "0, 2", "silent-loss": "0, 2"},
+    ),
     "drops the rest of a segment": (
         {"read": RECORDS[:3] + RECORDS[7:], "reported": [range(3, 7)]},
         {"needless-loss": "5-6"},
@@ -71,6 +103,10 @@ MUTANTS = {
         {},
         {"read": RECORDS, "reported": []},  # another file still had the records
         {"read": [*SERVED, (10, b"v9")]},  # a retry
+        {"outcomes": OUTCOMES, "read": COMMITTED, "ends": [10], "is_repaired": True},
+        {"outcomes": OUTCOMES, "read": [*COMMITTED[:3], *RECORDS[7:]]},  # a commit that failed
+        {"keys": KEYS, "read": [RECORDS[1], *RECORDS[5:]], "reported": [range(2, 5)]},
+        IN_DOUBT,
     ],
 )
 def test_correct_outcomes_pass(change):
@@ -83,6 +119,29 @@ def test_mutants_are_rejected(name):
     found = dict(check(CORRECT._replace(**change)))
     assert found.keys() == expected.keys()
     assert all(found[rule].startswith(f"offsets {at} ") for rule, at in expected.items())
+
+
+@pytest.mark.parametrize(
+    ("intact", "fetched", "is_repaired", "rule"),
+    [
+        ({30}, 30, False, None),
+        ({10, 20}, 20, False, None),
+        ({10}, 30, True, None),  # from the coordinator's memory
+        ({10}, None, False, None),
+        ((), None, False, None),
+        ((), NO_OFFSET, True, None),
+        ((), NO_OFFSET, False, "group-reset"),
+        ({10}, NO_OFFSET, True, "group-reset"),
+        ({20, 30}, 20, False, "group-offset"),
+        ({10, 20}, 10, True, "group-offset"),
+        ((), 40, True, "group-offset"),  # of an aborted transaction
+        ({30}, None, False, "group-error"),
+        ((), None, True, "group-error"),
+    ],
+)
+def test_a_group_gets_its_newest_intact_commit_or_an_error(intact, fetched, is_repaired, rule):
+    found = dict(check_group(ObservedGroup([10, 20, 30], intact, fetched, is_repaired)))
+    assert list(found) == ([rule] if rule else [])
 
 
 def test_the_checker_imports_nothing_from_orderwire():
@@ -115,8 +174,8 @@ def test_only_the_broker_with_the_bad_disk_starts_a_new_incarnation(monkeypatch)
     assert seen == [(0, 0, 5), (0, 1, 7), (1, 0, 5), (1, 0, 9), (1, 0, 10)]
 
 
-def batch(first):
-    body = HEADER.pack(0, 0, 0, 0, 0, 0, 1, 0, 0, -1, -1, -1, 2)[21:] + b"records"
+def batch(first, records=b"records"):
+    body = HEADER.pack(0, 0, 0, 0, 0, 0, 1, 0, 0, -1, -1, -1, 2)[21:] + records
     return HEADER.pack(first, len(body) + 9, 0, 2, crc32c(body), *[0] * 8)[:21] + body
 
 
@@ -132,13 +191,23 @@ def test_destroyed_offsets_are_those_without_an_intact_copy(tmp_path, kind, vict
                 data = b"".join(map(batch, range(base, base + 6, 2)))
                 (folder / f"{base:020}.log").write_bytes(data)
         rng = Random(seed)
-        destroyed, _ = files.damage(folders, victims, kind, rng, same=same, crashed=True)
+        options = {"same": same, "crashed": True, "selection": files.Selection()}
+        destroyed = files.damage(folders, victims, kind, rng, **options).destroyed
         left = [b"".join(map(Path.read_bytes, each.iterdir())) for each in folders.values()]
         held = [{at for at in range(18) if batch(at - at % 2) in data} for data in left]
         assert [broker for broker in folders if len(held[broker]) < 18] == victims
         assert destroyed == set(range(18)).difference(*held)
         assert 17 not in destroyed
         assert destroyed or not (same and len(victims) == 3)
+
+
+def test_a_name_before_the_start_of_the_log_is_not_intact(tmp_path):
+    data = batch(0, b"<ours.a>") + batch(2, b"<ours.a><ours.b>") + batch(4, b"<other.a>")
+    (tmp_path / f"{0:020}.log").write_bytes(data)
+    options = {"same": False, "crashed": False, "selection": files.Selection(2, "ours.")}
+    done = files.damage({0: tmp_path}, [0], "corrupt", Random(1), **options)
+    assert done.destroyed == {2, 3}
+    assert (done.intact_names, done.destroyed_names) == (set(), {"ours.a", "ours.b"})
 
 
 CHILD = """

@@ -15,7 +15,15 @@ import pytest
 from orderwire.chaos.pubsub import checker
 from orderwire.chaos.pubsub.journal import Journal, Journals
 from orderwire.chaos.pubsub.local import KeptViews, is_shared, unix_peers
-from orderwire.chaos.pubsub.plan import DURABILITIES, FAULTS, GROUPS, ORDERS, SERVER_FAULTS, draw
+from orderwire.chaos.pubsub.plan import (
+    DURABILITIES,
+    FAULTS,
+    GROUPS,
+    ORDERS,
+    SERVER_FAULTS,
+    draw,
+    with_older_members,
+)
 
 
 class Story:
@@ -219,7 +227,7 @@ def test_reports_about_something_else_excuse_nothing():
 
 def test_a_report_counts_once():
     story = lossy().read("dora", "a4", dropped_before=1).drop("dora", "lost", 1)
-    assert story.broken == {"silent-loss"}
+    assert story.broken == {"silent-loss", "reader-gap"}
     story = Story().write("a1").drop("ana", "unsent", 1)
     story.missed("ana", "carl", 1).missed("ana", "dora", 1)
     assert story.broken == {"silent-loss"}, "two readers missed it"
@@ -403,3 +411,94 @@ def test_the_rounds_of_a_seed_cover_every_fault_order_and_durability():
     matching = itertools.combinations_with_replacement(DURABILITIES[::-1], 2)
     assert mixed == {(order, *pair) for pair in matching for order in ORDERS}
     assert {each.order for each in channels if each.positions} == set(ORDERS)
+
+
+def restarted():
+    """Dora, who reads the log, has been killed and started again."""
+    return Story(durability="persistent").resume().add("unreachable", "ana", name="dora")
+
+
+@pytest.mark.parametrize("reported", [1, 1_000_000])
+@pytest.mark.parametrize("kind", ["matched", "reachable"])
+def test_a_restart_excuses_no_report_after_the_reconnection(kind, reported):
+    samples = " ".join(f"a{seq}" for seq in range(1, 501))
+    story = restarted().add(kind, "ana", id="ana", name="dora")
+    assert story.write(samples).read("carl dora2", samples).broken == set()
+    assert story.missed("ana", "dora", reported).broken == {"false-report"}
+
+
+def test_a_restart_excuses_only_the_writes_before_the_reconnection():
+    story = restarted().write("a1 a2").add("reachable", "ana", name="dora").write("a3 a4")
+    assert story.read("carl dora2", "a1 a2 a3 a4").missed("ana", "dora", 2).broken == set()
+    assert story.missed("ana", "dora", 1).broken == {"false-report"}
+
+
+def test_the_timeout_of_a_replaced_incarnation_excuses_no_report():
+    story = Story(durability="persistent").add("reachable", "ana", name="dora").resume()
+    story.add("reachable", "ana", name="dora").add("unreachable", "ana", name="dora")
+    story.write("a1").read("carl dora2", "a1")
+    assert story.missed("ana", "dora", 1).broken == {"false-report"}
+
+
+@pytest.mark.parametrize("order", ["fifo", "causal", "published"])
+def test_a_reader_that_was_closed_since_must_have_learnt_of_its_gap(order):
+    story = Story(order).write("a1 a2 a3 a4 a5").read("carl", "a1 a2 a3 a4 a5")
+    assert story.add("ended", id="dora").read("dora", "a2").broken == set()
+    assert copy.deepcopy(story).read("dora", "a4", dropped_before=1).broken == set()
+    assert story.read("dora", "a4").drop("ana", "unsent", 1).broken == {"reader-gap"}
+
+
+def transfer(name, story=None, taken=(0, 1, 2), dropped_before=0, waited=False, losses=()):
+    story = (story or Story()).add("transfer", transfer=name, name="dora")
+    for seq in range(3):
+        story.add("sent", "ana", transfer=name, seq=seq, waited=waited)
+    for seq in taken:
+        story.add("taken", transfer=name, seq=seq, size=3 << 20, dropped_before=dropped_before)
+    return story.add("finished", transfer=name, losses=dict(losses))
+
+
+@pytest.mark.parametrize(
+    ("name", "rule"),
+    [("held", "hold"), ("frames", "viewer"), ("bulk", "urgent"), ("alarms", "urgent")],
+)
+def test_the_reader_of_a_scene_misses_nothing(name, rule):
+    assert transfer(name).broken == transfer(name, losses={"carl": 1}).broken == set()
+    unfinished = transfer(name)
+    unfinished.events.pop()
+    for story in (
+        unfinished,
+        transfer(name, taken=(0, 1)),
+        transfer(name, taken=(0, 2, 1)),
+        transfer(name, dropped_before=1),
+        transfer(name, losses={"dora": 1}),
+    ):
+        assert story.broken == {rule}
+
+
+def test_a_holding_reader_drops_nothing():
+    story = Story().drop("dora", "dropped", 1, channel="c")
+    assert story.broken == set()
+    story.reader["holds"] = True
+    assert story.broken == {"hold"}
+
+
+def test_only_the_camera_must_not_wait():
+    assert transfer("held", waited=True).broken == set()
+    assert transfer("frames", waited=True).broken == {"viewer"}
+
+
+def test_an_alarm_waits_only_for_the_bytes_in_flight():
+    story = transfer("bulk", transfer("alarms", taken=(0, 1)))
+    story.add("taken", transfer="alarms", seq=2, dropped_before=0)
+    assert story.broken == {"urgent"}
+    story.events[-1]["at"] -= 2.5  # before the third bulk sample
+    assert story.broken == set()
+
+
+def test_older_members_leave_enough_current_ones_for_each_scene():
+    plans = [with_older_members(draw(7, number, FAULTS)) for number in range(1, 101)]
+    assert {len(plan.older) for plan in plans} == {1, 2}
+    for plan in plans:
+        for fault in filter(plan.runs_alone, plan.faults):
+            assert fault.member in plan.current
+            assert len(plan.current) >= (3 if fault.kind == "stop-viewer" else 2)

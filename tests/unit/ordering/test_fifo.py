@@ -214,3 +214,10 @@ def test_a_receiver_that_restarts_waits_for_nothing_of_its_predecessors() -> Non
     assert outcome(again.receive(SENDER, effect.pdu, Instant(ms(5)))) == ["new"]
     with pytest.raises(LocalProtocolError, match="not a peer"):
         sender.submit(Restarted(SENDER), Instant(ms(6)))
+
+
+def test_messages_in_sequence_leave_nothing_behind() -> None:
+    core = receiver()
+    for pdu in messages(100):
+        assert len(core.receive(SENDER, pdu, Instant(ms(100)))) == 1
+    assert core._incoming[SENDER]._order == []

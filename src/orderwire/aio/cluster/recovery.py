@@ -28,7 +28,7 @@ from orderwire.broker.security.acls import decode_rules
 _LOG = logging.getLogger(__name__)
 SESSION_WAIT_S = 45.0
 """How long to wait for broker sessions to expire. A restored backup revives those it contains."""
-_LOCK = f"{layout.RECOVERING}/lock"
+RECOVERY_LOCK = f"{layout.RECOVERING}/lock"
 _ACLS = f"{layout.CONFIG}/acls"
 
 
@@ -69,7 +69,7 @@ async def recover(
     await _wait_for_brokers(client)
     await client.ensure(layout.RECOVERING)
     try:
-        await client.create(_LOCK, ephemeral=True)
+        await client.create(RECOVERY_LOCK, ephemeral=True)
     except ZnodeExists:
         raise RecoveryRefused("another recovery is running; retry when its session ends") from None
     await _wait_for_brokers(client)  # One may have started just before the marker was created.
@@ -190,7 +190,7 @@ async def _write(
         await AclStore(ZnodeFolder(SessionScope(client), layout.CONFIG)).change(lambda _: rules)
         obsolete = [each for each in obsolete if not each.path.startswith(_ACLS)]
     for batch in in_batches([*(put(*each) for each in sorted(znodes.items())), *obsolete]):
-        await client.multi(Check(_LOCK), *batch)
+        await client.multi(Check(RECOVERY_LOCK), *batch)
     await client.multi(
         put(layout.GENERATION, b"%d" % metadata.generation),
         *(
@@ -198,6 +198,6 @@ async def _write(
             for record in records
             if record.directory_id
         ),
-        Delete(_LOCK),
+        Delete(RECOVERY_LOCK),
         Delete(layout.RECOVERING),
     )

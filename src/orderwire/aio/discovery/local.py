@@ -11,8 +11,9 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
+from io import FileIO
 from pathlib import Path
 from random import Random
 
@@ -39,11 +40,44 @@ def registry_path(domain: str) -> Path:
     """Return the directory of a domain for this user and network namespace."""
     # TMPDIR, XDG_RUNTIME_DIR and HOME differ between a terminal, ssh and cron.
     base = Path(os.environ.get(DIRECTORY_VARIABLE) or "/tmp").resolve()
+    link = base / f"orderwire-{os.geteuid()}" / _link_name(domain)
+    try:
+        return link.with_name(link.readlink().name)
+    except OSError:
+        return link.with_name(f"local1-{_digest(str(base), *_scope(domain))}")
+
+
+def create_registry(domain: str) -> Path:
+    """Create and return the directory of a domain. Raises OSError if it cannot be used safely.
+
+    Its name, which participants compare, depends on the path of the runtime directory. A link
+    makes the first name known in containers that mount that directory at another path.
+    """
+    _restore(registry_path(domain), domain)
+    return registry_path(domain)
+
+
+def _scope(domain: str) -> tuple[int, int, str]:
     namespace = 0
     with suppress(OSError):
         namespace = os.stat("/proc/thread-self/ns/net").st_ino
-    scope = sha256(repr((str(base), os.geteuid(), namespace, domain)).encode()).hexdigest()
-    return base / f"orderwire-{os.geteuid()}" / f"local1-{scope[:16]}"
+    return os.geteuid(), namespace, domain
+
+
+def _digest(*parts: object) -> str:
+    return sha256(repr(parts).encode()).hexdigest()[:16]
+
+
+def _link_name(domain: str) -> str:
+    return f"link1-{_digest(*_scope(domain))}"
+
+
+def _restore(path: Path, domain: str | None) -> None:
+    _prepare(path)
+    if domain is None:
+        return
+    with suppress(OSError):  # The link exists, or the file system has no links.
+        path.with_name(_link_name(domain)).symlink_to(path.name)
 
 
 def _prepare(path: Path) -> None:
@@ -65,27 +99,59 @@ def _prepare(path: Path) -> None:
 @contextmanager
 def registered_deployment(domain: str, address: str, *, joinable: bool) -> Iterator[None]:
     """Make `orderwire up` known on this machine. It is `joinable` if that needs no options."""
-    _prepare(directory := registry_path(domain))
-    path = directory / f"up-{address}"
-    with path.open("wb", buffering=0) as file:
-        close_on_fork(file)
-        file.write(_JOINABLE if joinable else b"")
-        fcntl.flock(file, fcntl.LOCK_EX)
-        try:
-            yield
-        finally:
-            path.unlink(missing_ok=True)
+    registration = _Registration(domain, address, _JOINABLE if joinable else b"")
+    try:
+        yield
+    finally:
+        registration.close()
+
+
+class _Registration:
+    """A deployment's locked file. On an event loop, it is restored after a cleaning of /tmp."""
+
+    def __init__(self, domain: str, address: str, content: bytes) -> None:
+        self._domain = domain
+        self._path = create_registry(domain) / f"up-{address}"
+        self._content = content
+        self._file = self._create()
+        self._timer: asyncio.Handle | None = None
+        with suppress(RuntimeError):
+            self._timer = asyncio.get_running_loop().call_soon(self._refresh)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._path.unlink(missing_ok=True)
+        self._file.close()
+
+    def _create(self) -> FileIO:
+        with ExitStack() as stack:
+            file = stack.enter_context(self._path.open("wb", buffering=0))
+            close_on_fork(file)
+            file.write(self._content)
+            fcntl.flock(file, fcntl.LOCK_EX)
+            stack.pop_all()
+        return file
+
+    def _refresh(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(REFRESH_S, self._refresh)
+        with suppress(OSError):  # New participants report a directory that they cannot use.
+            _restore(self._path.parent, self._domain)
+            if not self._path.exists():
+                self._file.close()
+                self._file = self._create()
+            os.utime(self._path)
 
 
 def has_local_members(domain: str) -> bool:
     """Whether participants are running here without a server."""
-    _prepare(directory := registry_path(domain))
+    directory = create_registry(domain)
     return any(_locked(directory, "[0-9]*"))
 
 
 def local_deployment(domain: str) -> str | None:
     """Return the only `orderwire up` here, unless participants are running without it."""
-    _prepare(directory := registry_path(domain))
+    directory = create_registry(domain)
     found = list(_locked(directory, "up-*"))
     if len(found) != 1 or found[0][1] != _JOINABLE or has_local_members(domain):
         return None
@@ -110,6 +176,7 @@ class LocalRegistry:
         *,
         id_space: int,
         wish: int | None = None,
+        domain: str | None = None,
     ) -> None:
         self.malformed = 0
         """Number of times that a live member's file could not be parsed."""
@@ -120,6 +187,7 @@ class LocalRegistry:
         self._submit = submit
         self._id_space = id_space
         self._wish = wish
+        self._domain = domain
         self._reported: set[str] = set()
         self._own: Contact | None = None
         self._descriptor: int | None = None
@@ -127,7 +195,7 @@ class LocalRegistry:
 
     async def open(self) -> None:
         """Create the directory. Raises OSError if it cannot be used safely."""
-        _prepare(self._path)
+        _restore(self._path, self._domain)
 
     async def close(self) -> None:
         """Release the id."""
@@ -150,7 +218,7 @@ class LocalRegistry:
             else:
                 assert self._descriptor is not None
                 if not os.fstat(self._descriptor).st_nlink:  # removed by a cleaner of /tmp
-                    _prepare(self._path)
+                    _restore(self._path, self._domain)
                     self._lock(self._own)
                 os.utime(self._descriptor)
                 self._submit(Meet(self._members(self._own)))

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from orderwire.aio.launch.host_change import changed, check_size
 from orderwire.aio.launch.host_record import (
     RECORD_FILE,
     HostRecord,
@@ -20,6 +21,7 @@ from orderwire.aio.launch.host_record import (
     read_host_record,
     updated,
 )
+from orderwire.aio.launch.single_host import count_brokers
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
@@ -38,11 +40,20 @@ POLL_S = 2.0
 _QUIET_ROUNDS = 3
 """Joining takes this many rounds even if all hosts respond."""
 _RESPONSE_BYTES_MAX = 1 << 16
+_IN_EVERY_CERTIFICATE = ("127.0.0.1", "localhost", "::1")
 _SAME_CERTIFICATES = "give every host --tls-cert, --tls-key and --tls-ca from one `orderwire certs`"
 
 
 class _Conflict(Exception):
     """A host responds, but cannot be in this host's deployment."""
+
+
+class _OtherList(_Conflict):
+    """A host has another --hosts, as it does until it is restarted for a change."""
+
+    def __init__(self, difference: str, peer: HostRecord) -> None:
+        super().__init__(difference)
+        self.peer = peer
 
 
 def decode_record(data: bytes) -> HostRecord:
@@ -61,23 +72,20 @@ def _is_certified_for(writer: asyncio.StreamWriter, *hosts: str) -> bool:
     return not identity.restricted and any(split_address(each)[0] in names for each in hosts)
 
 
-def _open_record(data: Path, hosts: tuple[str, ...], host: str) -> HostRecord:
+def _open_record(data: Path, hosts: tuple[str, ...], host: str, may_change: bool) -> HostRecord:
     record = read_host_record(data)
     if record is None or not record.deployment:
-        if any([*data.glob("broker-*/"), *data.glob(f"{ENSEMBLE_DIRECTORY}/myid")]):
-            raise LocalProtocolError(
-                f"{data} holds the data of `orderwire up` without --hosts, or has lost its "
-                f"{RECORD_FILE}; leave out --hosts, or choose an empty --data"
-            )
         disk = secrets.token_hex(8) if record is None else record.disk
-        record = HostRecord(hosts=hosts, host=host, disk=disk)
-        record.save(data)
-    elif record.hosts != hosts:
+        return _first_record(data, HostRecord(hosts=hosts, host=host, disk=disk), may_change)
+    if record.hosts != hosts and may_change:
+        check_size(record, hosts)
+        return HostRecord(version=2, hosts=hosts, host=host, disk=record.disk, previous=record)
+    if record.hosts != hosts:
         raise LocalProtocolError(
             f"{data} belongs to a deployment with --hosts {','.join(record.hosts)}, not "
-            f"{','.join(hosts)}; pass that list, or choose an empty --data"
+            f"{','.join(hosts)}; pass that list, or add --change-hosts on every host to change it"
         )
-    elif record.host != host:
+    if record.host != host:
         raise LocalProtocolError(
             f"{data} is the directory of {record.host}, not of {host}; use it on that host, and "
             "choose an empty --data here"
@@ -85,19 +93,47 @@ def _open_record(data: Path, hosts: tuple[str, ...], host: str) -> HostRecord:
     return record
 
 
+def _first_record(data: Path, empty: HostRecord, may_change: bool) -> HostRecord:
+    """Return the record of a directory that is in no deployment on several hosts yet."""
+    if (data / ENSEMBLE_DIRECTORY / "myid").exists():
+        raise LocalProtocolError(
+            f"{data} has lost its {RECORD_FILE}; replace this host by choosing an empty --data"
+        )
+    record = replace(empty, version=2) if may_change else empty
+    if any(data.glob("broker-*/")):
+        if not may_change:
+            raise LocalProtocolError(
+                f"{data} holds the data of `orderwire up` without --hosts, or a backup of only "
+                "the brokers; leave out --hosts, or add --change-hosts on every host to replicate "
+                "it to the others"
+            )
+        record = replace(record, origin=record.disk, brokers=count_brokers(data))
+    empty.save(data)
+    return record
+
+
 class HostExchange:
     """Serves this host's record, and updates it from those of the others."""
 
     def __init__(
-        self, data: Path, hosts: tuple[str, ...], host: str, credentials: Credentials | None
+        self,
+        data: Path,
+        hosts: tuple[str, ...],
+        host: str,
+        credentials: Credentials | None,
+        *,
+        may_change: bool = False,
     ) -> None:
         """Raises LocalProtocolError if `data` belongs to another host or list, and OSError."""
-        self.record = _open_record(data, hosts, host)
+        self.record = _open_record(data, hosts, host, may_change)
         self.peers: list[HostRecord] = []
         """The other hosts that responded in the latest round."""
         self._data = data
         self._credentials = credentials
+        self._may_change = may_change
         self._problems: dict[str, str] = {}
+        self._subjects: dict[str, object] = {}
+        """The subject of the certificate that each host on loopback has presented as a server."""
         self._check_not_replaced()
 
     async def listen(self, interface: str) -> asyncio.Server:
@@ -158,6 +194,10 @@ class HostExchange:
             state = f"waiting until {record.majority} hosts of the deployment run"
         elif any(peer.deployment for peer in self.peers):
             state = f"{self._data} is empty; waiting for {record.majority} hosts that have data"
+        elif any(each.origin or each.previous for each in (record, *self.peers)):
+            state = "waiting until every host runs with this --hosts and --change-hosts"
+        elif any(each.version > 1 for each in (record, *self.peers)):
+            state = f"{self._data} is empty; --change-hosts waits for a host that has data"
         else:
             state = "waiting for the other hosts; a new deployment needs all of them"
         return "\n  ".join([state, *self._problems.values()])
@@ -170,6 +210,8 @@ class HostExchange:
         for host, result in zip(others, results, strict=True):
             if isinstance(result, HostRecord):
                 self.peers.append(result)
+            elif isinstance(result, _OtherList) and (self._may_change or result.peer.previous):
+                self._problems[host] = f"{host} {result}"  # a change is in progress
             elif isinstance(result, _Conflict):
                 conflicts.append(self._problems.setdefault(host, f"{host} {result}"))
             elif isinstance(result, OSError):
@@ -178,7 +220,9 @@ class HostExchange:
                 self._problems[host] = f"{host} does not respond: {why}"
             else:
                 raise result
-        self._save(updated(self.record, self.peers))
+        self._check_list([each.peer for each in results if isinstance(each, _OtherList)])
+        step = changed if self.record.previous else updated
+        self._save(step(self.record, self.peers))
         self._check_not_replaced()
         return conflicts
 
@@ -186,13 +230,29 @@ class HostExchange:
         if record == self.record:
             return
         if record.deployment and not self.record.deployment:
-            if len(record.disks[record.index]) == 1:
+            if self.record.previous:
+                _LOG.info("the hosts are now %s", ",".join(record.hosts))
+            elif len(record.disks[record.index]) == 1:
                 _LOG.info("founding deployment %s", record.deployment)
                 mark_as_founder(self._data / ENSEMBLE_DIRECTORY)
             else:
-                _LOG.info("replacing %s in deployment %s", record.host, record.deployment)
+                _LOG.info("joining deployment %s as %s", record.deployment, record.host)
         record.save(self._data)
         self.record = record
+
+    def _check_list(self, differing: list[HostRecord]) -> None:
+        """Raise LocalProtocolError if these hosts show that the list has changed without us."""
+        record = self.record
+        if not record.deployment:
+            return
+        newer = [peer for peer in differing if peer.generation > record.generation]
+        # A host that is no longer listed does not learn the deployment's id.
+        is_ours = any(peer.deployment == record.deployment for peer in newer)
+        if is_ours or len(newer) >= record.majority:
+            raise LocalProtocolError(
+                f"the deployment has changed to --hosts {','.join(newer[0].hosts)}; if this host "
+                "is one of them, start it with that list and --change-hosts"
+            )
 
     def _check_not_replaced(self) -> None:
         if self.record.is_replaced:
@@ -230,6 +290,8 @@ class HostExchange:
         except (RemoteProtocolError, asyncio.LimitOverrunError) as error:
             raise _Conflict(f"{error}; run the same release of `orderwire up` there") from None
         if difference := conflict(self.record, peer):
+            if peer.hosts != self.record.hosts:
+                raise _OtherList(difference, peer)
             raise _Conflict(difference)
         if peer.host != host:
             raise _Conflict(f"is the same machine as {peer.host}; correct --hosts")
@@ -237,15 +299,42 @@ class HostExchange:
             raise _Conflict(f"refuses this host's certificate; {_SAME_CERTIFICATES}")
         return peer
 
+    async def _is_host(self, writer: asyncio.StreamWriter, hosts: tuple[str, ...]) -> bool:
+        """Every certificate names loopback, so a host there must also serve with its own."""
+        local = [each for each in hosts if split_address(each)[0] in _IN_EVERY_CERTIFICATE]
+        if _is_certified_for(writer, *(each for each in hosts if each not in local)):
+            return True
+        if not _is_certified_for(writer, *local):
+            return False
+        subject = writer.get_extra_info("peercert")["subject"]
+        if subject not in self._subjects.values():
+            await asyncio.gather(*map(self._read_subject, local))
+        return subject in self._subjects.values()
+
+    async def _read_subject(self, host: str) -> None:
+        assert self._credentials is not None
+        name, port = split_address(host)
+        with suppress(OSError):
+            tls = self._credentials.client
+            _, writer = await asyncio.open_connection(name, port + EXCHANGE_OFFSET, ssl=tls)
+            self._subjects[host] = writer.get_extra_info("peercert")["subject"]
+            writer.transport.abort()
+
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             with suppress(OSError, asyncio.IncompleteReadError):
                 async with asyncio.timeout(RESPONSE_S):
                     is_request = await reader.readexactly(len(REQUEST)) == REQUEST
                     record = self.record
-                    if not (is_request and _is_certified_for(writer, *record.hosts)):
-                        record = HostRecord(hosts=record.hosts, host=record.host, disk="")
-                    writer.write(msgspec.json.encode(record) + b"\n")
+                    if not (is_request and await self._is_host(writer, record.hosts)):
+                        record = HostRecord(
+                            version=record.version,
+                            generation=record.generation,
+                            hosts=record.hosts,
+                            host=record.host,
+                            disk="",
+                        )
+                    writer.write(record.encode() + b"\n")
                     await reader.read(1)  # until the peer closes the connection
         finally:
             writer.transport.abort()

@@ -4,6 +4,7 @@ The record tells a new deployment from a replaced disk, and holds the hosts' sha
 ZooKeeper decides everything else. Decision 0149.
 """
 
+import itertools
 import secrets
 import tempfile
 from collections import Counter
@@ -18,6 +19,9 @@ from orderwire.kernel import LocalProtocolError, parsed
 from orderwire.kernel.files import write_atomically
 
 RECORD_FILE = "hosts.json"
+BROKERS_PER_HOST_MAX = 8
+REPLICATION = 3
+_ADDED_IN_VERSION_2 = ("generation", "roles", "origin", "previous")
 
 
 class Secrets(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,10 +49,20 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True):
             )
 
 
+class Role(msgspec.Struct, frozen=True, kw_only=True):
+    """The ids of a host's services, which stay when the list of hosts changes."""
+
+    server: int
+    """Of its ZooKeeper server."""
+    nodes: Annotated[tuple[int, ...], msgspec.Meta(min_length=1)]
+    """Of its brokers."""
+
+
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `hosts.json`, which the hosts also send to each other."""
 
-    version: Literal[1] = 1
+    version: Literal[1, 2] = 1
+    """2 from the first --change-hosts on. Release 0.4.0 reads only 1."""
     hosts: tuple[str, ...]
     """HOST:PORT of each, sorted."""
     host: str
@@ -63,12 +77,28 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     disks: tuple[Annotated[tuple[str, ...], msgspec.Meta(min_length=1)], ...] = ()
     """For each host, the ids of its directories, from the founding one to the current one."""
     secrets: Secrets | None = None
+    generation: int = 0
+    """The number of times that `hosts` has changed."""
+    roles: tuple[Role, ...] = ()
+    """For each host, as of the latest change. See `current_roles`."""
+    origin: str = ""
+    """The id of the directory that ran without --hosts before, and brought its data."""
+    previous: "HostRecord | None" = None
+    """Only sent, by a host that waits for a change to `hosts`: the record that it has stored."""
 
     def __post_init__(self) -> None:
         if self.host not in self.hosts:
             raise ValueError(f"{self.host} is not one of the hosts")
         if self.deployment and (len(self.disks) != len(self.hosts) or self.secrets is None):
             raise ValueError("the disks or secrets are missing")
+        if self.roles and len(self.roles) != len(self.hosts):
+            raise ValueError("a host has no role")
+        if self.brokers > BROKERS_PER_HOST_MAX * len(self.hosts):
+            raise ValueError(f"{self.brokers} brokers are too many")
+        if self.previous and not self.previous.deployment:
+            raise ValueError("the previous record has no deployment")
+        if self.version == 1 and any(getattr(self, name) for name in _ADDED_IN_VERSION_2):
+            raise ValueError("version 1 has fields of version 2")
 
     @property
     def index(self) -> int:
@@ -85,9 +115,32 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Whether another directory has taken the place of this one."""
         return bool(self.deployment) and self.disks[self.index][-1] != self.disk
 
+    @property
+    def stored(self) -> "HostRecord":
+        """The record that describes this host's data, even while it waits for a change."""
+        return self.previous or self
+
+    def current_roles(self) -> list[Role]:
+        """Return each host's role. A further broker goes to the first host that has fewest."""
+        roles = list(self.roles)
+        if not roles:
+            roles = [Role(server=index + 1, nodes=(index,)) for index in range(len(self.hosts))]
+        for node in range(sum(len(role.nodes) for role in roles), self.brokers):
+            role = min(roles, key=lambda each: len(each.nodes))
+            roles[roles.index(role)] = replace(role, nodes=(*role.nodes, node))
+        return roles
+
+    def encode(self) -> bytes:
+        """Return it as JSON, with the fields of its version."""
+        fields = msgspec.structs.asdict(self)
+        if self.version == 1:
+            for name in _ADDED_IN_VERSION_2:
+                del fields[name]
+        return msgspec.json.encode(fields)
+
     def save(self, data: Path) -> None:
         """Raises OSError."""
-        write_atomically(data / RECORD_FILE, msgspec.json.encode(self), sync=True, mode=0o600)
+        write_atomically(data / RECORD_FILE, self.encode(), sync=True, mode=0o600)
 
 
 def read_host_record(data: Path) -> HostRecord | None:
@@ -110,11 +163,13 @@ def conflict(own: HostRecord, peer: HostRecord) -> str | None:
             f"runs with --hosts {','.join(peer.hosts)}, and this host with {','.join(own.hosts)}; "
             "give every host the same list"
         )
-    if own.deployment and peer.deployment and own.deployment != peer.deployment:
-        return (
-            f"belongs to deployment {peer.deployment}, and this host's --data to {own.deployment}; "
-            "start the host that has the wrong directory with its own, or with an empty one"
-        )
+    ours, theirs = own.stored.deployment, peer.stored.deployment
+    remedy = "start the host that has the wrong directory with its own, or with an empty one"
+    if ours and theirs and ours != theirs:
+        return f"belongs to deployment {theirs}, and this host's --data to {ours}; {remedy}"
+    both_have_data = (ours or own.origin) and (theirs or peer.origin)
+    if both_have_data and not (ours and theirs) and peer.host != own.host:
+        return f"and this host have data of different deployments, which cannot be merged; {remedy}"
     return None
 
 
@@ -123,16 +178,12 @@ def updated(own: HostRecord, peers: Sequence[HostRecord]) -> HostRecord:
     if own.deployment:
         return replace(own, disks=_merged_disks(own, peers))
     members = [peer for peer in peers if peer.deployment]
-    if not members and own.index == 0 and len(peers) == len(own.hosts) - 1:
-        # Only if every directory is empty is it certain that no data exists.
-        disks = tuple((each.disk,) for each in sorted([own, *peers], key=lambda each: each.index))
-        return replace(
-            own,
-            replacing=False,
-            deployment=secrets.token_hex(8),
-            disks=disks,
-            secrets=Secrets.create(),
-        )
+    if not members and len(peers) == len(own.hosts) - 1:
+        # Only if every other directory is empty is it certain that no other data exists.
+        everyone = sorted([own, *peers], key=lambda each: each.index)
+        expects_data = any(each.version > 1 for each in everyone)
+        if own.origin or (own.index == 0 and not expects_data):
+            return _founded(own, everyone)
     accepting = [peer for peer in members if peer.disks[own.index][-1] == own.disk]
     votes = Counter(peer.deployment for peer in accepting)
     for peer in accepting:
@@ -143,6 +194,24 @@ def updated(own: HostRecord, peers: Sequence[HostRecord]) -> HostRecord:
     # Without a majority ZooKeeper could not fill this directory, and needs the previous one.
     found = max(Counter(peer.deployment for peer in members).values(), default=0)
     return replace(own, replacing=found >= own.majority)
+
+
+def _founded(own: HostRecord, everyone: Sequence[HostRecord]) -> HostRecord:
+    record = replace(
+        own,
+        replacing=False,
+        deployment=secrets.token_hex(8),
+        disks=tuple((each.disk,) for each in everyone),
+        secrets=Secrets.create(),
+    )
+    if not own.origin:
+        return record
+    unused = itertools.count(own.brokers)
+    roles = []
+    for each in everyone:
+        nodes = tuple(range(own.brokers)) if each is own else (next(unused),)
+        roles.append(Role(server=each.index + 1, nodes=nodes))
+    return replace(record, roles=tuple(roles), brokers=next(unused))
 
 
 def _merged_disks(own: HostRecord, peers: Sequence[HostRecord]) -> tuple[tuple[str, ...], ...]:

@@ -1,34 +1,35 @@
 """One host's share of a deployment on several, for `orderwire up --hosts`. Decision 0149."""
 
 import asyncio
-import ipaddress
 import itertools
 import logging
-import re
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.aio.launch.host_exchange import ENSEMBLE_DIRECTORY, EXCHANGE_OFFSET, HostExchange
+from orderwire.aio.launch.host_exchange import (
+    ENSEMBLE_DIRECTORY,
+    EXCHANGE_OFFSET,
+    RESPONSE_S,
+    HostExchange,
+)
+from orderwire.aio.launch.host_list import PORTS_PER_HOST
+from orderwire.aio.launch.host_record import BROKERS_PER_HOST_MAX, REPLICATION
+from orderwire.aio.launch.restored import check_not_ahead, check_not_restored
 from orderwire.aio.launch.service import Service
+from orderwire.aio.launch.single_host import await_import
 from orderwire.aio.launch.supervisor import (
     Supervisor,
     SupervisorSettings,
     await_peers,
     can_run_zookeeper,
 )
-from orderwire.aio.net.addresses import (
-    PORT_MAX,
-    is_bindable,
-    is_loopback,
-    is_wildcard,
-    join_address,
-    looked_up,
-    split_address,
-)
+from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.net.deployment import Deployment, PortResponder, Ports
 from orderwire.aio.net.tls import Credentials
+from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.ensemble import EnsembleMember
 from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
@@ -37,67 +38,15 @@ from orderwire.kernel.files import write_atomically
 
 _LOG = logging.getLogger(__name__)
 
-HOSTS_MIN, HOSTS_MAX = 3, 9
-BROKERS_PER_HOST_MAX = 8
-REPLICATION = 3
 CLUSTER_OPTIONS_FILE = "internal/cluster.json"
 """The options with which a broker or `orderwire cluster` reaches ZooKeeper and the brokers."""
 # Offsets from a host's port. Its Nth broker listens at N for clients and at _INTERNAL + N.
 _BOOTSTRAP, _ZOOKEEPER, _QUORUM, _ELECTION, _INTERNAL = range(
     EXCHANGE_OFFSET + 1, EXCHANGE_OFFSET + 6
 )
-_PORTS = _INTERNAL + BROKERS_PER_HOST_MAX
-_NAME = re.compile(r"[a-z0-9_]([a-z0-9_.-]{0,200})")
+assert _INTERNAL + BROKERS_PER_HOST_MAX == PORTS_PER_HOST
 _MEET_S = 30.0
 _POLL_S = 0.1
-
-
-def _canonical(entry: str, default_port: int) -> str:
-    """Return HOST:PORT in the one spelling that the hosts compare."""
-    has_port = entry.count(":") == 1 or "]:" in entry
-    name, port = split_address(entry) if has_port else (entry.strip("[]"), default_port)
-    try:
-        name = str(ipaddress.ip_address(name))
-    except ValueError:
-        if not _NAME.fullmatch(name := name.lower()):
-            raise LocalProtocolError(f"--hosts: {entry!r} is no host name or address") from None
-    if is_wildcard(name) or not 0 < port <= PORT_MAX - _PORTS:
-        raise LocalProtocolError(
-            f"--hosts: other hosts cannot connect to {join_address(name, port)}; give a host's own "
-            f"address and a port from 1 to {PORT_MAX - _PORTS}"
-        )
-    return join_address(name, port)
-
-
-async def find_own_host(text: str, listen: str | None, port: int) -> tuple[tuple[str, ...], str]:
-    """Return the sorted list of --hosts, and this machine's entry. Raises LocalProtocolError."""
-    given = [_canonical(entry.strip(), port) for entry in text.split(",")]
-    hosts = tuple(sorted(set(given)))
-    if len(hosts) < len(given) or not HOSTS_MIN <= len(hosts) <= HOSTS_MAX:
-        raise LocalProtocolError(
-            f"--hosts {text}: expected {HOSTS_MIN} to {HOSTS_MAX} different hosts, because a "
-            "majority must remain when one is lost"
-        )
-    numbers = {}
-    for host in hosts:
-        with suppress(OSError):  # the name of a host that is down may be unknown
-            numbers[host] = (await looked_up(host))[1]
-    if listen is None:
-        own = [host for host, (number, _) in numbers.items() if is_bindable(number)]
-    else:
-        wanted = (await looked_up(listen))[1]
-        own = [host for host, where in numbers.items() if where == wanted]
-    if len(own) != 1:
-        which = "on this machine" if listen is None else f"--listen {listen}"
-        remedy = "choose one with --listen HOST:PORT" if own else "list this host's address"
-        raise LocalProtocolError(f"{len(own)} of --hosts {','.join(hosts)} are {which}; {remedy}")
-    number = numbers[own[0]][0]
-    if is_loopback(number) and not all(is_loopback(each) for each, _ in numbers.values()):
-        raise LocalProtocolError(
-            f"{own[0]} resolves to {number} here, which other hosts cannot reach; correct "
-            "/etc/hosts, or list IP addresses in --hosts"
-        )
-    return hosts, own[0]
 
 
 def _shifted(host: str, offset: int) -> str:
@@ -105,11 +54,27 @@ def _shifted(host: str, offset: int) -> str:
     return join_address(name, port + offset)
 
 
+async def _listens(address: str) -> bool:
+    try:
+        async with asyncio.timeout(RESPONSE_S):
+            _, writer = await asyncio.open_connection(*split_address(address))
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
 class HostSupervisor(Supervisor):
     """Runs a ZooKeeper server, brokers, a rendezvous server and relays next to other hosts'."""
 
     def __init__(
-        self, settings: SupervisorSettings, stack: AsyncExitStack, hosts: tuple[str, ...], own: str
+        self,
+        settings: SupervisorSettings,
+        stack: AsyncExitStack,
+        hosts: tuple[str, ...],
+        own: str,
+        *,
+        may_change: bool = False,
     ) -> None:
         """Raises LocalProtocolError, OSError."""
         super().__init__(settings, stack)
@@ -117,12 +82,12 @@ class HostSupervisor(Supervisor):
         if not len(hosts) <= (settings.replicas or most) <= most:
             raise LocalProtocolError(
                 f"--replicas {settings.replicas} counts the brokers of all {len(hosts)} hosts; "
-                f"expected {len(hosts)} to {most}"
+                f"leave it out, or pass {len(hosts)} to {most}"
             )
         credentials = None
         if (tls := settings.tls) and tls.cert and tls.key and tls.ca:
             credentials = Credentials.load(cert=tls.cert, key=tls.key, ca=tls.ca)
-        self._exchange = HostExchange(self._data, hosts, own, credentials)
+        self._exchange = HostExchange(self._data, hosts, own, credentials, may_change=may_change)
         self._hosts, self._own = hosts, own
         self._joined = asyncio.Event()
 
@@ -157,10 +122,12 @@ class HostSupervisor(Supervisor):
         server = self._zookeeper(
             ENSEMBLE_DIRECTORY, ports.zookeeper, f"--host={settings.host}", ensemble, *self._secured
         )
+        await self._compare_with_running_hosts(ids)
         await self._start_all([self._discovery(ports), server])
         local = ZookeeperClient(_shifted(self._own, _ZOOKEEPER), access=settings.tls)
         async with local:  # it serves once it has the leader's data
             await self._await_zookeeper(local)
+        await self._prepare_metadata(ids)
         brokers = [self._member(*each, ports, options) for each in enumerate(ids)]
         await self._start_all(brokers)
         await self._await_brokers(brokers, options)
@@ -176,19 +143,46 @@ class HostSupervisor(Supervisor):
             except OSError as error:
                 raise OSError(
                     f"cannot listen on {join_address(host, port + offset)}: {error.strerror}; each "
-                    f"host needs the ports {port} to {port + _PORTS - 1}"
+                    f"host needs the ports {port} to {port + PORTS_PER_HOST - 1}"
                 ) from None
 
-    def _broker_ids(self) -> range:
+    def _broker_ids(self) -> tuple[int, ...]:
         record = self._exchange.record
         count = self._settings.replicas or record.brokers or len(self._hosts)
-        if count < record.brokers:
+        if record.roles:  # added hosts have brokers that an unchanged --replicas does not count
+            count = max(count, record.brokers)
+        elif count < record.brokers:
             raise LocalProtocolError(
                 f"the deployment has {record.brokers} brokers, and --replicas {count} would lose "
                 f"their replicas; pass {record.brokers} or more"
             )
         self._exchange.set_brokers(count)
-        return range(record.index, count, len(self._hosts))
+        return self._exchange.record.current_roles()[record.index].nodes
+
+    def _metadata_client(self, hosts: list[str]) -> ZookeeperClient:
+        """Return a client for the brokers' metadata, on the servers of these hosts."""
+        secrets = self._exchange.record.secrets
+        assert secrets is not None
+        access = replace(self._settings.tls or ZookeeperAccess(), digest=secrets.zookeeper_user)
+        servers = ",".join(_shifted(host, _ZOOKEEPER) for host in hosts)
+        return ZookeeperClient(f"{servers}/brokers", access=access)
+
+    async def _compare_with_running_hosts(self, nodes: tuple[int, ...]) -> None:
+        """Call before this host's ZooKeeper server starts, and can vote."""
+        running = [peer.host for peer in self._exchange.peers if await _listens(peer.host)]
+        if len(running) >= self._exchange.record.majority:
+            with suppress(ZookeeperUnavailable):  # they need this host for a quorum
+                async with self._metadata_client(running) as client:
+                    await check_not_ahead(client, self._data, nodes)
+
+    async def _prepare_metadata(self, nodes: tuple[int, ...]) -> None:
+        """Return once it is safe to start these brokers."""
+        record = self._exchange.record
+        connect = partial(self._metadata_client, [self._own])
+        if record.origin:
+            await await_import(connect, self._data, record)
+        async with connect() as client:
+            await check_not_restored(client, self._data, nodes)
 
     def _write_credentials(self, zookeeper: str) -> tuple[EnsembleMember, dict[str, str]]:
         """Write the record's secrets to the files that the services read."""
@@ -217,6 +211,7 @@ class HostSupervisor(Supervisor):
                 for host in self._hosts
             ),
             index=record.index,
+            ids=tuple(role.server for role in record.current_roles()),
             key_store=written("quorum.pem", record.secrets.key + record.secrets.cert),
             ca=options["internal-ca"],
         )
@@ -252,10 +247,11 @@ class HostSupervisor(Supervisor):
     async def _await_brokers(self, brokers: list[Service], options: dict[str, str]) -> None:
         """Wait for the brokers of the hosts that respond, so that new topics get all replicas."""
         cert, key, ca = (options[f"internal-{name}"] for name in ("cert", "key", "ca"))
-        tls, count = Credentials.load(cert=cert, key=key, ca=ca), len(self._hosts)
+        tls = self._internal_tls = Credentials.load(cert=cert, key=key, ca=ca)
+        roles = self._exchange.record.current_roles()
 
         def suffice(nodes: set[int]) -> bool:
-            return {node % count for node in nodes} >= {peer.index for peer in self._exchange.peers}
+            return all(nodes & {*roles[peer.index].nodes} for peer in self._exchange.peers)
 
         if await await_peers(brokers, [tls] * len(brokers), seconds=_MEET_S, suffice=suffice):
             _LOG.warning("continuing without some hosts' brokers; see %s/broker-*.log", self._data)

@@ -113,6 +113,8 @@ class Service:
             raise OSError(launch.failure(self.name)) from None
         state = f"listens on {self.listening['listen']}" if "listen" in self.listening else "runs"
         _LOG.info("%s %s (pid %d)", self.name, state, process.pid)
+        for warning in self.listening.get("warnings", ()):
+            _LOG.warning("%s: %s", self.name, warning)
 
     async def _keep_running(self) -> None:
         backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)

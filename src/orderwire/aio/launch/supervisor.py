@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -20,6 +21,7 @@ from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.discovery.local import registered_deployment
 from orderwire.aio.launch.host_record import read_host_record
 from orderwire.aio.launch.relays import run_relays
+from orderwire.aio.launch.restored import check_not_restored
 from orderwire.aio.launch.service import ORDERWIRE, START_S, Service
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
 from orderwire.aio.monitoring.families import Family, Source, by, counter
@@ -36,7 +38,7 @@ from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
 from orderwire.kernel import LocalProtocolError, parsed
-from orderwire.kernel.files import make_directories, write_atomically
+from orderwire.kernel.files import make_private_directory, write_atomically
 from orderwire.kernel.java import JavaMissingError, find_java
 
 _LOG = logging.getLogger(__name__)
@@ -45,6 +47,7 @@ PORTS_FILE = "ports.json"
 _BIND_ATTEMPTS = 10
 _MEET_S = 60.0
 _POLL_S = 0.05
+_LEADER_POLL_S = 0.25
 
 
 class SupervisorSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -78,12 +81,14 @@ class Supervisor:
         self._services: dict[str, Service] = {}
         self._optional: set[str] = set()
         """The services that readiness ignores."""
+        self._brokers: list[Service] = []
+        self._internal_tls: Credentials | None = None
         self._data = data = settings.data
         if (data / "broker.json").exists():
             raise LocalProtocolError(
                 f"{data} is the directory of one broker; move it to DIR/broker-0 and use --data DIR"
             )
-        make_directories(data)
+        make_private_directory(data)
         try:
             self._lock = lock_directory(data)
         except DataDirectoryInUse:
@@ -133,6 +138,22 @@ class Supervisor:
     async def watch(self) -> None:
         """Wait until cancelled, or raise the reason why the services must stop."""
         await asyncio.Event().wait()
+
+    async def offline_partitions(self, wait_s: float) -> list[str]:
+        """Internal: return the partitions that are offline, after waiting for their leaders."""
+        broker = self._brokers[0]
+        deadline = time.monotonic() + wait_s
+        while True:
+            if broker.internal:
+                with suppress(OSError):
+                    offline = (await ask_status(broker.internal, self._internal_tls))["offline"]
+                    if not offline or time.monotonic() >= deadline:
+                        break
+            elif broker.listening:  # standalone, so there is no election to wait for
+                offline = broker.listening["offline"]
+                break
+            await asyncio.sleep(_LEADER_POLL_S)
+        return [f"{topic}-{index}" for topic, index in sorted(offline)]
 
     def source(self) -> Source:
         """Return the metrics and readiness of all services."""
@@ -275,7 +296,7 @@ class Supervisor:
         port = ports.brokers[index if position is None else position]
         if self._settings.host == "::":
             options = (*options, self._ipv4_listener(port))
-        return self._service(
+        broker = self._service(
             f"broker-{index}",
             "broker",
             f"--data={self._data / f'broker-{index}'}",
@@ -286,6 +307,8 @@ class Supervisor:
             *options,
             *self._settings.broker_options,
         )
+        self._brokers.append(broker)
+        return broker
 
     def _ipv4_listener(self, port: int) -> str:
         """A broker's listener at `::` takes only IPv6, so add one with the same security."""
@@ -315,6 +338,8 @@ class Supervisor:
             command = [*ORDERWIRE, "cluster", "recover", f"--data={first}", "--node-id=0", *options]
             if await reap_async(await spawn_async(command, log), START_S):
                 raise OSError(f"cannot convert {first} to a cluster member: {log_tail(log)}")
+        async with ZookeeperClient(f"{LOOPBACK}:{ports.metadata}") as client:
+            await check_not_restored(client, self._data, range(count))
         brokers = [self._broker(index, ports, *options) for index in range(count)]
         # If ZooKeeper has lost its data, an empty broker must not found a new cluster in it.
         existing = [brokers[index] for index in self._cluster_members()]

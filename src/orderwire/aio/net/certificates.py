@@ -41,12 +41,6 @@ class Contents(NamedTuple):
     """The certificates that may sign revocation lists."""
     listing: frozenset[x509.Certificate] = frozenset()
     """The authorities that have a list in the revocation file."""
-    pem: tuple[bytes, ...] = ()
-    """With a CA: the certificate, key and CA files as they were accepted."""
-
-    def __repr__(self) -> str:
-        """Leave out the private key."""
-        return f"Contents({self.identity}, {self.serial}, {self.expiries})"
 
 
 def read_contents(

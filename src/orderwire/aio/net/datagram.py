@@ -269,7 +269,7 @@ class DatagramSocket:
             for records, to in self._protect(data, address):
                 self.send_unprotected(records, to)
         elif len(data) == 1:
-            self._send_one(data[0], address)
+            self.send_one(data[0], address)
         else:
             self.send_unprotected(data, address)
 
@@ -279,9 +279,10 @@ class DatagramSocket:
             self._send_segmented(data, address)
             return
         for datagram in data:
-            self._send_one(datagram, address)
+            self.send_one(datagram, address)
 
-    def _send_one(self, datagram: bytes, address: Address) -> None:
+    def send_one(self, datagram: bytes, address: Address) -> None:
+        """Internal: send one datagram as it is."""
         self.calls += 1
         try:
             self._socket.sendto(datagram, address)
@@ -309,11 +310,11 @@ class DatagramSocket:
                 if length < size:
                     run[at] = datagram.ljust(size, b"\0")
             if len(run) == 1:
-                self._send_one(data[start], address)
+                self.send_one(data[start], address)
             elif not self._send_run(run, size, address):
                 # The cause may be temporary or concern one route, so later sends try again.
                 for datagram in data[start:]:
-                    self._send_one(datagram, address)
+                    self.send_one(datagram, address)
                 return
             start += len(run)
 

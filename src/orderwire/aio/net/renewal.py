@@ -185,9 +185,6 @@ class TlsFiles:
                 for context in (server, client):
                     context.load_verify_locations(crl)
                     context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
-            if self.ca is not None:
-                paths = self.cert, self.key, self.ca
-                contents = contents._replace(pem=tuple(path.read_bytes() for path in paths))
         except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
             files, expected = f"{self.cert} and {self.key}", "a certificate and its key"
             if self.ca is not None:

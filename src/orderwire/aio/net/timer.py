@@ -26,6 +26,7 @@ class DeadlineTimer:
         self._loop = asyncio.get_running_loop()
         self._handle: asyncio.TimerHandle | None = None
         self._closed = False
+        self._is_rearming = False
         self.armed_for = 0
         """The deadline for which the timer was last armed."""
 
@@ -36,6 +37,17 @@ class DeadlineTimer:
             return
         self.armed_for = deadline
         self.fire_after(max(0, deadline - self._now()) / NS_PER_S)
+
+    def rearm_soon(self) -> None:
+        """Call `rearm` once for all inputs of this event-loop iteration."""
+        if not self._is_rearming:
+            self._is_rearming = True
+            self._loop.call_soon(self._rearm_now)
+
+    def _rearm_now(self) -> None:
+        self._is_rearming = False
+        if not self._closed:
+            self.rearm()
 
     def fire_after(self, delay_s: float) -> None:
         """Replace the pending wake-up without changing `armed_for`."""

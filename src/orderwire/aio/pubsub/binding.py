@@ -1,6 +1,7 @@
 """An endpoint's settings, and the binding of one port for both TCP and UDP."""
 
 import asyncio
+import os
 import socket
 from collections.abc import Callable
 
@@ -41,6 +42,11 @@ class EndpointSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
     `ORDERWIRE_LOCAL_LINK=0`, `multicast` and `Participant(impairment=...)` also turn this off.
     """
+    prediction: bool = True
+    """Use header prediction, which shortens the path of a message that is in sequence.
+
+    It changes only the speed, so members may differ. `ORDERWIRE_PREDICTION=0` also turns it off.
+    """
 
     def __post_init__(self) -> None:
         if not self.silence_s > 0:
@@ -50,6 +56,11 @@ class EndpointSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     def silence_ns(self) -> int:
         """`silence_s` in nanoseconds."""
         return round(self.silence_s * NS_PER_S)
+
+
+def predicts(settings: EndpointSettings) -> bool:
+    """Whether the settings and the environment allow header prediction."""
+    return settings.prediction and os.environ.get("ORDERWIRE_PREDICTION") != "0"
 
 
 def listen_on(address: Address) -> socket.socket:

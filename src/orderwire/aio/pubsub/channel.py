@@ -12,10 +12,12 @@ from orderwire.aio.pubsub.frames import COUNT_MAX, LENGTH_BYTES, Range, Way
 from orderwire.aio.pubsub.link import Counters, Lane, Link
 from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX
 from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered, Packet
-from orderwire.aio.pubsub.shared_memory import Pool
+from orderwire.aio.pubsub.prediction.sending import SendPredictor
+from orderwire.aio.pubsub.shared_memory import POOL_BYTES_MAX, Pool
 from orderwire.aio.pubsub.streaming import BURST_BYTES_MAX, PDU_BYTES_MAX
 from orderwire.kernel import (
     NS_PER_MS,
+    NS_PER_S,
     BufferFullError,
     Instant,
     LocalProtocolError,
@@ -30,6 +32,10 @@ __all__ = ["PDU_BYTES_MAX", "Channel"]
 FULL_BYTES = WAITING_BYTES_MAX // 2
 """A peer's backlog above this makes the channel full, until it falls to a quarter of this."""
 
+CATCH_UP_NS = 1 * NS_PER_S
+"""For this long after a peer became slow, or half the lifetime if that is less, its queue takes
+as many large messages as the shared-memory pool. They may merely have been written together."""
+
 BURST_BYTES = 64 << 10
 """A queue of this size is sent immediately, instead of in the next event-loop iteration."""
 
@@ -42,7 +48,8 @@ or of 1/64 of the lifetime. Elsewhere a burst lasts a millisecond."""
 
 _DATAGRAM = Via.DATAGRAM
 
-PduCallback = Callable[[ProcessId, memoryview, Instant], None]
+PduCallback = Callable[[ProcessId, memoryview, Instant], bool | None]
+"""It may return True if this PDU needs no call of `on_settled`."""
 LostCallback = Callable[[ProcessId, int, int], None]
 RestartedCallback = Callable[[ProcessId], None]
 
@@ -57,6 +64,7 @@ class ChannelOwner(Protocol):
     overhead_bytes: int
     pool: Pool
     is_impaired: bool
+    predicts: bool
 
     def schedule(self, lane: Lane) -> None:
         """Send the lane's PDUs in the next event-loop iteration."""
@@ -100,6 +108,10 @@ class Channel:
         """Called with a source and the number of its samples that were lost."""
         self.on_skipped: Callable[[ProcessId, int, int, int], None] = lambda *_: None
         """Called with the source and the other arguments of a peer's `report_skipped`."""
+        self.is_in_use: Callable[[ProcessId], bool] = lambda _: True
+        """Whether a peer still has matched writers or readers. One that closes has none."""
+        self.on_failed: Callable[[ProcessId], None] = lambda _: None
+        """Called when the wait for a peer ends without a reconnection; see `awaits`."""
         self.paused = 0
         """Bit mask of the peers whose input waits; negative if it includes future peers."""
         self.on_paused_for: Callable[[int], None] = lambda _: None
@@ -113,12 +125,16 @@ class Channel:
         """Whether a PDU has held several samples. Multicasts cannot carry those counts."""
         self._endpoint = endpoint
         self._now = endpoint.clock.now
+        self._loop = asyncio.get_running_loop()
         self._lanes: dict[ProcessId, Lane] = {}
+        self.predictor = (
+            SendPredictor(endpoint, self._lanes, lifetime_ns) if endpoint.predicts else None
+        )
         self._group: list[bytes] = []
         self._group_bytes = 0
         self._group_fit = 0
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
-        self._on_pdu: PduCallback | None = None
+        self.on_pdu: PduCallback | None = None
         self._on_lost: LostCallback | None = None
         self._on_settled: Callable[[], None] | None = None
         self._on_restarted: RestartedCallback | None = None
@@ -139,7 +155,7 @@ class Channel:
         `on_lost(source, first, last)` gets each lost range, and `on_settled()` ends each batch.
         `on_restarted(peer)` reports that both directions are numbered from 0 again.
         """
-        self._on_pdu, self._on_lost, self._on_settled = on_pdu, on_lost, on_settled
+        self.on_pdu, self._on_lost, self._on_settled = on_pdu, on_lost, on_settled
         self._on_restarted = on_restarted
 
     def notice_with(self, header_only: Callable[[memoryview], bytes]) -> None:
@@ -197,6 +213,43 @@ class Channel:
         """Whether a peer has advertised a reader for which writers should wait."""
         return bool(self._lanes[peer].peer_flags & frames.LOSSLESS)
 
+    def advertise_lossless(self, peer: ProcessId) -> None:
+        """Notify a peer of a holding reader now, instead of with the first acknowledgement."""
+        if self._flags and (lane := self._lanes.get(peer)) is not None:
+            lane.link.report_over_stream(lane)
+
+    def awaits(self, peer: ProcessId) -> bool:
+        """Whether a peer is disconnected, and its lane is kept because of a holding reader."""
+        return peer in self._lanes and self._lanes[peer].awaited
+
+    def has_exited(self, peer: ProcessId) -> bool:
+        """Whether an awaited peer's stream was closed, as at an exit, and not lost in an outage."""
+        return self.awaits(peer) and self._lanes[peer].link.was_closed
+
+    def abandon(self, peer: ProcessId) -> None:
+        """Discard and count what is queued for a peer that has failed, and end any wait for it."""
+        lane = self._lanes[peer]
+        self.pack(lane)
+        lane.link.abandon(lane)
+        self.stop_awaiting(peer)
+        self.settle()
+
+    def stop_awaiting(self, peer: ProcessId) -> None:
+        """End the wait for a peer that has failed or restarted."""
+        if self.awaits(peer):
+            self._lanes[peer].awaited = False
+            self.on_failed(peer)
+
+    def probe(self, peer: ProcessId) -> Instant:
+        """Request a response from a peer, and return the time for `has_responded`."""
+        now = self._now()
+        self._lanes[peer].link.ping(now)
+        return now
+
+    def has_responded(self, peer: ProcessId, since: Instant) -> bool:
+        """Whether anything has arrived from a peer after this time."""
+        return self._lanes[peer].link.last_received_at > since
+
     def set_stalled(self, peers: int) -> int:
         """Advertise to these peers that their pause is not ending; return those that do so too."""
         mutual = 0
@@ -234,6 +287,11 @@ class Channel:
             if lanes[peer].outbound.queue_bytes > FULL_BYTES // 4
         )
 
+    def slow_since(self, time: float) -> int:
+        """Return the part of `slow` that has not recovered since this time of the event loop."""
+        lanes = self._lanes
+        return sum(1 << peer for peer in members_of(self.slow) if lanes[peer].slow_since <= time)
+
     def overflows(self, peer: ProcessId, size: int) -> bool:
         """Whether the backlog of messages of this size has exceeded WAITING_BYTES_MAX."""
         out = self._lanes[peer].outbound
@@ -241,7 +299,7 @@ class Channel:
 
     def detach(self) -> None:
         """Remove the receiver."""
-        self._on_pdu = self._on_lost = self._on_settled = self._on_restarted = None
+        self.on_pdu = self._on_lost = self._on_settled = self._on_restarted = None
 
     @property
     def fit(self) -> int:
@@ -289,7 +347,7 @@ class Channel:
     @property
     def attached(self) -> bool:
         """Whether there is a receiver."""
-        return self._on_pdu is not None
+        return self.on_pdu is not None
 
     @property
     def peers(self) -> list[ProcessId]:
@@ -335,15 +393,11 @@ class Channel:
         lane = self._lanes.get(to) or self._lane(to)
         if self._group:
             self._seal_group()
-        out, link = lane.outbound, lane.link
-        if link.local is not None and at_once and deadline is None:
-            now = self._now()
-            if cost := link.local.send_next(out, lane.way, data, samples, now):
-                link.flight_cost += cost
-                if link.wake_at == NEVER:
-                    link.wake_at = now + out.steady_pause_ns
-                    self._endpoint.watch(link, now)
-                return
+        plain = at_once and deadline is None and via is _DATAGRAM
+        if plain and self.predictor is not None and self.predictor.send(to, data, samples):
+            self._counted |= samples > 1
+            return
+        out = lane.outbound
         size = len(data) + LENGTH_BYTES
         if via is not _DATAGRAM or size > out.payload_bytes_max:
             self._send_single(lane, data, deadline, via, samples)
@@ -414,14 +468,13 @@ class Channel:
 
         With a lifetime, the wait for an unresponsive peer ends HEARTBEATS_AWAITED heartbeats after
         the PDUs expire. Without one, it ends at the failure-detection timeout. Either wait ends
-        GONE_AFTER_S after the peer closed its stream. `waits` replaces the condition, and `held` is
-        the bytes that the caller is about to send.
+        GONE_AFTER_S after the peer closed its stream, unless the channel `awaits` it. `waits`
+        replaces the condition, and `held` is the bytes that the caller is about to send.
         """
-        for peer, lane in self._lanes.items():  # unpacked PDUs count against the limit too
+        for lane in self._lanes.values():  # unpacked PDUs count against the limit too
             out = lane.outbound
             if out.queue_bytes + out.open_bytes + self._group_bytes + held > FULL_BYTES:
-                self.full = True
-                self.slow |= 1 << peer
+                self._mark_slow(lane)
             if empty and out.steady_pause_ns:
                 out.end_steady()
                 lane.link.wake_at = now = self._now()
@@ -433,7 +486,7 @@ class Channel:
         must_wait = waits or (self._is_busy if empty else lambda: self.full)
         if not must_wait():
             return
-        waiter = asyncio.get_running_loop().create_future()
+        waiter = self._loop.create_future()
         self._waiters.append((must_wait, waiter))
         await waiter
 
@@ -523,7 +576,7 @@ class Channel:
 
     def take(self, source: ProcessId, pdus: list[memoryview], arrived: Instant) -> None:
         """Pass PDUs to the receiver. An exception from one does not lose the others."""
-        on_pdu = self._on_pdu
+        on_pdu = self.on_pdu
         if on_pdu is None:
             return
         for pdu in pdus:
@@ -599,15 +652,24 @@ class Channel:
         if packet.streamed or packet.segments > 1:
             self._transmit(lane)
         if out.queue_bytes + out.large_bytes > FULL_BYTES and out.backlog > FULL_BYTES:
-            self.full = True
-            self.slow |= 1 << lane.link.peer
+            self._mark_slow(lane)
             if self.lifetime_ns is None:
                 return
             if packet.large:
-                dropped = out.drop_large(WAITING_BYTES_MAX + 2 * packet.size)
+                slow_ns = (self._loop.time() - lane.slow_since) * NS_PER_S
+                may_catch_up = slow_ns < min(CATCH_UP_NS, self.lifetime_ns // 2)
+                limit = POOL_BYTES_MAX if may_catch_up else WAITING_BYTES_MAX + 2 * packet.size
+                dropped = out.drop_large(limit)
             else:
                 dropped = out.drop_oldest(WAITING_BYTES_MAX)
             lane.link.send_drop_notices(lane, dropped)
+
+    def _mark_slow(self, lane: Lane) -> None:
+        bit = 1 << lane.link.peer
+        if not self.slow & bit:
+            lane.slow_since = self._loop.time()
+            self.slow |= bit
+            self.full = True
 
     def _check_backlog(self, lane: Lane) -> None:
         if (

@@ -26,7 +26,7 @@ from orderwire.aio.net.impairment import DrawnFates, Fates, Impairer, Impairment
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.net.turn import Turn
 from orderwire.aio.pubsub import frames, local_pairing
-from orderwire.aio.pubsub.binding import EndpointSettings, bind
+from orderwire.aio.pubsub.binding import EndpointSettings, bind, predicts
 from orderwire.aio.pubsub.channel import PDU_BYTES_MAX, Channel
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.connections import Connections
@@ -36,6 +36,7 @@ from orderwire.aio.pubsub.liveness import Liveness
 from orderwire.aio.pubsub.local_links import LocalLinks
 from orderwire.aio.pubsub.path import Path
 from orderwire.aio.pubsub.pausing import Pausing
+from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
 from orderwire.aio.pubsub.presence import Presence
 from orderwire.aio.pubsub.segments import Run
 from orderwire.aio.pubsub.stream import TOKEN_BYTES, Hello, Stream
@@ -85,6 +86,8 @@ class Endpoint:
         self.multicasts = settings.multicast is not None
         self.is_impaired = impairment is not None
         """Whether datagrams get simulated faults, which other paths would avoid."""
+        self.predicts = predicts(settings)
+        """Whether header prediction is on."""
         self._loop = asyncio.get_running_loop()
         self._server = server
         self.connections = Connections(
@@ -133,7 +136,7 @@ class Endpoint:
             self._channels,
             clock.now,
             dispatch=self._dispatch_streamed,
-            touched=lambda lane: self._touched.setdefault(lane),
+            touched=self._touch,
             drained=self._end_batch,
         )
         self._presence = Presence(
@@ -145,13 +148,19 @@ class Endpoint:
             watch=self.watch,
             end_backlogs=self._pausing.end,
         )
+        self._predictor = ReceivePredictor(
+            clock,
+            dispatch=self._dispatch_local,
+            touched=self._touch,
+            polled=lambda: self._turn.after_reader(self._acknowledge_local),
+            failed=self.callback_failed,
+        )
         self._local = LocalLinks(
             self.connections,
             self._links,
-            self._channels,
             self._turn,
             clock.now,
-            dispatch=self._dispatch_streamed,
+            dispatch=self._predictor.receive_local if self.predicts else self._dispatch_local,
             drained=self._end_batch,
             watch=self.watch,
         )
@@ -181,7 +190,7 @@ class Endpoint:
     ) -> Self:
         """Bind the member's own address (port 0: any free port) and connect to the others."""
         settings = settings or EndpointSettings()
-        retain_freed_memory(WINDOW_BYTES_MAX)
+        retain_freed_memory(2 * WINDOW_BYTES_MAX)
         owner: list[Endpoint] = []
         server, udp, offload = await bind(
             addresses[me],
@@ -620,6 +629,8 @@ class Endpoint:
                 self.unknown += 1
             return
         link.last_received_at = arrived
+        if self.predicts and self._predictor.receive(link, data, arrived, False):
+            return
         try:
             self._dispatch(link, data, arrived)
         except (RemoteProtocolError, struct.error):
@@ -763,6 +774,19 @@ class Endpoint:
             if whole[0] != Kind.DATA:
                 raise RemoteProtocolError(f"fragmented datagram of kind {whole[0]:#x}")
             self._dispatch(link, whole, now)
+
+    def _dispatch_local(self, link: Link, data: memoryview) -> None:
+        link.last_received_at = self.clock.now()
+        self._dispatch_streamed(link, data)
+
+    def _acknowledge_local(self) -> None:
+        """Send the reports that members on this host have requested."""
+        for link in self._links.values():
+            if link.local is not None:
+                link.acknowledge(self.clock.now())
+
+    def _touch(self, lane: Lane) -> None:
+        self._touched[lane] = None
 
     def _end_batch(self) -> None:
         if not self._touched:

@@ -86,10 +86,11 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         self._restarted = restarted
         self._record = record
         self._pending: deque[tuple[Effects, Instant | None, int, bool]] = deque()
-        self._applying = False
+        self.applying = False
+        """Whether effects are being applied, so that further ones must wait."""
         self._loop = asyncio.get_running_loop()
         self._timer = DeadlineTimer(core.next_deadline, clock.now, self._wake)
-        self._closed = False
+        self.closed = False
         self.now = clock.now()
         """The latest instant of any input. Like a core's time it never decreases, although a PDU's
         arrival may predate a loss that was reported earlier in its batch."""
@@ -98,7 +99,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         if isinstance(core, Noticing):
             channel.notice_with(lambda data: codec.encode(core.loss_notice(codec.decode(data))))
         channel.on_paused_for = self._paused_for
-        channel.attach(self._on_pdu, self._on_lost, self._rearm, self._on_restarted)
+        channel.attach(self.on_pdu, self._on_lost, self._rearm, self._on_restarted)
 
     def submit(
         self,
@@ -120,7 +121,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         skips the second check, for a write that has already been accepted.
         """
         channel = self._channel
-        if self._closed:
+        if self.closed:
             raise ClosedError(f"the host of channel {channel.number} is closed")
         if channel.full and channel.lifetime_ns is None and not begun:
             raise BufferFullError(
@@ -166,14 +167,14 @@ class Host(Generic[CommandT, PduT, IndicationT]):
 
     def _paused_for(self, paused_ns: int) -> None:
         """Postpone the core's timeouts: what it waits for may be in a paused lane."""
-        if not self._closed and self._core.next_deadline() is not None:
+        if not self.closed and self._core.next_deadline() is not None:
             self._before_input()
             self._submit_event(cast(CommandT, ClockStepped(paused_ns)))
             self._wake_if_due()
 
     def close(self) -> None:
         """Stop the timer and detach from the channel."""
-        self._closed = True
+        self.closed = True
         self._timer.close()
         self._channel.detach()
 
@@ -181,7 +182,12 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         if self._core.next_deadline() is not None:
             self._timer.rearm()
 
-    def _on_pdu(self, source: ProcessId, data: memoryview, arrived: Instant) -> None:
+    def indicate(self, indication: IndicationT) -> None:
+        """Pass on an indication that a predictor has made in place of the core."""
+        self._apply([Indicate(indication)])
+
+    def on_pdu(self, source: ProcessId, data: memoryview, arrived: Instant) -> None:
+        """Give the core a PDU. `arrived` is on the link's clock."""
         self._before_input()
         arrived += self._clock.adjustment_ns  # type: ignore[assignment]
         try:
@@ -236,10 +242,10 @@ class Host(Generic[CommandT, PduT, IndicationT]):
         Every message passes here, and `isinstance` is faster than `match`.
         """
         pending = self._pending
-        if self._applying:
+        if self.applying:
             pending.append((effects, until, samples, at_once))
             return
-        self._applying = True
+        self.applying = True
         channel = self._channel
         encoded_pdu: object = None
         encoded = b""
@@ -265,7 +271,7 @@ class Host(Generic[CommandT, PduT, IndicationT]):
                     return
                 effects, until, samples, at_once = pending.popleft()
         finally:
-            self._applying = False
+            self.applying = False
 
     def _failed(self, error: Exception) -> None:
         self._loop.call_exception_handler(

@@ -139,6 +139,12 @@ class Lane:
     """How many PDUs the sender may run ahead of the oldest unacknowledged one."""
     sent_before: int = 0
     """PDUs that were numbered for earlier incarnations of the peer."""
+    served_at: int = 0
+    """When its queue last had a turn at a local socket that had been full."""
+    slow_since: float = 0.0
+    """The event loop's time when the peer last entered `Channel.slow`."""
+    awaited: bool = False
+    """Whether the lane is kept, without sending, for a peer that may reconnect."""
     paused: bool = False
     """Whether input goes to `backlog`. Gaps are not NACKed meanwhile."""
     backlog: Backlog = field(default_factory=Backlog)
@@ -155,6 +161,14 @@ class Lane:
     def channel(self) -> int:
         """The channel's number."""
         return self.way.channel
+
+    @property
+    def is_lossless(self) -> bool:
+        """Whether it serves a member that has a holding reader, in either direction."""
+        if self.peer_flags & frames.LOSSLESS:
+            return True
+        has_input = self.inbound.expected > 0 or self.backlog.size > 0
+        return has_input and bool(self.flags & frames.LOSSLESS)
 
     def readdress(self, session: int) -> None:
         """Address the lane and its queued packets to the peer's first known incarnation."""
@@ -210,6 +224,8 @@ class Link:
         self.trip = RoundTrip(silence_ns)
         self.last_received_at = 0
         """When a datagram or a part of the stream last arrived from the peer."""
+        self.was_closed = False
+        """Whether its last stream ended by being closed, as opposed to timing out."""
         self.window = WINDOW_BYTES_START
         """Limits `flight_cost`, the sum over all lanes. It grows and shrinks like TCP's `cwnd`."""
         self.has_udp = True
@@ -248,14 +264,20 @@ class Link:
         assert channel not in self.lanes, f"channel {channel} is open already"
         way = Way(self.me, self.session, self.peer_session, channel)
         lane = self.lanes[channel] = Lane(self, way, lifetime_ns, receiver)
+        self.limit_local_queue()
         return lane
+
+    def limit_local_queue(self) -> None:
+        """Keep one lane's backlog out of a local socket that other lanes need too."""
+        if self.local is not None and len(self.lanes) > 1:
+            self.local.socket.shorten_queue()
 
     # Sending.
 
     def pump(self, lane: Lane, now: Instant) -> None:
         """Send queued packets as far as the windows and pacing allow, and drop late ones."""
         out = lane.outbound
-        if not self.peer_session:
+        if not self.peer_session or lane.awaited:
             out.drop_expired(now)
             return
         window, flow, queue, local = self._send_window(), out.flow, out.queue, self.local
@@ -793,10 +815,12 @@ class Link:
     def acknowledge_over_stream(self) -> None:
         """Report new input reliably, so that the peer need not wait for a member that leaves."""
         for lane in self.lanes.values():
-            inbound = lane.inbound
-            if inbound.unreported_datagrams:
-                report = self._report_datagram(lane, inbound.unrequested())
-                self._wire.over_stream(self.peer, report)
+            if lane.inbound.unreported_datagrams:
+                self.report_over_stream(lane)
+
+    def report_over_stream(self, lane: Lane) -> None:
+        """Send a lane's report reliably, without NACKs."""
+        self._wire.over_stream(self.peer, self._report_datagram(lane, lane.inbound.unrequested()))
 
     def close(self) -> None:
         """Count what will not be sent again, and let a peer with a lossless reader count it too."""

@@ -18,14 +18,13 @@ from collections.abc import Callable
 
 from orderwire.aio.net.turn import Turn
 from orderwire.aio.pubsub import frames
-from orderwire.aio.pubsub.frames import Way
-from orderwire.aio.pubsub.local_socket import LocalSocket
+from orderwire.aio.pubsub.local_socket import DATA, LocalSocket
 from orderwire.aio.pubsub.outbound import Outbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Gathered, Packet
 from orderwire.aio.pubsub.shared_memory import Mappings, Pool, Slot
 from orderwire.kernel import NS_PER_MS, Instant, RemoteProtocolError
 
-DATA, SLOT, SHARED, RELEASE, RETIRE = range(5)
+SLOT, SHARED, RELEASE, RETIRE = range(1, 5)
 
 WINDOW_BYTES = 8 << 20
 """What a lane may send without acknowledgement. It bounds the backlog of a paused lane."""
@@ -36,11 +35,9 @@ UNSENT_PARTS_MAX = 4_096
 RELEASE_CHECK_S = 0.05
 """How often a reader that receives nothing looks for views that were dropped."""
 
-SINGLE = frames.LONG | frames.COUNTED
-"""The flags of a datagram with one PDU that needs no response."""
+POLL_COST = WINDOW_BYTES >> 2
+"""An acknowledgement is also requested after this much."""
 
-_POLL_COST = WINDOW_BYTES >> 2
-_SINGLE_HEAD = struct.Struct(f"{frames.HEAD.format}QI")
 _NUMBER = struct.Struct("<Q")
 _SHARED = struct.Struct("<QII")
 _RELEASE = struct.Struct("<Q?")
@@ -60,7 +57,7 @@ class LocalLink:
         pool: Pool,
         turn: Turn,
         *,
-        received: Callable[[memoryview], None],
+        received: Callable[[memoryview], bool | None],
         drained: Callable[[], None],
         acknowledge: Callable[[], None],
         unblocked: Callable[[], None],
@@ -69,7 +66,7 @@ class LocalLink:
         self.borrowed: dict[int, Slot] = {}
         """This endpoint's slots that the member has not released."""
         self.unblocked = unblocked
-        self._received, self._drained, self._closed = received, drained, closed
+        self.take_data, self._drained, self._closed = received, drained, closed
         self._acknowledge, self._turn = acknowledge, turn
         self._pool, self._mappings = pool, Mappings()
         self._loop = asyncio.get_running_loop()
@@ -90,57 +87,11 @@ class LocalLink:
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
         if not self._send_shared(packet.data, packet.body):  # those are acknowledged unprompted
             out.unpolled_cost += cost
-            if poll := packet.large or out.unpolled_cost > _POLL_COST or now > out.poll_at:
+            if poll := packet.large or out.unpolled_cost > POLL_COST or now > out.poll_at:
                 out.unpolled_cost, out.poll_at = 0, now + HEARTBEAT_PAUSE_NS
             self.socket.send(
                 DATA, frames.polling(packet.data) if poll else packet.data, packet.body
             )
-        return cost
-
-    def send_next(self, out: Outbound, way: Way, pdu: bytes, samples: int, now: Instant) -> int:
-        """Number and send a PDU at once, and return its cost; 0 if it must use the queue.
-
-        It does the work of `Channel._pack`, `Outbound.pop` and `send`. Paced messages go this way.
-        """
-        size = len(pdu)
-        cost = size + OVERHEAD_BYTES
-        if (
-            out.open
-            or out.queue
-            or size > LARGE_BYTES
-            or self.socket.unsent
-            or out.flight_cost >= WINDOW_BYTES
-            or out.unpolled_cost > _POLL_COST
-            or now > out.poll_at
-        ):
-            return 0
-        number, deadline = out.next_to_send, now + out.lifetime_ns if out.lifetime_ns else 0
-        source, session, target, channel = way
-        head = _SINGLE_HEAD.pack(
-            frames.DATA,
-            SINGLE,
-            source,
-            channel,
-            1,
-            session,
-            target,
-            number,
-            deadline,
-            out.packed_extra_samples,
-            samples - 1,
-        )
-        self.socket.send(DATA, head, pdu)
-        packet = Packet(number, number, deadline, head, False, pdu)
-        packet.cost, packet.samples, packet.sends = cost, samples, 1
-        out.sent_packets.append(packet)
-        out.next_number = out.next_to_send = number + 1
-        out.packed_extra_samples = out.sent_extra_samples = out.packed_extra_samples + samples - 1
-        out.last_deadline, out.last_sent_at = deadline, now
-        out.heartbeats = out.expired_heartbeats = 0
-        out.steady_pause_ns = HEARTBEAT_PAUSE_NS
-        out.bytes_in_flight += packet.size
-        out.flight_cost += cost
-        out.unpolled_cost += cost
         return cost
 
     def resend(self, packet: Packet) -> None:
@@ -177,7 +128,7 @@ class LocalLink:
     def take_frame(self, kind: int, content: memoryview) -> None:
         """Take a frame. Raises RemoteProtocolError."""
         if kind == DATA:
-            self._received(content)
+            self.take_data(content)
             return
         try:
             if kind == SHARED:
@@ -200,7 +151,7 @@ class LocalLink:
         if kind != frames.DATA or not flags & frames.LONG or len(head) > LARGE_BYTES:
             raise RemoteProtocolError(f"shared payload with a datagram of kind {kind:#x}")
         payload = self._mappings.view(*_SHARED.unpack_from(content))
-        self._received(memoryview(Gathered(bytes(head), payload)))
+        self.take_data(memoryview(Gathered(bytes(head), payload)))
 
     def _released(self, number: int, reusable: bool) -> None:
         if (slot := self.borrowed.pop(number, None)) is not None:

@@ -2,24 +2,20 @@
 
 import logging
 import socket
-import struct
 from collections.abc import Callable, Mapping
 from functools import partial
+from operator import attrgetter
 
 from orderwire.aio.net.turn import Turn
-from orderwire.aio.pubsub import frames, version
-from orderwire.aio.pubsub.channel import Channel
+from orderwire.aio.pubsub import version
 from orderwire.aio.pubsub.connections import Connections
 from orderwire.aio.pubsub.link import Link
-from orderwire.aio.pubsub.local_link import SINGLE, LocalLink
+from orderwire.aio.pubsub.local_link import LocalLink
 from orderwire.aio.pubsub.local_pairing import Pairing
 from orderwire.aio.pubsub.shared_memory import Pool
 from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
 
 _LOG = logging.getLogger(__name__)
-
-_SINGLE_HEAD = struct.Struct("<BBxxHH16xQQQI")
-"""Without the member and the incarnations, which the socket implies."""
 
 
 class LocalLinks:
@@ -32,18 +28,16 @@ class LocalLinks:
         self,
         connections: Connections,
         links: Mapping[ProcessId, Link],
-        channels: Mapping[int, Channel],
         turn: Turn,
         now: Callable[[], Instant],
         *,
-        dispatch: Callable[[Link, memoryview], None],
+        dispatch: Callable[[Link, memoryview], bool | None],
         drained: Callable[[], None],
         watch: Callable[[Link, Instant], None],
     ) -> None:
         self.pool = Pool()
         self._connections, self._links, self._turn, self._now = connections, links, turn, now
         self._dispatch, self._drained, self._watch = dispatch, drained, watch
-        self._channels = channels
         self._pairing = Pairing(self._attach)
         self._closing = False
 
@@ -62,42 +56,15 @@ class LocalLinks:
             connected,
             self.pool,
             self._turn,
-            received=partial(self._receive, link),
+            received=partial(self._dispatch, link),
             drained=self._drained,
             acknowledge=lambda: link.acknowledge(self._now()),
             unblocked=partial(self._pump, link),
             closed=partial(self._detach, link),
         )
+        link.limit_local_queue()
         _LOG.debug("local link to member %s", self._connections.name_of(peer))
         self._pump(link)
-
-    def _receive(self, link: Link, data: memoryview) -> None:
-        """Process a datagram. The next PDU of a lane without gaps bypasses `Link.on_data`."""
-        link.last_received_at = now = self._now()
-        if len(data) >= _SINGLE_HEAD.size:
-            kind, flags, channel, count, number, deadline, before, extra_samples = (
-                _SINGLE_HEAD.unpack_from(data)
-            )
-            lane = link.lanes.get(channel)
-            if (
-                flags == SINGLE
-                and kind == frames.DATA
-                and count == 1
-                and lane is not None
-                and number == (inbound := lane.inbound).expected
-                and not (lane.paused or inbound.gaps or inbound.assemblies)
-                and (receiver := self._channels[channel]).attached
-            ):
-                link.trip.unanswered = 0
-                inbound.expected, inbound.extra_samples = number + 1, before + extra_samples
-                inbound.unreported_datagrams += 1
-                lane.counters.received += 1
-                if not deadline or now <= deadline - link.clock_offset_ns:
-                    inbound.received += 1 + extra_samples
-                receiver.take(link.peer, [data[_SINGLE_HEAD.size :]], now)
-                receiver.settle()
-                return
-        self._dispatch(link, data)
 
     def _detach(self, link: Link, error: RemoteProtocolError | None) -> None:
         link.local = None
@@ -110,9 +77,12 @@ class LocalLinks:
         self._pump(link)
 
     def _pump(self, link: Link) -> None:
+        """Serve the lanes round-robin, because the first may fill the socket again."""
         if not self._closing:
             now = self._now()
-            for lane in list(link.lanes.values()):
+            for lane in sorted(link.lanes.values(), key=attrgetter("served_at")):
+                if link.local is not None and not link.local.socket.unsent:
+                    lane.served_at = now if lane.outbound.queue else 0
                 link.pump(lane, now)
                 lane.receiver.has_room()
             self._watch(link, now)

@@ -9,6 +9,7 @@ import os
 import socket
 import struct
 from collections import deque
+from collections.abc import Callable
 from itertools import islice
 from typing import Protocol
 
@@ -18,14 +19,24 @@ from orderwire.aio.net.turn import Turn, add_input
 from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.aio.pubsub.streaming import DATAGRAM_BYTES_MAX
 from orderwire.kernel import RemoteProtocolError
+from orderwire.ordering.prediction.base import Encoder
 
 HEADER = struct.Struct("<IB")
+DATA = 0
+"""The kind of frame that holds a datagram."""
 
+SHORT_QUEUE_BYTES = 256 << 10
+"""The send buffer of a socket that several lanes share. Linux doubles it."""
+
+_unpack_header = HEADER.unpack_from
+_HEADER_BYTES, _LARGE_BYTES = HEADER.size, LARGE_BYTES
 _DESCRIPTOR = struct.Struct("i")
 _ANCILLARY_BYTES = socket.CMSG_LEN(_DESCRIPTOR.size)
 _DESCRIPTORS_MAX = 2
 """Received ahead of their frames. A read ends at a descriptor, so at most one frame is partial."""
 _PARTS_MAX = 64
+_JOINED_BYTES_MAX = 4_096
+"""Copying a frame of this size costs less than passing its parts."""
 _NO_SIGNAL = int(getattr(socket, "MSG_NOSIGNAL", 0))
 _CLOSE_ON_EXEC = int(getattr(socket, "MSG_CMSG_CLOEXEC", 0))
 _TRUNCATED = int(socket.MSG_CTRUNC)
@@ -33,6 +44,9 @@ _TRUNCATED = int(socket.MSG_CTRUNC)
 
 class SocketOwner(Protocol):
     """What a socket reports to."""
+
+    take_data: Callable[[memoryview], bool | None]
+    """Takes a read's only frame if that is DATA. It returns True if `end_read` is not needed."""
 
     def take_frame(self, kind: int, content: memoryview) -> None:
         """Take a frame. Only a read-only `content` stays valid. Raises RemoteProtocolError."""
@@ -65,17 +79,41 @@ class LocalSocket:
         """The buffer, while it holds no part of a frame."""
         self._loop = asyncio.get_running_loop()
         self._open = True
-        self._reading = False
+        self._encoder = Encoder()
+        self._take_data = owner.take_data
+        self._reading = self._watched = self._is_done = False
         self.resume_reading()
+
+    def shorten_queue(self) -> None:
+        """Keep little output in the kernel, where no frame can overtake it."""
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SHORT_QUEUE_BYTES)
 
     def send(self, kind: int, head: bytes, body: bytes | memoryview = b"") -> None:
         """Send or queue a frame. Its parts must not change afterwards."""
+        if not self.write(kind, head, body):
+            self.watch()
+
+    def write(self, kind: int, head: bytes, body: bytes | memoryview) -> bool:
+        """`send` without the event loop. If it returns False, `watch` or `send` must follow."""
         size = len(head) + len(body)
-        head = HEADER.pack(size + 1, kind) + head
+        self._encoder.fixed(size + 1, 4)
+        self._encoder.fixed(kind, 1)
+        head = self._encoder.take() + head
         if self.unsent:
             self.unsent.extend((head, body))
-        elif (sent := self._write([head, body])) < size + HEADER.size:
-            self._queue(sent, head, body)
+            return False
+        sent = self._write([head + body] if size <= _JOINED_BYTES_MAX else [head, body])
+        if sent == size + _HEADER_BYTES:
+            return True
+        self.unsent.extend((head, body))
+        self._advance(sent)
+        return False
+
+    def watch(self) -> None:
+        """Send the queued output when the kernel takes it."""
+        if self.unsent and not self._watched:
+            self._watched = True
+            self._loop.add_writer(self._socket, self._on_writable)
 
     def send_descriptor(self, kind: int, content: bytes, descriptor: int) -> bool:
         """Send a frame with a descriptor; return False if that is not possible now."""
@@ -88,23 +126,23 @@ class LocalSocket:
         except OSError:
             return False
         if sent < len(frame):
-            self._queue(sent, frame)
+            self.unsent.append(frame[sent:])
+            self.watch()
         return True
 
     def _write(self, parts: list[bytes | memoryview]) -> int:
         try:
+            if len(parts) == 1:
+                return self._socket.send(parts[0], _NO_SIGNAL)
             return self._socket.sendmsg(parts, (), _NO_SIGNAL)
         except BlockingIOError:
             return 0
         except OSError:  # the next read ends the connection, after the input that has arrived
-            with contextlib.suppress(OSError):
+            try:  # noqa: SIM105 - a direct send must run no interpreted code
                 self._socket.shutdown(socket.SHUT_RDWR)
+            except OSError:
+                pass
             return sum(map(len, parts))
-
-    def _queue(self, sent: int, *parts: bytes | memoryview) -> None:
-        self.unsent.extend(parts)
-        self._advance(sent)
-        self._loop.add_writer(self._socket, self._on_writable)
 
     def _advance(self, sent: int) -> None:
         unsent = self.unsent
@@ -116,6 +154,7 @@ class LocalSocket:
     def _on_writable(self) -> None:
         self._advance(self._write(list(islice(self.unsent, _PARTS_MAX))))
         if not self.unsent:
+            self._watched = False
             self._loop.remove_writer(self._socket)
             self._owner.unblocked()
 
@@ -133,8 +172,10 @@ class LocalSocket:
 
     def _on_readable(self) -> bool:
         turn = self._turn
+        self._is_done = False
         more = turn.receive(self._read)
-        self._owner.end_read()
+        if not self._is_done:
+            self._owner.end_read()
         if turn.left_ns < 0:
             turn.throttle(self)
         return more
@@ -158,10 +199,10 @@ class LocalSocket:
                 self._keep_descriptors(rights, flags)
             elif (
                 space is self._empty
-                and HEADER.size <= size <= LARGE_BYTES
-                and HEADER.unpack_from(space)[0] == size - 4
-            ):  # one small frame
-                self._owner.take_frame(space[4], space[5:size])
+                and _HEADER_BYTES <= size <= _LARGE_BYTES
+                and _unpack_header(space) == (size - 4, DATA)
+            ):  # one small datagram
+                self._is_done = self._take_data(space[_HEADER_BYTES:size]) is True
                 return False
             self._empty = None
             for kind, content in self._buffer.frames(size):

@@ -37,25 +37,9 @@ class Gathered(bytes):
 
 
 class Packet:
-    """One datagram, the segments of one PDU, or one message for the stream."""
-
-    __slots__ = (
-        "body",
-        "cost",
-        "data",
-        "deadline",
-        "expires",
-        "first",
-        "large",
-        "last",
-        "position",
-        "samples",
-        "segments",
-        "sends",
-        "sent_at",
-        "size",
-        "streamed",
-    )
+    """Packet(first, last, deadline, data, streamed, body=b"")\n--\n
+    One datagram, the segments of one PDU, or one message for the stream.
+    """
 
     def __init__(
         self,
@@ -66,6 +50,18 @@ class Packet:
         streamed: bool,
         body: bytes | memoryview = b"",
     ) -> None:
+        self.fill(first, last, deadline, data, streamed, body)
+
+    def fill(
+        self,
+        first: int,
+        last: int,
+        deadline: int,
+        data: bytes,
+        streamed: bool,
+        body: bytes | memoryview,
+    ) -> None:
+        """Internal: the constructor, which compiled code can call without a lookup."""
         self.first = first
         self.last = last
         self.samples = last - first + 1

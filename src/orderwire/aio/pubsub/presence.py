@@ -8,11 +8,14 @@ from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.link import Link
 from orderwire.aio.pubsub.stream import Hello
 from orderwire.aio.pubsub.streaming import Reassembly
-from orderwire.kernel import Instant, ProcessId
+from orderwire.kernel import NS_PER_S, Instant, ProcessId
 
 GONE_AFTER_S = 3.0
 """A member without a stream for this long has failed. Its lanes without a lifetime are abandoned,
 so that writers and readers stop waiting. If it reconnects, heartbeats reveal what it has lost."""
+AWAIT_STEPS = 10
+"""A lane for a holding reader is kept for the failure-detection timeout instead. That wait has
+several steps, so that a pause of this process uses up only one."""
 
 
 class Presence:
@@ -45,6 +48,9 @@ class Presence:
         self._end_backlogs = end_backlogs
         self._loop = asyncio.get_running_loop()
         self._timers: dict[ProcessId, asyncio.TimerHandle] = {}
+        self._await_timers: dict[ProcessId, asyncio.TimerHandle] = {}
+        self._failed: set[ProcessId] = set()
+        """Members that were removed or declared unresponsive since their last handshake."""
 
     def on_handshake(self, peer: ProcessId, hello: Hello) -> None:
         """Start or resume sending to a member, and reset its lanes if it has restarted."""
@@ -54,6 +60,8 @@ class Presence:
         if link.peer_session not in (0, hello.session):
             self._read_all()  # otherwise the old incarnation's datagrams become stale
             self._end_backlogs(link)
+            for channel in self._channels.values():
+                channel.stop_awaiting(peer)
         restarts = link.restarts
         link.set_peer_session(hello.session)
         if link.restarts != restarts:
@@ -64,9 +72,12 @@ class Presence:
         now = self._clock.now()
         link.trip.unanswered = 0  # the handshake proves that the peer is alive
         link.ping(now)
-        if (timer := self._timers.pop(peer, None)) is not None:
-            timer.cancel()
+        self._failed.discard(peer)
+        for timers in (self._timers, self._await_timers):
+            if (timer := timers.pop(peer, None)) is not None:
+                timer.cancel()
         for lane in link.lanes.values():
+            lane.awaited = False
             lane.outbound.stream.reconnected()
             lane.outbound.flow.interrupted()
             link.pump(lane, now)
@@ -76,24 +87,44 @@ class Presence:
 
     def on_disconnected(self, peer: ProcessId, *, closed: bool = False) -> None:
         """Start the GONE_AFTER_S timer. `closed` is false if the stream timed out."""
-        self._end_backlogs(self._links[peer])
-        for lane in self._links[peer].lanes.values():
+        link = self._links[peer]
+        link.was_closed = closed
+        self._end_backlogs(link)
+        for lane in link.lanes.values():
             lane.reassembly = Reassembly()
+            if lane.is_lossless and peer not in self._failed:
+                lane.awaited = not closed or self._channels[lane.channel].is_in_use(peer)
+        self._await(link, AWAIT_STEPS)
         self._timers[peer] = self._loop.call_later(GONE_AFTER_S, self._on_timeout, peer, closed)
 
     def on_removed(self, link: Link) -> None:
         """Abandon the lanes of a member that has left."""
-        self._abandon(link)
+        self._fail(link)
 
     def on_unresponsive(self, link: Link) -> None:
         """Abandon the lanes of a member that has exceeded the failure-detection timeout."""
         link.trip.unanswered = 0
-        self._abandon(link)
+        self._fail(link)
 
     def close(self) -> None:
         """Cancel the timers."""
-        for timer in self._timers.values():
+        for timer in (*self._timers.values(), *self._await_timers.values()):
             timer.cancel()
+
+    def _await(self, link: Link, steps: int) -> None:
+        self._await_timers.pop(link.peer, None)
+        if not any(lane.awaited for lane in link.lanes.values()):
+            return
+        if steps:
+            step_s = link.trip.silence_ns / NS_PER_S / AWAIT_STEPS
+            timer = self._loop.call_later(step_s, self._await, link, steps - 1)
+            self._await_timers[link.peer] = timer
+        else:
+            self._fail(link)
+
+    def _fail(self, link: Link) -> None:
+        self._failed.add(link.peer)
+        self._abandon(link)
 
     def _on_timeout(self, peer: ProcessId, closed: bool) -> None:
         del self._timers[peer]
@@ -107,10 +138,8 @@ class Presence:
         self._end_backlogs(link)
         for lane in link.lanes.values():
             channel = self._channels[lane.channel]
-            if channel.lifetime_ns is None:
-                channel.pack(lane)
-                link.abandon(lane)
-                channel.settle()
+            if channel.lifetime_ns is None and (link.peer in self._failed or not lane.awaited):
+                channel.abandon(link.peer)
 
     # Released names.
     welcome, parted, is_over, is_silent = on_handshake, on_disconnected, on_removed, on_unresponsive

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from orderwire.aio.net.fork import close_on_fork
+from orderwire.aio.net.mapping import map_read_only
 from orderwire.kernel import RemoteProtocolError
 
 POOL_BYTES_MAX = 256 << 20
@@ -217,7 +218,7 @@ class Mappings:
                 raise RemoteProtocolError(f"slot {number} is not sealed")
             if not 0 < size <= SLOT_BYTES_MAX:
                 raise RemoteProtocolError(f"slot of {size} bytes, expected 1 to {SLOT_BYTES_MAX}")
-            self._mappings[number] = mmap.mmap(descriptor, size, access=mmap.ACCESS_READ)
+            self._mappings[number] = map_read_only(descriptor, size)
         except OSError as error:
             raise RemoteProtocolError(f"cannot map slot {number}: {error}") from None
         finally:

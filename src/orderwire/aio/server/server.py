@@ -9,6 +9,7 @@ from asyncio import AbstractEventLoop, Server, TimerHandle
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -31,13 +32,13 @@ from orderwire.aio.server.listener import Listener
 from orderwire.aio.server.loggers import ProcessLoggers
 from orderwire.aio.server.loop_lag import LoopLag
 from orderwire.aio.server.request_latency import RequestLatency
+from orderwire.aio.server.users import apply_users
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.aio.storage.private import PrivateStorage
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Storage, StorageError, StorageFull, descriptors
 from orderwire.broker.log.checking import Checked
-from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.node import Broker, Commit
 from orderwire.broker.parked import Aside
@@ -46,12 +47,12 @@ from orderwire.broker.replica_manager.replicas import OpenReplica, ReplicaOf
 from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replies import Reply
 from orderwire.broker.scrub import Piece
-from orderwire.broker.security.credentials import SALT_BYTES, credentials_unless
 from orderwire.broker.security.guard import FileSecurityStore, Guard, SecuritySettings
 from orderwire.broker.security.login import Login
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
+from orderwire.kernel.files import is_readable_by_all, make_private_directory
 
 _LOG = logging.getLogger(__name__)
 _TICK_S = 1.0
@@ -129,6 +130,10 @@ class BrokerServer:
         self._opener: ThreadPoolExecutor | None = None
         self._scrub_worker: ThreadPoolExecutor | None = None
         self._guard = guard
+        if guard is not None:
+            guard.on_deletion = self._disconnect_user
+        self.security_warnings: list[str] = []
+        """Each is logged once."""
         self._tls = tls
         self._connections: set[Connection] = set()
         self._by_address: Counter[str] = Counter()
@@ -249,6 +254,8 @@ class BrokerServer:
             security = SecuritySettings()
         descriptors.raise_limit()
         retain_freed_memory(_RETAINED_BYTES)
+        with suppress(OSError):  # `BrokerFiles` reports an unusable directory
+            make_private_directory(data)
         files = BrokerFiles(data, alone=cluster is None)
         member: ClusterHost | None = None
         server: BrokerServer | None = None
@@ -270,6 +277,10 @@ class BrokerServer:
             if security is None:  # users can be prepared before SASL is enabled
                 server.broker.users = cls._guarded(data, None, alone=cluster is None)
                 server.broker.users.dormant = True
+            elif is_readable_by_all(data):
+                server._warn(
+                    f"all local users can read the log, bypassing logins; chmod 700 {data}"
+                )
             await server._listen(host, port, listeners)
         except BaseException:
             if server is not None:
@@ -396,25 +407,27 @@ class BrokerServer:
         return self._served_by_closed + sum(each.served for each in self._connections)
 
     async def set_users(self, passwords: Mapping[str, str]) -> None:
-        """Let these users have these passwords; who has it already keeps what is stored.
+        """Give these users these passwords, unless they were revoked. Raises BrokerFailed."""
+        if passwords:
+            assert self._guard is not None
+            for warning in await apply_users(self._guard, passwords):
+                self._warn(warning)
+            self._warn(self._guard.warning())
 
-        Raises BrokerFailed when they cannot be kept.
-        """
-        guard = self._guard
-        for name, password in passwords.items():
-            assert guard is not None
-            assert guard.store is not None
-            known = dict(guard.accounts.users.get(name, {}))
-            texts = await self.loop.run_in_executor(
-                None, credentials_unless, known, password, partial(secrets.token_bytes, SALT_BYTES)
-            )
-            if texts is None:
-                continue
-            kept: asyncio.Future[Refusal | None] = self.loop.create_future()
-            guard.store.put_user(name, texts, kept.set_result)
-            refusal = await kept
-            if refusal is not None:
-                raise BrokerFailed(f"cannot save user {name!r}: {refusal.message}")
+    def _warn(self, warning: str | None) -> None:
+        if warning is not None and warning not in self.security_warnings:
+            self.security_warnings.append(warning)
+            _LOG.warning("%s", warning)
+
+    def _disconnect_user(self, user: str) -> None:
+        closed = 0
+        for connection in list(self._connections):
+            login = connection.client.login
+            if login is not None and login.has_lost_credential(user):
+                connection.abort()
+                closed += 1
+        if closed:
+            _LOG.warning("closed %d connections of the deleted user %r", closed, user)
 
     def login(self, listener: Listener | None = None) -> Login | None:
         """Begin the login of a new connection; None where nobody is asked."""
@@ -550,7 +563,7 @@ class BrokerServer:
             _LOG.error(
                 "%s-%d: %s (%s)", topic.name, index, message, self._files.path_of(topic, index)
             )
-        self._timer.rearm()
+        self._timer.rearm_soon()
 
     def _look_aside(self, aside: Aside) -> None:
         """Derive a key from a password, in a thread of its own: the disk's must not wait."""
@@ -610,6 +623,8 @@ class BrokerServer:
                     self._refuse(connection.client.host, why)
                 connection.abort()
         self._ticker = self.loop.call_later(_TICK_S, self._tick)
+        if self._guard is not None:
+            self._warn(self._guard.warning())
         descriptors.keep_spares()
         self.broker.follow_wall_clock(time.time_ns(), self.clock.now())
         if self.failed.done():

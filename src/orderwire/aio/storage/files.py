@@ -2,6 +2,7 @@
 
 DIR/lock  broker.json  topics.json  cluster.json
 DIR/topics/<topic id>/<partition>/…
+DIR/created/<topic id>-<partition>
 """
 
 import fcntl
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from orderwire.aio.storage.created import CreatedLogs, missing_remedy
 from orderwire.aio.storage.private import PrivateStorage
 from orderwire.broker.coordination.directory import (
     RECORD_FILE,
@@ -168,6 +170,10 @@ class BrokerFiles:
             except BaseException:
                 self.close()
                 raise
+        self._created = CreatedLogs(directory)
+        self._missing: set[Path] = set()
+        if alone and not (directory / "topics.json").exists():
+            self._created.begin()
         DiskStorage(self._topics, self.space)  # creates it durably
         for left in self._topics.glob("*" + _DELETED):
             self.discard(left)
@@ -182,13 +188,16 @@ class BrokerFiles:
 
     def open_log(self, topic: Topic, index: int, config: LogConfig, now: Instant) -> PartitionLog:
         """Open, repair or make one partition's log.  Raises StorageError."""
+        if self.path_of(topic, index) in self._missing:
+            raise LogDamaged("its files are missing")
         storage = self.storage_of(topic, index)
         try:
-            log = open_log(storage, config, now // NS_PER_MS, accept_loss=topic.is_internal)
+            log = open_log(storage, config, now // NS_PER_MS)
         except LogDamaged as damage:
             raise LogDamaged(
                 f"{damage}. Restore {self.path_of(topic, index)} from a backup, or delete the topic"
             ) from damage
+        self._created.add(topic, index)
         found = log.recovery
         if found.cut_bytes:
             _LOG.warning(
@@ -202,6 +211,7 @@ class BrokerFiles:
 
     def set_aside(self, topic: Topic) -> Path | None:
         """Rename a deleted topic's directory; returns what `discard` may delete."""
+        self._created.remove(topic)
         return self._set_aside(self._topics / topic.topic_id.hex())
 
     def remove_replica(self, topic: Topic, index: int, node_id: int) -> None:
@@ -255,17 +265,12 @@ class BrokerFiles:
             _LOG.warning("ignoring %s: it belongs to no topic", path)
 
     def report_missing(self, topic: Topic) -> None:
-        """Warn of each partition of a standalone broker's stored topic that has no directory."""
-        for index in range(topic.partitions):
-            if not (path := self.path_of(topic, index)).exists():
-                _LOG.warning(
-                    "%s-%d starts empty at offset 0, because %s is missing. Unless the broker "
-                    "stopped while creating it, its records are lost: stop the broker and "
-                    "restore that directory from a backup",
-                    topic.name,
-                    index,
-                    path,
-                )
+        """Log the lost partitions of a standalone broker's stored topic; they will not open."""
+        for index, path in self._created.missing(topic).items():
+            self._missing.add(path)
+            self._created.add(topic, index)
+            remedy = missing_remedy(topic.name, index)
+            _LOG.error("%s-%d: %s is missing or empty. %s", topic.name, index, path, remedy)
 
     def set_strays_aside(
         self, topics: set[str], cluster_id: str, deleted: Collection[str] = ()

@@ -110,7 +110,7 @@ class _Connection:
             repeats=settings.repeats,
             is_lossy=lambda: not self.lossless or endpoint.is_lossy(),
         )
-        self.repeater = Repeater(loop, settings.repeat_ns, self.up.repeat)
+        self.repeater = Repeater(loop, settings.repeat_ns, self._repeat)
         self.chance = stream(welcome.seed, f"channel/down/{port.me}")
         self.lossless = not welcome.loss and not settings.outages
         self.in_flight: deque[Hashable] = deque()
@@ -121,6 +121,12 @@ class _Connection:
         self.endpoint.pdus.send(RELAY_ID, datagram, at_once=not self.up.overflowing)
         if self.up.last_datagram:
             self.repeater.sent()
+            self.endpoint.skip_tail_probes()
+
+    def _repeat(self) -> None:
+        if self.up.last_datagram:
+            self.up.repeat()
+            self.endpoint.skip_tail_probes()
 
 
 class ChannelPort:

@@ -25,6 +25,7 @@ from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.binding import listen_on
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.aio.pubsub.stream import FrameKind, Stream
+from orderwire.aio.total.acknowledgements import Acknowledgements
 from orderwire.aio.total.admission import PROBE
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
@@ -164,6 +165,7 @@ class ChannelRelay:
         """The newest incarnation and certificate of every id that was ever admitted."""
         self._loop = asyncio.get_running_loop()
         self._batch = self._new_batch()
+        self._acknowledgements = Acknowledgements(lambda: self._batch.flush())
         self._repeater = Repeater(self._loop, settings.repeat_ns, self._repeat)
         self._listener = listen_on(self.address)
         try:
@@ -185,7 +187,7 @@ class ChannelRelay:
         endpoint.connections.name_of = self._name_of
         endpoint.on_connected(self._connected)
         endpoint.on_disconnected(self._disconnected)
-        endpoint.pdus.attach(self._received, lambda *_: None, self._flush)
+        endpoint.pdus.attach(self._received, lambda *_: None, self._settle)
         self._listening = self._loop.create_task(endpoint.listen(self._listener))
         self._sweep()
 
@@ -420,9 +422,14 @@ class ChannelRelay:
             return
         for _number, _source, pdu in member.pdus.ready():
             self._batch.add(pdu)
+            self._acknowledgements.received(peer, read_route(pdu, PDU_HEAD_BYTES, len(pdu))[0])
+
+    def _settle(self) -> None:
+        if self._batch:
+            self._acknowledgements.settle()
 
     def _flush(self) -> None:
-        self._batch.flush()
+        self._acknowledgements.send()
 
     def _send_all(self, datagram: bytes) -> None:
         self.counters["datagrams"] += 1
@@ -444,9 +451,12 @@ class ChannelRelay:
                 channel.send(peer, data, at_once=not self._batch.overflowing)
         if self.settings.repeats and self._batch.last_datagram:
             self._repeater.sent()
+            self._endpoint.skip_tail_probes()
 
     def _repeat(self) -> None:
-        self._batch.repeat()
+        if self._batch.last_datagram:
+            self._batch.repeat()
+            self._endpoint.skip_tail_probes()
 
 
 def _cut(datagram: bytes, pdus: list[tuple[int, int, int, int, int, int]], member: int) -> bytes:

@@ -85,6 +85,11 @@ class RelayEndpoint(Endpoint):
         """Return how much waits to be sent to a peer."""
         return self.link(peer).lanes[self.pdus.number].outbound.backlog
 
+    def skip_tail_probes(self) -> None:
+        """Do not probe for the loss of the datagrams just sent, because they are sent twice."""
+        for link in self._links.values():
+            link.tails.clear()
+
     def is_lossy(self) -> bool:
         """Return whether a datagram to any peer was lost recently."""
         now = time.monotonic()

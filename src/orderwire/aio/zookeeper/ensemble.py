@@ -29,12 +29,15 @@ class EnsembleMember(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     key_store: str
     """Path of a PEM file with a private key and its certificate."""
     ca: str
+    ids: tuple[int, ...] = ()
+    """The id of each server; by default 1, 2, …."""
 
     def configure(self, data: Path) -> dict[str, object]:
         """Write `myid` into the server's directory, and return the lines of its configuration."""
-        write_atomically(data / "myid", b"%d\n" % (self.index + 1), sync=False)
+        ids = self.ids or range(1, len(self.servers) + 1)
+        write_atomically(data / "myid", b"%d\n" % ids[self.index], sync=False)
         return {
-            **{f"server.{number}": each for number, each in enumerate(self.servers, 1)},
+            **{f"server.{number}": each for number, each in zip(ids, self.servers, strict=True)},
             "syncLimit": _SYNC_TICKS,
             "initLimit": _INIT_TICKS,
             "tcpKeepAlive": "true",

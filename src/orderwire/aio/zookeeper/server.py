@@ -20,23 +20,26 @@ import ssl
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from orderwire.aio.child_process import log_tail, reap, spawn
 from orderwire.aio.net.addresses import is_loopback, join_address
-from orderwire.aio.net.renewal import CHECK_S, TlsFiles, files_of
-from orderwire.aio.net.tls import Credentials
+from orderwire.aio.net.deployment import LOOPBACK
+from orderwire.aio.net.renewal import TlsFiles
 from orderwire.aio.zookeeper.corruption import STORED, explain_corruption
 from orderwire.aio.zookeeper.ensemble import JAVA_OPTIONS, EnsembleMember
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.java import find_java
+
+if TYPE_CHECKING:
+    from orderwire.aio.zookeeper.tls_proxy import TlsProxy
 
 _LOG = logging.getLogger(__name__)
 
@@ -182,9 +185,13 @@ class ManagedZookeeper:
         self._port = settings.port
         self._probe: ssl.SSLContext | None = None
         """How the server is asked whether it serves, with TLS."""
-        if settings.tls is not None:
-            files = settings.tls
-            self._probe = Credentials.load(cert=files.cert, key=files.key, ca=files.ca).client
+        self._tls_files: TlsFiles | None = None
+        if (tls := settings.tls) is not None:
+            from orderwire.aio.zookeeper.tls_proxy import ServerTlsFiles  # imports cryptography
+
+            self._tls_files = ServerTlsFiles(tls.cert, tls.key, tls.ca)
+            self._probe = self._tls_files.client
+        self._proxy: TlsProxy | None = None
         self._java: subprocess.Popen[bytes] | None = None
         self._watcher: subprocess.Popen[bytes] | None = None
 
@@ -269,8 +276,12 @@ class ManagedZookeeper:
             port = stack.enter_context(_held(settings.host, self._port))
             lock = stack.enter_context(_locked(data))
             port_number = port.getsockname()[1]
+            java_host, java_socket = settings.host, port
+            if self._tls_files is not None:
+                java_host, java_socket = LOOPBACK, stack.enter_context(_held(LOOPBACK, 0))
+            java_port = java_socket.getsockname()[1]
             if sys.platform != "linux":  # Others let nobody listen where a socket is bound.
-                port.close()
+                java_socket.close()
             stored = data / STORED  # Snapshots and logs, with the brokers' SCRAM credentials.
             stored.mkdir(exist_ok=True)
             try:
@@ -279,12 +290,12 @@ class ManagedZookeeper:
                 _LOG.warning("cannot restrict access to %s: %s", stored, error.strerror)
             config = data / "zookeeper.cfg"
             tls: dict[str, object] = {}
-            pem: tuple[bytes, ...] = ()
-            if (files := files_of(self._probe)) is not None:
-                files.refresh()
-                pem = files.contents.pem
-                tls = _tls_configuration(pem, data, port_number)
-            config.write_text(_configuration(settings, data, port_number, tls))
+            if self._tls_files is not None:
+                from orderwire.aio.zookeeper.tls_proxy import TlsProxy
+
+                self._proxy = TlsProxy(self._tls_files, java_port)
+                tls = _tls_configuration(self._proxy, data, java_port)
+            config.write_text(_configuration(settings, data, java_port, tls))
             (data / "logging.properties").write_text(_LOGGING)
             for old in data.glob("zookeeper.log*"):
                 old.unlink()
@@ -307,14 +318,13 @@ class ManagedZookeeper:
             )
             self._watch()
             try:
-                self._wait(port_number)
+                self._wait(java_host, java_port)
+                if self._proxy is not None:
+                    self._proxy.start(port.dup())
             except BaseException:
                 self._end(kill=True)
                 raise
         self._port = port_number
-        if files is not None:
-            arguments = files, pem, data, self._java
-            threading.Thread(target=_follow_renewals, args=arguments, daemon=True).start()
 
     def _watch(self) -> None:
         """See to it that the server ends with this process."""
@@ -322,7 +332,7 @@ class ManagedZookeeper:
         command = ["/bin/sh", "-c", _WATCH, "sh", str(self.pid), temporary]
         self._watcher = spawn(command, Path(os.devnull), stdin=subprocess.PIPE)
 
-    def _wait(self, port: int) -> None:
+    def _wait(self, host: str, port: int) -> None:
         """Return when it serves.  Raises ZookeeperDidNotStart."""
         assert self._java is not None
         ours = f"dataDir={self.data}".encode()
@@ -334,7 +344,7 @@ class ManagedZookeeper:
                     explain_corruption(self.data, replicated=self.settings.ensemble is not None)
                     or f"ZooKeeper exited with status {status}: {self.said()}"
                 )
-            reply = _asked(self.settings.host, port, self._probe)
+            reply = _asked(host, port, self._proxy.context() if self._proxy else None)
             if ours in reply or self._lacks_leader(reply):
                 return
             time.sleep(_PROBE_S)
@@ -348,6 +358,8 @@ class ManagedZookeeper:
         return log_tail(self.data / "zookeeper.out", self.data / "zookeeper.log")
 
     def _end(self, *, kill: bool) -> None:
+        if self._proxy is not None:
+            self._proxy.stop()
         java, self._java = self._java, None
         watcher, self._watcher = self._watcher, None
         if watcher is not None:  # First: the number of a process that has ended may be another's.
@@ -430,31 +442,12 @@ def _jars(begins: tuple[str, ...]) -> list[Path]:
     return jars
 
 
-def _write_stores(pem: tuple[bytes, ...], data: Path) -> None:
-    """Write the files that ZooKeeper watches. It would load the originals without checking them."""
-    cert, key, ca = pem
-    write_atomically(data / "server-ca.pem", ca, sync=False, mode=0o644)
-    write_atomically(data / "server.pem", key + b"\n" + cert, sync=False, mode=0o600)
-
-
-def _follow_renewals(
-    files: TlsFiles, copied: tuple[bytes, ...], data: Path, java: "subprocess.Popen[bytes]"
-) -> None:
-    """Pass each accepted version of the files on to ZooKeeper, until the server ends."""
-    while java.returncode is None:
-        files.refresh()
-        if (pem := files.contents.pem) != copied:
-            with contextlib.suppress(OSError):  # tried again
-                _write_stores(pem, data)
-                copied = pem
-        time.sleep(CHECK_S)
-
-
-def _tls_configuration(pem: tuple[bytes, ...], data: Path, port: int) -> dict[str, object]:
-    """Return ZooKeeper's settings for TLS; it wants certificate and key in one file."""
-    _write_stores(pem, data)
+def _tls_configuration(proxy: "TlsProxy", data: Path, port: int) -> dict[str, object]:
+    """Return the settings with which ZooKeeper accepts only this proxy."""
+    write_atomically(data / "server-ca.pem", proxy.trust_store, sync=False, mode=0o644)
+    write_atomically(data / "server.pem", proxy.key_store, sync=False, mode=0o600)
     return {
-        "client.certReload": "true",
+        "secureClientPortAddress": LOOPBACK,
         "secureClientPort": port,
         "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
         "ssl.keyStore.location": data / "server.pem",
@@ -472,12 +465,10 @@ def _configuration(
     settings: ZookeeperServerSettings, data: Path, port: int, tls: dict[str, object]
 ) -> str:
     """Return ZooKeeper's own settings.  Of its four-letter words only `conf` is answered."""
-    ports = tls or {"clientPort": port}
-    where = "secureClientPortAddress" if tls else "clientPortAddress"
+    ports = tls or {"clientPortAddress": settings.host, "clientPort": port}
     lines: dict[str, object] = {
         "tickTime": settings.tick_ms,
         "dataDir": data,
-        where: settings.host,
         **ports,
         **(settings.ensemble.configure(data) if settings.ensemble else {}),
         "maxClientCnxns": settings.connections_max,

@@ -11,7 +11,7 @@ import msgspec
 from orderwire.broker.compaction.offset_map import OffsetMap, Records
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.log.checking import checked
-from orderwire.broker.log.empty import SPAN_MAX, empty_batch
+from orderwire.broker.log.empty import SPAN_MAX, empty_batch, is_placeholder
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.segment import LOG, Segment, segment_name
 from orderwire.broker.log.storage import LogDamaged, StorageFull
@@ -159,7 +159,7 @@ class Pass:
         for at, header in walk(chunk):
             batch = chunk[at : at + header.size_bytes]
             kept: bytes | None = batch
-            if header.base_offset >= self.end:
+            if header.base_offset >= self.end or is_placeholder(header):
                 pass
             elif not header.attributes & CONTROL:
                 kept = self._filter(header, batch)

@@ -666,6 +666,11 @@ class GroupCoordinator:
                 return
         self._settle(group)
 
+    def forget_pending(self) -> None:
+        """Discard the pending offsets that were replayed so far."""
+        for group_id, keys in list(self._pending.groups.items()):
+            self._pending.drop(group_id, keys)
+
     def steps(self, *, of_members: bool = False) -> Iterator[list[str]]:
         """Yield all group ids, in lists with about `SWEEP_OFFSETS` offsets, or members."""
         some: list[str] = []

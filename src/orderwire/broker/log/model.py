@@ -91,11 +91,13 @@ class Appended(msgspec.Struct, frozen=True, gc=False, tag="appended"):
     """Whether a retry was recognised: nothing was written, the offsets are the first time's."""
 
 
-class Refused(msgspec.Struct, frozen=True, gc=False, tag="refused"):
+class Refused(msgspec.Struct, frozen=True, gc=False, tag="refused", omit_defaults=True):
     """Nothing was done; Kafka's code and a sentence for the client."""
 
     error: ErrorCode
     message: str
+    record_errors: tuple[tuple[int, str], ...] = ()
+    """The index in its batch and the fault of each invalid record, if they are known."""
 
 
 class TimedOffset(msgspec.Struct, frozen=True, gc=False):

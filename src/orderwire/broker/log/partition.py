@@ -232,7 +232,10 @@ class PartitionLog:
             if isinstance(runs, Refused):
                 return runs
             if placeholders:
-                self.holes.add_copied(placeholders, first)
+                firsts = list(self.producers.transactions.open.values())
+                if runs[-1].admitted.transactional:
+                    firsts.append(first)
+                self.holes.add_copied(placeholders, first, min(firsts, default=None))
             for run in runs:
                 if run.epoch != self._epoch:
                     self._begin_epoch(run.epoch)
@@ -326,9 +329,7 @@ class PartitionLog:
         """
         if self.holes.all and (hole := self.holes.blocking(max(offset, self.start_offset))):
             if max(hole.start, self.start_offset) <= offset:
-                # Clients retry a storage error silently, but report a corrupt message.
-                error = ErrorCode.CORRUPT_MESSAGE if hole.lost else ErrorCode.KAFKA_STORAGE_ERROR
-                return Refused(error, f"{hole.offsets} are corrupt")
+                return hole.refusal()
             upper = hole.start if upper is None else min(upper, hole.start)
         return self._read(offset, max_bytes, upper, for_replica=False)
 
@@ -357,14 +358,7 @@ class PartitionLog:
 
     def last_stable_offset(self, high_watermark: int) -> int:
         """Return the offset below which every transaction is committed or aborted."""
-        transactions = self.producers.transactions
-        if (
-            self.holes.all
-            and transactions.producers
-            and any(hole.unreplayed and not hole.skipped for hole in self.damaged_ranges)
-        ):
-            return self.start_offset  # the hole may have held a marker of any open transaction
-        stable = transactions.stable_end(high_watermark)
+        stable = self.producers.transactions.stable_end(high_watermark)
         return stable if stable == high_watermark else max(stable, self.start_offset)
 
     def aborted_transactions(self, start: int, end: int) -> list[Aborted]:

@@ -15,6 +15,8 @@ from orderwire.broker.log.transactions import TransactionIndex, TransactionSnaps
 
 BATCHES_KEPT = 5
 """A producer has at most this many requests in flight, so a retry is one of the last five."""
+_ANY_GAP = -2
+"""In `_Producer.gap`: it may continue with any later sequence."""
 
 
 class ProducerBatch(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -145,11 +147,17 @@ class ProducerTable:
         for producer in self._producers.values():
             producer.gap = -1
 
+    def allow_gap_at(self, offset: int) -> None:
+        """Accept any later sequence from producers whose next batches may be lost at `offset`."""
+        for producer in self._producers.values():
+            if producer.batches and producer.batches[-1].last_offset < offset:
+                producer.gap = _ANY_GAP
+
     def _goes_on(self, producer: _Producer, expected: int, first: int) -> bool:
         ahead = (first - expected) & 0x7FFF_FFFF
         if ahead >= 1 << 30:
             return False
-        if producer.gap == first:
+        if producer.gap in (first, _ANY_GAP):
             return True
         assert producer.gap is not None
         if producer.gap < 0 or ahead < (producer.gap - expected) & 0x7FFF_FFFF:

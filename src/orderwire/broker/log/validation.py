@@ -26,13 +26,15 @@ from orderwire.broker.wire.compression import (
     decompress,
 )
 from orderwire.broker.wire.parts import Buffer
-from orderwire.broker.wire.record_scan import NO_TIMESTAMP, timestamp_range
+from orderwire.broker.wire.record_scan import NO_TIMESTAMP, record_heads, timestamp_range
 from orderwire.kernel.errors import RemoteProtocolError
 
 _CRC_AT = CRC_FROM - 4
 _FLAGS_AT = CRC_FROM + 1
 """The low byte of a batch's attributes."""
 _MAX_TIMESTAMP_AT = 35
+_LISTED_RECORDS_MAX = 10_000
+"""The invalid records of a larger batch are not listed, to bound the time and the response."""
 _UNPACKS_TOO_LARGE = Refused(
     ErrorCode.MESSAGE_TOO_LARGE,
     f"the records decompress to more than {UNPACKED_BYTES_MAX} bytes; send smaller batches",
@@ -62,18 +64,50 @@ class Validator:
             if attributes & COMPRESSION_MASK:
                 body = bytes(decompress(attributes, body, self._unpacked_left))
                 self._unpacked_left -= len(body)
-            oldest, newest = timestamp_range(body, count, base_timestamp, self._keyed)
         except UnpackedTooLarge:
             return _UNPACKS_TOO_LARGE
         except RemoteProtocolError as error:
-            return Refused(ErrorCode.INVALID_RECORD, f"invalid record batch: {error}")
+            return _invalid(error)
+        try:
+            oldest, newest = timestamp_range(body, count, base_timestamp, self._keyed)
+        except RemoteProtocolError as error:
+            return self._with_record_errors(_invalid(error), body, count, base_timestamp)
         if self._append_ms is not None:
             return self._append_ms
         if newest > self._latest:
-            return _out_of_range(newest, "after", self._latest)
-        if oldest < self._earliest and oldest != NO_TIMESTAMP:
-            return _out_of_range(oldest, "before", self._earliest)
-        return newest
+            refused = _out_of_range(newest, "after", self._latest)
+        elif oldest < self._earliest and oldest != NO_TIMESTAMP:
+            refused = _out_of_range(oldest, "before", self._earliest)
+        else:
+            return newest
+        return self._with_record_errors(refused, body, count, base_timestamp)
+
+    def _with_record_errors(
+        self, refused: Refused, body: bytes, count: int, base_timestamp: int
+    ) -> Refused:
+        """Name the invalid records of a well-formed batch. [KIP-467]"""
+        if count > _LISTED_RECORDS_MAX:
+            return refused
+        try:
+            heads = record_heads(body, count, base_timestamp)
+        except RemoteProtocolError:
+            return refused
+        errors = []
+        for index, (timestamp, has_key) in enumerate(heads):
+            checks_time = self._append_ms is None and timestamp != NO_TIMESTAMP
+            if self._keyed and not has_key:
+                errors.append((index, "the record has no key, which a compacted topic requires"))
+            elif checks_time and timestamp > self._latest:
+                errors.append((index, _out_of_range(timestamp, "after", self._latest).message))
+            elif checks_time and timestamp < self._earliest:
+                errors.append((index, _out_of_range(timestamp, "before", self._earliest).message))
+        if refused.error is ErrorCode.INVALID_TIMESTAMP and len(errors) == count > 1:
+            return refused  # Given several record errors, clients report only INVALID_RECORD.
+        return Refused(refused.error, refused.message, tuple(errors))
+
+
+def _invalid(error: RemoteProtocolError) -> Refused:
+    return Refused(ErrorCode.INVALID_RECORD, f"invalid record batch: {error}")
 
 
 def _out_of_range(timestamp: int, side: str, limit: int) -> Refused:
@@ -131,7 +165,7 @@ class Recompressor:
             self._unpacked_left = 0
             return _UNPACKS_TOO_LARGE
         except RemoteProtocolError as error:
-            return Refused(ErrorCode.INVALID_RECORD, f"invalid record batch: {error}")
+            return _invalid(error)
         return out + records[end:]
 
 

@@ -8,6 +8,7 @@ from orderwire.broker.log.checking import PIECE_BYTES, checked
 from orderwire.broker.log.empty import SPAN_MAX, is_placeholder
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.storage import LogFile
+from orderwire.broker.repair.remains import Remains
 from orderwire.broker.wire.batch import HEADER_BYTES, MAGIC, BatchHeader, crc_matches, read_header
 
 _HEADER = re.compile(rb"(?=\x00.{15}\x02)", re.DOTALL)
@@ -62,8 +63,9 @@ class SegmentReader:
         self._limit = limit
         self._epochs = epochs
         self.placeholder_bytes = 0
-        self.unreadable: list[tuple[int, int]] = []
-        """The first and the end position of each run of corrupt bytes."""
+        self.placeholders: list[range] = []
+        self.unreadable: list[Remains] = []
+        """A run at the file's end reaches to `limit`."""
 
     def extents(self, *, epochs_known: bool | None = None) -> Iterator[Extent]:
         """Yield the intact batches in order, without placeholders.
@@ -85,14 +87,16 @@ class SegmentReader:
                 yield from self._records(Extent(offset, end, file, position, header.size_bytes))
                 position, offset = position + header.size_bytes, end
                 continue
-            following, offset = self._resume(position, offset, epochs_known)
-            self.unreadable.append((position, following))
-            position = following
+            following, resumed = self._resume(position, offset, epochs_known)
+            end = resumed if following < file.size else self._limit
+            self.unreadable.append(Remains(offset, end, file, position, following - position))
+            position, offset = following, resumed
 
     def _records(self, run: Extent) -> Iterator[Extent]:
         for extent, header in batches(run.file, run.position, run.position + run.size):
             if is_placeholder(header):
                 self.placeholder_bytes += extent.size
+                self.placeholders.append(range(extent.start, extent.end))
             else:
                 yield extent
 

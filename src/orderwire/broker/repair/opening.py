@@ -3,9 +3,14 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from orderwire.broker.log import LogConfig, LogDamaged, PartitionLog, Storage
 from orderwire.broker.log.cutting import last_cut
+from orderwire.broker.log.holes import Holes, Outcome
 from orderwire.broker.log.model import DAMAGED
+from orderwire.broker.log.recovery import CLEAN, SUMMARY_VERSION, CleanStop, SegmentRow
+from orderwire.broker.log.sealed import seal
 from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.log.syncing import read_synced_end
 from orderwire.broker.repair.quarantine import RESTORE, match_cuts, quarantined_end, restore
@@ -17,12 +22,16 @@ from orderwire.broker.replication.replica import Replica
 T = TypeVar("T")
 COPY_WHOLE = "copying the whole log, because "
 """Begins the reason to quarantine a log that another replica can replace."""
+SETTLE = "transaction markers may be among the lost offsets"
+"""The reason to repair a log whose holes are not settled."""
 
 
 def _repairing(
     storage: Storage, attempt: Callable[[], T], config: LogConfig, now_ms: int, found: str | None
 ) -> tuple[T, str | None]:
     """Return the result of `attempt` and the corruption found. Raises LogDamaged if it remains."""
+    if found is None and Holes(storage).needs_settling:
+        found = SETTLE
     if found is None:
         try:
             return attempt(), None
@@ -48,9 +57,7 @@ def _marked(storage: Storage) -> str | None:
     return None if reason is None else reason.decode(errors="replace")
 
 
-def open_log(
-    storage: Storage, config: LogConfig, now_ms: int, *, accept_loss: bool = False
-) -> PartitionLog:
+def open_log(storage: Storage, config: LogConfig, now_ms: int) -> PartitionLog:
     """Open a standalone broker's log. Raises StorageError, and LogDamaged if repair fails."""
     log, repaired = _repairing(
         storage,
@@ -60,8 +67,27 @@ def open_log(
         _marked(storage),
     )
     log.repaired = repaired
-    log.holes.lose(0, log.end_offset, accepted=accept_loss)
+    log.holes.lose(0, log.end_offset)
+    if unreplayed := [hole.start for hole in log.holes.all if hole.unreplayed]:
+        log.producers.allow_gap_at(unreplayed[-1])
     return log
+
+
+def accept_losses(
+    storage: Storage, config: LogConfig, now_ms: int, decisions: list[Outcome], *, only_copy: bool
+) -> None:
+    """Let consumers skip a salvaged log's holes once they are lost and settled."""
+    holes = Holes(storage)
+    accepted = [replace(hole, accepted=True, lost=hole.lost or only_copy) for hole in holes.all]
+    holes.store(accepted, [*holes.outcomes, *decisions])
+    if holes.needs_settling:
+        salvage(storage, config, now_ms, SETTLE)
+
+
+def recreate_log(storage: Storage, now_ms: int, end: int) -> None:
+    """Record in an empty directory that a log up to `end` was there. A repair does the rest."""
+    lost = SegmentRow(base_offset=0, size=0, next_offset=end, newest_ms=-1, began_ms=now_ms)
+    storage.replace_file(CLEAN, seal(CleanStop([lost], SUMMARY_VERSION)))
 
 
 def restore_log(storage: Storage, config: LogConfig, now_ms: int) -> None:

@@ -12,7 +12,7 @@ from orderwire.broker.log.sealed import unseal
 from orderwire.broker.log.segment import LOG, segment_name
 from orderwire.broker.log.syncing import CHECKPOINT
 from orderwire.broker.repair.extents import Extent, SegmentReader, batches
-from orderwire.broker.repair.salvage import bases_of
+from orderwire.broker.repair.snapshots import bases_of
 from orderwire.broker.replication.damage import ASIDE, is_log_file
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.lanes.cuts import CUTS, CutHistory

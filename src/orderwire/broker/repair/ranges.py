@@ -6,7 +6,7 @@ exchanged, since those are the same on every replica.
 """
 
 from collections.abc import Callable
-from typing import cast
+from typing import NamedTuple, cast
 
 import msgspec
 
@@ -38,6 +38,17 @@ class Range(msgspec.Struct, frozen=True, array_like=True):
     """An operator has accepted the loss of what it lacks."""
     purged: int = 0
     """Compaction has removed tombstones below this offset."""
+    settled: bool = False
+    """No transaction needs a marker among the offsets that it lacks."""
+
+
+class Loss(NamedTuple):
+    """Offsets that every peer lacks, and whether one of them has accepted or settled that."""
+
+    start: int
+    end: int
+    accepted: bool
+    settled: bool
 
 
 def read_range(partition: Partition, offset: int) -> bytes | Refused:
@@ -49,7 +60,10 @@ def read_range(partition: Partition, offset: int) -> bytes | Refused:
         return NOT_NOW
     if (hole := log.holes.first(offset)) is not None:
         if hole.start <= offset:
-            return seal(Range(lacks_until=min(hole.end, upper), accepted=hole.accepted))
+            # The batches of a hole that is only missing may reveal further transactions.
+            settled = hole.settled and all(each.lost for each in log.damaged_ranges)
+            accepted = hole.accepted and hole.settled  # so that the peer gets the markers first
+            return seal(Range(lacks_until=min(hole.end, upper), accepted=accepted, settled=settled))
         upper = min(upper, hole.start)
     records = log.copy(offset, RANGE_BYTES, upper)
     if isinstance(records, Refused) or not records:
@@ -90,8 +104,7 @@ class RangeFetch:
         self.partition = partition
         self.fetched: list[tuple[int, int, BrokerId]] = []
         """The ranges that were written to FETCHED, and their sources."""
-        self.lost: list[tuple[int, int, bool]] = []
-        """The ranges that every peer lacks, and whether one has accepted that."""
+        self.lost: list[Loss] = []
         self.copy_whole: str | None = None
         """Why only a whole copy can repair the log."""
         self.cuts = partition.log.cuts
@@ -128,7 +141,9 @@ class RangeFetch:
             lacking = [each for each in self._responses if each is not None]
             end = min([hole.end, *(each.lacks_until for each in lacking)])
             if len(lacking) == len(self._peers):
-                self.lost.append((hole.start, end, any(each.accepted for each in lacking)))
+                accepted = any(each.accepted for each in lacking)
+                settled = any(each.settled for each in lacking)
+                self.lost.append(Loss(hole.start, end, accepted, settled))
             elif self._fallback is not None:
                 self.copy_whole = self._fallback
                 break
@@ -170,7 +185,14 @@ class RangeFetch:
     def _take(self, hole: Hole, peer: BrokerId, found: Range) -> None:
         log = self.partition.log
         records, end = usable_batches(found.records, hole.start, hole.end)
-        if not records or read_header(records).leader_epoch != log.epochs.at(hole.start):
+        if not records:
+            return
+        if read_header(records).leader_epoch != log.epochs.at(hole.start):
+            # An epoch history that was rebuilt from the intact batches is a guess within a hole.
+            if not hole.copied:
+                self._fall_back(
+                    peer, f"{COPY_WHOLE}broker {peer} has {hole.offsets} in another epoch"
+                )
             return
         state = log.compaction.state
         if found.purged > hole.start and max(state.cleaned, state.copied) < end:

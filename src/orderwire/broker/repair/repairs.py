@@ -9,6 +9,7 @@ from orderwire.broker.log.holes import Hole, clipped
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import PartitionOwner
+from orderwire.broker.repair.opening import SETTLE
 from orderwire.broker.repair.quarantine import RESTORE
 from orderwire.broker.repair.ranges import NOT_NOW, RangeFetch, read_range
 from orderwire.broker.replica_manager.replicas import Replicas
@@ -72,7 +73,7 @@ class Repairs:
         log = partition.log
         for hole in log.damaged_ranges:
             if log.repaired is not None or not hole.skipped:
-                self._report(partition, _describe(hole))
+                self._report(partition, _describe(hole, partition.of))
         if log.repaired is not None and not log.damaged_ranges:
             self._report(partition, f"repaired without loss: {log.repaired}")
         if partition.replica is not None:
@@ -175,19 +176,25 @@ class Repairs:
         if fetch.copy_whole is not None:
             replicas.lost.repair(partition, fetch.copy_whole)
             return
-        for start, end, accepted in fetch.lost:
+        was_due = log.holes.needs_settling
+        for start, end, accepted, settled in fetch.lost:
             before = clipped(log.holes.all, start, end)
-            log.holes.lose(start, end, accepted=accepted or partition.of.is_internal)
+            # Consumers wait for each abort marker that this replica lists, whatever a peer needs.
+            lists_abort = any(it.marker_offset < end for it in log.aborted_transactions(start, end))
+            log.holes.lose(start, end, accepted=accepted, settled=settled and not lists_abort)
             if clipped(log.holes.all, start, end) != before:
                 for hole in log.damaged_ranges:
                     if hole.start < end and start < hole.end:
-                        self._report(partition, _describe(hole))
+                        self._report(partition, _describe(hole, partition.of))
                 self._broker.groups_advanced(partition, now)
-        settled = all(hole.lost for hole in log.damaged_ranges)
-        if log.holes.writes_wait_until and (settled or log.holes.writes_wait_until <= now):
+        if log.holes.needs_settling and not was_due:
+            replicas.lost.repair(partition, SETTLE)
+            return
+        all_lost = all(hole.lost for hole in log.damaged_ranges)
+        if log.holes.writes_wait_until and (all_lost or log.holes.writes_wait_until <= now):
             log.holes.writes_wait_until = 0
             log.producers.may_lack()
-        slow = settled and not has_later_quarantined_log(partition)
+        slow = all_lost and not has_later_quarantined_log(partition)
         watch.retry_ns = min(2 * watch.retry_ns, _LOST_RETRY_NS if slow else _RETRY_NS)
 
 
@@ -199,10 +206,14 @@ def _lacks_producer_state(partition: Partition) -> bool:
     return any(hole.unreplayed for hole in partition.log.damaged_ranges)
 
 
-def _describe(hole: Hole) -> str:
+def _describe(hole: Hole, topic: Topic) -> str:
     if not hole.lost:
         return f"{hole.offsets} are missing, and requested from the other replicas: {hole.reason}"
-    remedy = "Consumers stop there until you restore a backup or run `orderwire log repair`"
-    return (
-        f"{hole.offsets} are lost: {hole.reason}. {'They are skipped' if hole.skipped else remedy}"
-    )
+    loss = f"{hole.offsets} are lost: {hole.reason}"
+    if hole.skipped:
+        return f"{loss}. They are skipped"
+    if topic.is_internal:  # its coordinator reports the consequences
+        return loss
+    if not hole.settled:
+        loss += f". They may include the marker of a transaction from offset {hole.unsettled_from}"
+    return f"{loss}. Consumers stop there until you restore a backup or run `orderwire log repair`"

@@ -1,13 +1,13 @@
 """Rewrites the corrupt segments of a closed log, so that it opens with every intact batch.
 
 A range without intact batches is filled from the batches that peers have sent or from a
-quarantined log, and otherwise with placeholders. A crash repeats the work, because the `damaged`
-file is removed last.  [S004:9.10]
+quarantined log, and otherwise with placeholders. Once its loss is accepted, the transaction markers
+in it are rewritten. A crash repeats the work, because the `damaged` file is removed last.
+[S004:9.10]
 """
 
-import re
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Protocol, runtime_checkable
 
@@ -34,7 +34,7 @@ from orderwire.broker.log.empty import (
     is_placeholder,
 )
 from orderwire.broker.log.epochs import EpochHistory
-from orderwire.broker.log.holes import Hole, Holes, clipped
+from orderwire.broker.log.holes import Hole, Holes, Outcome, clipped
 from orderwire.broker.log.model import DAMAGED, LogConfig
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.log.recovery import CLEAN, SUMMARY_VERSION, Checkpoint, CleanStop, rows_of
@@ -43,7 +43,11 @@ from orderwire.broker.log.segment import INDEX, LOG, PRODUCERS, Segment, segment
 from orderwire.broker.log.storage import LogDamaged, Storage, StorageError, StorageFull
 from orderwire.broker.log.syncing import CHECKPOINT, SYNCED, read_synced_end
 from orderwire.broker.repair.extents import Extent, SegmentReader, batches
-from orderwire.broker.wire.batch import BatchHeader
+from orderwire.broker.repair.markers import Entry, Evidence, MarkerPlan, entries_of
+from orderwire.broker.repair.remains import Remains
+from orderwire.broker.repair.snapshots import StoredSnapshots, bases_of
+from orderwire.broker.wire.batch import CONTROL, LENGTH_OVERHEAD, TRANSACTIONAL, BatchHeader, place
+from orderwire.broker.wire.marker import build_marker
 
 FETCHED = "fetched"
 """Batches that peers have sent for the log's holes."""
@@ -59,13 +63,6 @@ class Measured(Protocol):
         """Return the space for a temporary file."""
 
 
-def bases_of(storage: Storage, pattern: str) -> dict[int, str]:
-    """Return the files by base offset whose names match `pattern`, with `#` for the offset."""
-    expression = re.compile(pattern.replace(".", r"\.").replace("#", r"(\d{20})"))
-    found = (expression.fullmatch(name) for name in storage.names())
-    return {int(match[1]): match[0] for match in found if match}
-
-
 class _Plan(msgspec.Struct):
     """A segment whose file was read."""
 
@@ -74,6 +71,17 @@ class _Plan(msgspec.Struct):
     extents: list[Extent]
     reader: SegmentReader | None
     """None if the file is missing."""
+
+    def remains(self) -> list[Remains]:
+        unreadable = [] if self.reader is None else self.reader.unreadable
+        return [each._replace(end=min(each.end, self.end)) for each in unreadable]
+
+    def new_hole(self, start: int, end: int, reason: str) -> Hole:
+        around = [each for each in self.remains() if each.start <= start and end <= each.end]
+        one_data_batch = any(each.is_one_data_batch() for each in around)
+        placeholders = [] if self.reader is None else self.reader.placeholders
+        was_unlisted = any(each.start < end and start < each.stop for each in placeholders)
+        return Hole(start, end, reason, unreplayed=was_unlisted, one_data_batch=one_data_batch)
 
     def gaps(self) -> Iterator[tuple[int, int]]:
         offset = self.base
@@ -86,7 +94,9 @@ class _Plan(msgspec.Struct):
 class Survey:
     """What is left of a log. Creating one only reads; `apply` changes the files."""
 
-    def __init__(self, storage: Storage, suspects: str | None = None) -> None:
+    def __init__(
+        self, storage: Storage, suspects: str | None = None, decisions: Sequence[Outcome] = ()
+    ) -> None:
         """Read the segments that `suspects` names or that look wrong; all if it is None."""
         self._storage = storage
         cut = unseal(storage.read_file(CUT), Cut)
@@ -94,6 +104,7 @@ class Survey:
         self.is_interrupted = compaction.swap is not None or not (cut is None or cut.done)
         """A crash interrupted a truncation or compaction, so the files may look corrupt."""
         self._cuts, self._swaps = 0 if cut is None else cut.number, compaction.swaps
+        self._purged = compaction.purged
         self._clean = unseal(storage.read_file(CLEAN), CleanStop)
         checkpoint = unseal(storage.read_file(CHECKPOINT), Checkpoint)
         self._checkpoint = checkpoint if checkpoint and checkpoint.cuts == self._cuts else None
@@ -126,7 +137,13 @@ class Survey:
         self._parts: dict[int, list[Extent | bytes]] = {}
         self.holes: list[Hole] = []
         """Those that remain after `apply`."""
+        self._regained: list[BatchHeader] = []
+        """The transactional batches that come from other copies."""
+        self._markers = dict(self._corrected_markers())
+        self._snapshots = StoredSnapshots(storage, self._checkpoint, self._bases[0])
+        self._outcomes = [*self._old.outcomes, *decisions]
         self._fill()
+        self.transactions = self._settle()
 
     def _read_start(self) -> int:
         data = self._storage.read_file(START)
@@ -177,22 +194,26 @@ class Survey:
 
     def _fill(self) -> None:
         """Plan the content of each segment that must be rewritten."""
+        self.holes, self._regained = [], []
         for plan in self._plans:
             reader, gaps = plan.reader, list(plan.gaps())
             parts: list[tuple[int, Extent | bytes]] = [(each.start, each) for each in plan.extents]
             changed = reader is None or bool(reader.unreadable)
             state = "missing" if reader is None else "corrupt" if changed else "too short"
             reason = f"{segment_name(plan.base, LOG)} was {state}"
+            changed |= any(plan.base <= offset < plan.end for offset in self._markers)
             donors = sorted(self._donors(gaps), key=lambda each: each[0].start) if gaps else []
             for offset, end in gaps:
                 for extent, header in donors:
                     start, stop = max(extent.start, offset), min(extent.end, end)
                     if start < stop and (is_filler(header) or (start, stop) == extent[:2]):
-                        parts += self._placeholders(offset, start, reason)
+                        parts += self._cover(plan, offset, start, reason)
                         part = clip_filler(header, start, stop) if is_filler(header) else extent
                         parts.append((start, part))
                         offset, changed = stop, True
-                parts += self._placeholders(offset, end, reason)
+                        if header.attributes & TRANSACTIONAL:
+                            self._regained.append(header)
+                parts += self._cover(plan, offset, end, reason)
             ordered = [part for _, part in sorted(parts, key=lambda each: each[0])]
             made = sum(len(part) for part in ordered if isinstance(part, bytes))
             if changed or reader is None or made != reader.placeholder_bytes:
@@ -211,28 +232,101 @@ class Survey:
                 if base < end and start < limit:
                     reader = SegmentReader(storage.open(files[base]), base, limit, self.epochs)
                     runs += [run for run in reader.extents() if run.start < end and start < run.end]
+        # Compaction may have removed the tombstones that followed the records of a skipped hole.
+        final = [hole for hole in clipped(self._old.all, 0, self._purged) if hole.skipped]
         for run in runs:
             for extent, header in batches(run.file, run.position, run.position + run.size):
                 epochs = {self.epochs.at(extent.start), self.epochs.at(extent.end - 1)}
                 near = extent.start < end and start < extent.end
+                if clipped(final, extent.start, extent.end):
+                    continue
                 if near and epochs == {header.leader_epoch} and not is_placeholder(header):
                     yield extent, header
 
-    def _placeholders(self, start: int, end: int, reason: str) -> list[tuple[int, bytes]]:
+    def _corrected_markers(self) -> Iterator[tuple[int, bytes]]:
+        for plan in self._plans:
+            for remains in plan.remains():
+                if marker := remains.corrected_marker(self.epochs.at(remains.start)):
+                    yield remains.start, marker
+
+    def _cover(self, plan: _Plan, start: int, end: int, reason: str) -> list[tuple[int, bytes]]:
+        """Return the markers and placeholders for offsets of which there is no copy."""
+        parts = []
+        for offset in sorted(each for each in self._markers if start <= each < end):
+            parts += self._placeholders(plan, start, offset, reason)
+            parts.append((offset, self._markers[offset]))
+            start = offset + 1
+        return parts + self._placeholders(plan, start, end, reason)
+
+    def _placeholders(
+        self, plan: _Plan, start: int, end: int, reason: str
+    ) -> list[tuple[int, bytes]]:
         offset = start
         for known in clipped(self._old.all, start, end):
             if known.start > offset:
-                self.holes.append(Hole(offset, known.start, reason))
+                self.holes.append(plan.new_hole(offset, known.start, reason))
             self.holes.append(known)
             offset = known.end
         if offset < end:
-            self.holes.append(Hole(offset, end, reason))
+            self.holes.append(plan.new_hole(offset, end, reason))
         made = []
         while start < end:
             stop = min(end, self.epochs.next_change(start), start + SPAN_MAX)
             made.append((start, empty_batch(start, stop - 1, self.epochs.at(start), PLACEHOLDER)))
             start = stop
         return made
+
+    def _settle(self) -> MarkerPlan:
+        """Settle the holes, unless they need markers that cannot be written yet."""
+        has_new_records = any(not each.attributes & CONTROL for each in self._regained)
+        holes = [
+            hole
+            for hole in self.holes
+            if (has_new_records or not hole.settled)
+            and not hole.one_data_batch
+            and hole.end > self.start
+        ]
+        entries = self._entries(holes[0].start) if holes else ()
+        plan = MarkerPlan(holes, entries, self.end, self._evidence())
+        is_final = all(hole.lost and hole.accepted for hole in holes)
+        unsettled = {}
+        if plan.undecided or (plan.markers and not is_final):
+            unsettled = {hole: plan.unsettled(hole) for hole in holes}
+            self._outcomes += plan.outcomes
+        elif plan.markers:
+            for offset, (marker, timestamp) in plan.markers.items():
+                batch = build_marker(marker, timestamp)
+                place(batch, 0, len(batch) - LENGTH_OVERHEAD, offset, self.epochs.at(offset))
+                self._markers[offset] = bytes(batch)
+            self._fill()
+        self.holes = [
+            unsettled.get(hole) or replace(hole, unsettled_from=None) for hole in self.holes
+        ]
+        return plan
+
+    def _evidence(self) -> Evidence:
+        end, index = self._snapshots.transactions(self.end)
+        index.forget_before(max(self.start, self._purged))
+        unseen = [range(each.base_offset, each.last_offset + 1) for each in self._regained]
+        for hole in clipped([*self._old.all, *self.holes], 0, end):
+            if hole.unreplayed and not hole.settled:
+                unseen.append(range(hole.start, hole.end))
+        return Evidence(index, end, unseen, self._outcomes)
+
+    def _entries(self, offset: int) -> Iterator[Entry]:
+        """Yield the transactional batches from before any transaction that is open at `offset`."""
+        snapshot_offset, index = self._snapshots.transactions(offset)
+        start = max(min([snapshot_offset, *index.open.values()]), self.start)
+        extents = {plan.base: plan.extents for plan in self._plans}
+        for base, end in zip(self._bases, [*self._bases[1:], self.end], strict=True):
+            if end <= start:
+                continue
+            parts: Sequence[Extent | bytes] | None = self._parts.get(base, extents.get(base))
+            if parts is None:
+                file = self._storage.open(self._files[base])
+                parts = [Extent(base, end, file, 0, file.size)]
+            for part in parts:
+                yield from (entry for entry in entries_of(part) if entry.end > start)
 
     @property
     def rewrites(self) -> list[str]:
@@ -250,6 +344,11 @@ class Survey:
             storage.replace_file(START, seal(StartFile(self.start)))
         self.epochs.cut(self.end)
         storage.replace_file(EPOCHS, self.epochs.to_bytes())
+        # Rewriting a segment removes evidence, so the new holes are stored first.
+        new = [hole for hole in self.holes if not clipped(self._old.all, hole.start, hole.end)]
+        latest = {(each.producer_id, each.start, each.end): each for each in self._outcomes}
+        outcomes = [each for each in latest.values() if each.end > self.start]
+        self._old.store([*self._old.all, *new], outcomes)
         plans = {plan.base: plan for plan in self._plans}
         segments = []
         for base in self._bases:
@@ -273,47 +372,42 @@ class Survey:
             segment.save_index()
             segment.forget_index()
         storage.sync_directory()
-        snapshot = self._snapshot()
-        self._old.store(
+        valid_until = self._snapshots_valid_until()
+        self._snapshots.remove_after(valid_until)
+        snapshot = self._snapshots.newest(valid_until)
+        holes = [
             replace(hole, unreplayed=True) if hole.end > snapshot[0] else hole
             for hole in self.holes
-        )
+        ]
+        self._old.store(holes, outcomes if holes else [])
         table = producers_of(storage, segments, self.epochs, interval, now_ms, snapshot)
         self._summarize(segments, table.to_bytes(self.end), interval)
 
     def _rewrite(self, plan: _Plan, now_ms: int) -> None:
         storage, name = self._storage, segment_name(plan.base, LOG)
         if plan.reader is not None and plan.reader.unreadable:
-            old = storage.open(name)
-            corrupt = [Extent(0, 0, old, at, end - at) for at, end in plan.reader.unreadable]
+            corrupt = [Extent(*each) for each in plan.reader.unreadable]
             _write(storage, f"{name}.{now_ms}.quarantined", [*corrupt])
         _write(storage, _REWRITTEN, self._parts[plan.base])
         storage.remove(segment_name(plan.base, INDEX))
         storage.sync_directory()
         storage.rename(_REWRITTEN, name)
 
-    def _snapshot(self) -> tuple[int, bytes]:
-        """Return the newest producer state, after removing those that lack a filled hole."""
-        storage, valid_until = self._storage, self.end
+    def _snapshots_valid_until(self) -> int:
+        """Return the offset after which producer snapshots may lack the batches of a filled hole.
+
+        A truncation replays placeholders too, so this holds for any hole with transactions.
+        """
+        valid_until = self.end
+        transactional = [*self._markers, *(each.base_offset for each in self._regained)]
         for hole in clipped(self._old.all, self._bases[0], self.end):
             left = sum(each.end - each.start for each in clipped(self.holes, hole.start, hole.end))
-            if hole.unreplayed and left < hole.end - hole.start:
+            had_transactions = any(hole.start <= each < hole.end for each in transactional)
+            if had_transactions or (hole.unreplayed and left < hole.end - hole.start):
                 valid_until = min(valid_until, hole.start)
-        best = -1, b""
-        if self._checkpoint is not None and self._checkpoint.segments:
-            offset, data = self._checkpoint.segments[-1].next_offset, self._checkpoint.producers
-            if offset > valid_until:
-                storage.remove(CHECKPOINT)
-            elif offset >= self._bases[0] and ProducerTable.from_bytes(data, offset) is not None:
-                best = offset, data
-        for offset, name in reversed(bases_of(storage, "#" + PRODUCERS).items()):
-            if offset > valid_until:
-                storage.remove(name)
-            elif offset > best[0] and offset >= self._bases[0]:
-                data = storage.read_file(name) or b""
-                if ProducerTable.from_bytes(data, offset) is not None:
-                    best = offset, data
-        return best
+        # A replay must not pass offsets from which compaction has removed markers.
+        after_purged = min((base for base in self._bases if base >= self._purged), default=0)
+        return max(valid_until, after_purged)
 
     def _summarize(self, segments: list[Segment], producers: bytes, interval_bytes: int) -> None:
         storage, active, rows = self._storage, segments[-1], rows_of(segments)

@@ -19,6 +19,7 @@ from orderwire.broker.security.acls import (
 )
 from orderwire.broker.security.credentials import SCRAM, Credential, check_user
 from orderwire.broker.security.guard import Change, Done
+from orderwire.broker.security.listed import revoke_listed_password
 from orderwire.broker.security.login import Challenge, CheckAside, LoggedIn
 from orderwire.broker.security.login import Refusal as LoginRefusal
 from orderwire.broker.state import BrokerState
@@ -208,7 +209,7 @@ def _refusal(
     broker: BrokerState, request: Request, operation: Operation, *, users: bool = False
 ) -> Refusal | None:
     guard = broker.users if users else broker.guard
-    if guard is None or guard.store is None:
+    if guard is None or guard.store is None or not (users or guard.settings.authorize):
         return _NO_GUARD
     return None if may_cluster(broker, request, operation) else _MAY_NOT
 
@@ -310,8 +311,7 @@ def _altering(broker: BrokerState, request: Request, name: str) -> Part:
     assert guard is not None
     store = guard.store
     assert store is not None
-    known = guard.accounts.users.get(name, {})
-    kept = {mechanism.value: each.to_text() for mechanism, each in known.items()}
+    kept = dict(guard.accounts.stored.get(name, {}))
     try:
         check_user(name)
         for one in request.body.deletions:
@@ -320,6 +320,7 @@ def _altering(broker: BrokerState, request: Request, name: str) -> Part:
                 if mechanism is None or kept.pop(mechanism.value, None) is None:
                     message = f"{name!r} has no credential of mechanism {one.mechanism}"
                     return Refusal(ErrorCode.RESOURCE_NOT_FOUND, message)
+                revoke_listed_password(kept)
         for one in request.body.upsertions:
             if one.name == name:
                 made = _made(one)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import LogDamaged, PartitionLog, Refused, StorageError
 from orderwire.broker.partitions import Partition
+from orderwire.broker.repair.reading import committed_end, committed_limit
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply, reply_of_parts
 from orderwire.broker.requests.permission import Operation, may_topic, unseen_topic
@@ -265,9 +266,14 @@ class FetchPlan:
         if error is not ErrorCode.NONE:
             return PartitionData(ask.partition, error, -1, records=b"")
         high = partition.high_watermark
-        stable = log.last_stable_offset(high)
+        stable = committed_end(log, high)
         committed = self.request.body.isolation_level == READ_COMMITTED
         upper = stable if committed else high
+        if committed and log.holes.all:
+            certain = committed_limit(log, ask.fetch_offset, high)
+            if isinstance(certain, Refused):
+                return PartitionData(ask.partition, certain.error, -1, records=b"")
+            upper = certain
         records: Part = b""
         elsewhere = self._elsewhere.get(partition, -1)
         if elsewhere >= 0:  # records beside it would be dropped by some clients

@@ -333,7 +333,7 @@ def offset_fetch(broker: BrokerState, request: Request, now: Instant) -> Reply |
     keeping: dict[Coordinator, None] = {}
     for group in asked:
         at = coordinator_for(broker, request, Operation.DESCRIBE, group.group_id, now)
-        results.append(at if isinstance(at, ErrorCode) else _fetch(broker, request, at, group))
+        results.append(at if isinstance(at, ErrorCode) else _fetch(broker, request, at, group, now))
         if not isinstance(at, ErrorCode) and at.is_keeping:
             keeping[at] = None
     response = _fetch_response(request, results)
@@ -348,7 +348,7 @@ def offset_fetch(broker: BrokerState, request: Request, now: Instant) -> Reply |
 
 
 def _fetch(
-    broker: BrokerState, request: Request, at: Coordinator, group: Any
+    broker: BrokerState, request: Request, at: Coordinator, group: Any, now: Instant
 ) -> _Fetched | ErrorCode:
     if request.version >= 9:
         error = at.groups.fetch_error(group.group_id, group.member_id, group.member_epoch)
@@ -358,6 +358,8 @@ def _fetch(
     unstable = at.groups.unstable_offsets(group.group_id) if request.body.require_stable else ()
     wanted: dict[str, list[int]] = {}
     if group.topics is None:
+        if not offsets and at.is_incomplete:
+            return _unknown_offset(broker, group.group_id, "any topic", now)
         for name, index in sorted(offsets):
             wanted.setdefault(name, []).append(index)
     else:
@@ -374,12 +376,24 @@ def _fetch(
             if (name, index) in unstable:
                 rows += _no_offsets([index], ErrorCode.UNSTABLE_OFFSET_COMMIT)
             elif found is None:
+                if at.is_incomplete:
+                    return _unknown_offset(broker, group.group_id, f"{name}-{index}", now)
                 rows += _no_offsets([index], ErrorCode.NONE)
             else:
                 rows.append(
                     (index, found.offset, found.leader_epoch, found.metadata, ErrorCode.NONE)
                 )
     return fetched
+
+
+def _unknown_offset(broker: BrokerState, group_id: str, where: str, now: Instant) -> ErrorCode:
+    """Return an error for the whole group, since applications often ignore a partition's."""
+    message = (
+        f"refused the offsets of group {group_id[:200]!r}: it has none for {where[:260]!r}, and its"
+        " commit may be lost. Set that offset, or accept the loss with `orderwire log repair`"
+    )
+    broker.warnings.add("unknown group offset", message, now)
+    return ErrorCode.POLICY_VIOLATION  # librdkafka would retry CORRUPT_MESSAGE silently
 
 
 def _no_offsets(

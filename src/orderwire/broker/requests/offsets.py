@@ -7,10 +7,12 @@ from orderwire.broker.log import LogDamaged, Refused, TimedOffset
 from orderwire.broker.metadata.cluster import Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.partitions import Partition
+from orderwire.broker.repair.reading import committed_end, hole_before
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
 from orderwire.broker.requests.fetch import READ_COMMITTED
+from orderwire.broker.requests.loss_search import search_losses
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.generated.delete_records import (
@@ -31,6 +33,7 @@ from orderwire.broker.wire.generated.offset_for_leader_epoch import (
 )
 from orderwire.kernel import NS_PER_MS, Instant
 
+_DELETION_WAIT_MS = 20_000
 _MAY_NOT = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 LATEST = -1
 EARLIEST = -2
@@ -77,17 +80,25 @@ def _offset_at(
         replicas is not None and not replicas.is_confirmed(partition)
     ):
         return ListOffsetsPartitionResponse(index, ErrorCode.LEADER_NOT_AVAILABLE)
+    if (found := search_losses(log.holes, ask.timestamp)) is not None:
+        return _found(partition, ask.timestamp if found >= 0 else -1, found)
     end = partition.high_watermark
     if isolation_level == READ_COMMITTED:
-        end = log.last_stable_offset(end)
+        end = committed_end(log, end)
     if ask.timestamp == LATEST:
         return _found(partition, -1, end)
     if ask.timestamp < 0 and ask.timestamp != MAX_TIMESTAMP:
         return ListOffsetsPartitionResponse(index, ErrorCode.UNSUPPORTED_VERSION)
     try:
         if ask.timestamp == MAX_TIMESTAMP:
-            return _timed(partition, log.newest_record(), end)
-        return _timed(partition, log.offset_for_time(ask.timestamp), end)
+            at = log.newest_record()
+            hole = hole_before(log, end)
+        else:
+            at = log.offset_for_time(ask.timestamp)
+            hole = hole_before(log, end if at is None else at.offset)
+        if hole is not None:
+            return ListOffsetsPartitionResponse(index, hole.refusal().error)
+        return _timed(partition, at, end)
     except LogDamaged as damage:
         return ListOffsetsPartitionResponse(index, broker.damaged(partition, damage))
 
@@ -198,7 +209,11 @@ def delete_records(broker: BrokerState, request: Request, now: Instant) -> Reply
             topics=[DeleteRecordsTopicResult(name, some) for name, some in found.items()]
         )
 
-    return carried_out(broker, request, parts, respond, request.body.timeout_ms, now)
+    # In Kafka, the timeout limits only the wait for followers, and not the leader's own sync.
+    timeout_ms = request.body.timeout_ms
+    if broker.replicas is None or timeout_ms <= 0:
+        timeout_ms = max(timeout_ms, _DELETION_WAIT_MS)
+    return carried_out(broker, request, parts, respond, timeout_ms, now)
 
 
 def _deletion(

@@ -9,6 +9,7 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Reply, Request, framed, rep
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
 from orderwire.broker.wire.generated.produce import (
+    BatchIndexAndErrorMessage,
     PartitionProduceResponse,
     ProduceResponse,
     TopicProduceResponse,
@@ -278,4 +279,7 @@ def produced(
 
 def refusal(index: int, refused: Refused) -> PartitionProduceResponse:
     """A partition's part of a response when nothing was done."""
-    return PartitionProduceResponse(index, refused.error, -1, error_message=refused.message)
+    errors = tuple(BatchIndexAndErrorMessage(*each) for each in refused.record_errors)
+    return PartitionProduceResponse(
+        index, refused.error, -1, record_errors=errors, error_message=refused.message
+    )

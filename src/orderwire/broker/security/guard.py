@@ -73,6 +73,8 @@ class Guard:
         """Whether it only stores users, on a broker without security."""
         self.damaged = 0
         """Stored credentials that did not read."""
+        self.on_deletion: Callable[[str], None] = lambda user: None
+        """Called after a user has lost a credential."""
         self._chance = chance
         self._decisions: dict[tuple[str, str, Operation, ResourceType, str], bool] = {}
 
@@ -108,9 +110,25 @@ class Guard:
             return True
         return self.acls.allows_some(principal, host, operation, kind)
 
+    def warning(self) -> str | None:
+        """Return what an operator may wrongly expect to be enforced."""
+        if self.settings.authorize:
+            return None
+        if len(self.acls):
+            return "the stored ACLs are not enforced; start every broker with --authorize"
+        if len(self.accounts.users) > 1:
+            return (
+                "every user can read, change and delete all topics and users; pass --authorize to "
+                "enforce ACLs"
+            )
+        return None
+
     def told_user(self, name: str, texts: Mapping[str, str]) -> None:
         """The store has these credentials for a user."""
+        before = self.accounts.users.get(name, {})
         self.damaged += self.accounts.set_user(name, texts)
+        if before.keys() - self.accounts.users.get(name, {}).keys():
+            self.on_deletion(name)
 
     def told_rules(self, rules: Iterable[Binding]) -> None:
         """The store has these rules."""

@@ -29,6 +29,8 @@ class Accounts:
         """`secret` is drawn once for the cluster and kept: made-up salts follow from it."""
         self.secret = secret
         self._users: dict[str, dict[Mechanism, Credential]] = {}
+        self.stored: dict[str, Mapping[str, str]] = {}
+        """The store's entries, including those of revoked users."""
         self._right: OrderedDict[bytes, None] = OrderedDict()
 
     @property
@@ -50,6 +52,10 @@ class Accounts:
             self._users[name] = found
         else:
             self._users.pop(name, None)
+        if texts:
+            self.stored[name] = dict(texts)
+        else:
+            self.stored.pop(name, None)
         return damaged
 
     def remove_user(self, name: str) -> None:
@@ -124,6 +130,7 @@ class Login:
         self._mechanism: Mechanism | None = None
         self._scram: ScramServer | None = None
         self._aside: PlainLogin | None = None
+        self._user: str | None = None
         self._is_over = False
         self.principal: str | None = None
         """Who it is; None while that is unknown."""
@@ -132,6 +139,13 @@ class Login:
     def names(self) -> tuple[str, ...]:
         """Of the mechanisms that there are."""
         return tuple(each.value for each in self._mechanisms)
+
+    def has_lost_credential(self, user: str) -> bool:
+        """Whether it has logged in as this user, or begun to, and could not do so again."""
+        if user != self._user:
+            return False
+        left = self._accounts.users.get(user, {})
+        return not left if self._mechanism is Mechanism.PLAIN else self._mechanism not in left
 
     def handshake(self, mechanism: str) -> ErrorCode:
         """Choose a mechanism."""
@@ -156,13 +170,16 @@ class Login:
                 self._scram = ScramServer(
                     mechanism, self._accounts.find, self._nonce(), self._accounts.secret
                 )
-                return Challenge(self._scram.first(data))
+                challenge = Challenge(self._scram.first(data))
+                self._user = self._scram.user
+                return challenge
             return self._done(self._scram.user, self._scram.final(data))
         except (LoginRefused, RemoteProtocolError) as error:
             self._is_over = True
             return Refusal(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
 
     def _plain(self, login: PlainLogin) -> LoggedIn | CheckAside:
+        self._user = login.user
         if self._accounts.is_known_password(login):
             return self._done(login.user, b"")
         self._aside = login

@@ -200,6 +200,23 @@ class TransactionCoordinator:
         state = _COMPLETED[known.state]
         self._change(key, replace(known, state=state, partitions=(), updated_ms=now // NS_PER_MS))
 
+    def retire(self, key: str, now: Instant, *, abort: bool) -> None:
+        """Fence an id whose latest state may be lost. `abort` also overrides a decision to commit.
+
+        An active transaction must then be completed with `is_behind`.
+        """
+        known = self.get(key)
+        assert known is not None
+        if key not in self.active:
+            retired = known.producer[0], EPOCH_MAX + 1
+            self._change(key, replace(known, producer=retired, previous=None))
+        elif known.state is State.ONGOING:
+            self._counters.fenced += 1
+            self._fence(key, known, None, now)
+        else:
+            state = State.PREPARE_ABORT if abort else known.state
+            self._change(key, replace(known, state=state, previous=None))
+
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
         return None if self._check_ms is None else Instant(self._check_ms * NS_PER_MS)

@@ -1,6 +1,8 @@
 """Writes transaction markers, on this broker or through a partition's leader."""
 
-from collections import deque
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+from itertools import count
 from typing import Protocol
 
 import msgspec
@@ -14,11 +16,23 @@ from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replica_manager.replicas import mode_of
 from orderwire.broker.replication.replica import MARKER_CONNECTION
 from orderwire.broker.replication.settings import Mode
+from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.model import TopicPartition
+from orderwire.broker.transactions.routing import Router
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.kernel import NS_PER_MS, Instant
 
 NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
+_STALE = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this marker is a duplicate or was overtaken")
+_ATTEMPTS_KEPT = 100_000
+"""Pairs of partition and producer whose latest marker request is remembered."""
+
+
+class MarkerRequest(Marker, frozen=True):
+    """A marker on its way to another broker."""
+
+    attempt: int = 0
+    """Rises with each request of a broker. Release 0.4.0 ignores it and sends none."""
 
 
 class TransactionHost(ShardHost, Protocol):
@@ -47,10 +61,14 @@ class _Replicating:
 class MarkerWriter:
     """Makes single attempts. The coordinator retries."""
 
-    def __init__(self, broker: TransactionHost) -> None:
+    def __init__(self, broker: TransactionHost, router: Router | None = None) -> None:
         self._broker = broker
+        self._router = router or Router(broker, Calls())
         self.pending: dict[int, list[PendingWrite]] = {}
         """By producer id."""
+        self._attempt_numbers = count(1)
+        self._latest: OrderedDict[tuple[bytes, int, int], tuple[int, int]] = OrderedDict()
+        """The coordinator epoch and attempt last received, by topic id, partition and producer."""
         self._unsynced: deque[tuple[Partition, int, Told]] = deque()
         """Markers of a standalone broker, with their offsets."""
 
@@ -69,10 +87,49 @@ class MarkerWriter:
         elif view.original == replicas.me:
             self.write(marker, broker.partition(name, index), done, now)
         else:
-            detail = msgspec.msgpack.encode(marker)
-            replicas.cluster.ask(
-                view.original, Question.WRITE_MARKER, topic, index, view.epoch, done, detail
+            fields = *msgspec.structs.astuple(marker), next(self._attempt_numbers)
+            detail = msgspec.msgpack.encode(MarkerRequest(*fields))
+            self._router.ask(
+                view.original, Question.WRITE_MARKER, topic, index, view.epoch, done, detail, now
             )
+
+    def receive(
+        self, request: MarkerRequest, partition: Partition, done: Told, now: Instant
+    ) -> None:
+        """Write another broker's marker, unless it is late and could end the next transaction."""
+        key = partition.topic_id, partition.index, request.producer_id
+        number = request.coordinator_epoch, request.attempt
+        if request.attempt:
+            latest = self._latest.get(key, (-1, 0))
+            if number <= latest:
+                done(_STALE)
+                return
+            self._latest[key] = number
+            self._latest.move_to_end(key)
+            if len(self._latest) > _ATTEMPTS_KEPT:
+                self._latest.popitem(last=False)
+        self.write(request, partition, done, now)
+
+    def watch(self, producer_id: int, partitions: Iterable[TopicPartition]) -> PendingWrite:
+        """Note a producer's markers in these partitions, until `unwatch`."""
+        write = PendingWrite(frozenset(partitions))
+        self.pending.setdefault(producer_id, []).append(write)
+        return write
+
+    def unwatch(self, producer_id: int, write: PendingWrite) -> None:
+        """End a `watch`."""
+        self.pending[producer_id].remove(write)
+        if not self.pending[producer_id]:
+            del self.pending[producer_id]
+
+    def abort_orphan(self, marker: Marker, partition: Partition, now: Instant) -> None:
+        """Write and report the abort of a transaction that no coordinator will end."""
+        self.write(marker, partition, lambda _: None, now)
+        message = (
+            f"aborted a transaction of producer {marker.producer_id} in"
+            f" {partition.topic}-{partition.index}, whose outcome was lost"
+        )
+        self._broker.warnings.add("orphaned transaction", message, now)
 
     def _confirm_deleted(self, name: str, index: int, done: Told) -> None:
         """A partition that this broker does not know may also be very new."""

@@ -1,6 +1,7 @@
 """One broker's part in transactions: its coordinators, and its requests to other brokers."""
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import TypeAlias
 
 import msgspec
 
@@ -13,8 +14,8 @@ from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.markers import (
     NOT_LEADER,
+    MarkerRequest,
     MarkerWriter,
-    PendingWrite,
     TransactionHost,
 )
 from orderwire.broker.transactions.model import (
@@ -23,6 +24,8 @@ from orderwire.broker.transactions.model import (
     TopicPartition,
     TransactionCounters,
 )
+from orderwire.broker.transactions.orphans import Inquiry, Knowledge, Orphans
+from orderwire.broker.transactions.routing import Forwarded, Router
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.broker.wire.marker import Marker
 from orderwire.kernel import NS_PER_MS, Instant
@@ -52,12 +55,28 @@ class _Verification(msgspec.Struct, frozen=True, array_like=True):
     """Whether to add the partitions. Release 0.2.0 ignores this field and only verifies."""
 
 
+_Request: TypeAlias = _Verification | MarkerRequest | Forwarded | Inquiry
+
+
+def _decode_request(question: Question, detail: bytes) -> _Request:
+    """The details that release 0.4.0 knows are arrays, and the others are tagged maps."""
+    content = msgspec.msgpack.decode(detail)
+    if isinstance(content, dict):
+        tagged: Forwarded | Inquiry = msgspec.convert(content, Forwarded | Inquiry)
+        return tagged
+    if question is Question.VERIFY:
+        return msgspec.convert(content, _Verification)
+    return msgspec.convert(content, MarkerRequest)
+
+
 class Transactions(StateShards[TransactionShard]):
     """The transaction coordinators on one broker."""
 
     def __init__(self, broker: TransactionHost) -> None:
         self.calls = Calls()
-        self.markers = MarkerWriter(broker)
+        self._router = Router(broker, self.calls)
+        self.markers = MarkerWriter(broker, self._router)
+        self._orphans = Orphans(broker, self)
         self.counters = TransactionCounters()
         self._host = broker
         self._orphans_due = False
@@ -88,14 +107,11 @@ class Transactions(StateShards[TransactionShard]):
         only while `then` runs. A refusal that may be retried has the error
         COORDINATOR_LOAD_IN_PROGRESS.
         """
-        write, pending = PendingWrite(frozenset(partitions)), self.markers.pending
-        pending.setdefault(producer[0], []).append(write)
+        write = self.markers.watch(producer[0], partitions)
         leadership = self._leadership(partitions)
 
         def answered(result: int | Refused, later: Instant) -> None:
-            pending[producer[0]].remove(write)
-            if not pending[producer[0]]:
-                del pending[producer[0]]
+            self.markers.unwatch(producer[0], write)
             if isinstance(result, Refused):
                 then(_REFUSALS.get(result.error, _RETRY), later)
             elif write.overtaken or leadership != self._leadership(partitions):
@@ -111,13 +127,37 @@ class Transactions(StateShards[TransactionShard]):
             done(Refused(ErrorCode.INVALID_PRODUCER_ID_MAPPING, ""))
         elif replicas is None or topic is None or index is None:
             self._verify_here(asked, done, now)
-        elif (view := replicas.cluster.view(topic, index)) is None or view.original is None:
-            done(_RETRY)
-        elif view.original == replicas.me:
-            self._verify_here(asked, done, now)
         else:
+            self._ask_coordinator(index, asked, done, now)
+
+    def inquire(self, inquiry: Inquiry, done: Told, now: Instant) -> None:
+        """Report a coordinator's `Knowledge` of a producer."""
+        self._ask_coordinator(inquiry.index, inquiry, done, now)
+
+    def _ask_coordinator(
+        self, index: int, asked: _Verification | Inquiry, done: Told, now: Instant
+    ) -> None:
+        replicas, topic = self._host.replicas, self._host.topics.get(self.topic)
+        assert replicas is not None
+        assert topic is not None
+        view = replicas.cluster.view(topic, index)
+        if view is None or view.original is None:
+            done(_RETRY)
+        elif view.original != replicas.me:
             detail = msgspec.msgpack.encode(asked)
-            replicas.cluster.ask(view.original, Question.VERIFY, topic, index, 0, done, detail)
+            self._router.ask(view.original, Question.VERIFY, topic, index, 0, done, detail, now)
+        elif isinstance(asked, Inquiry):
+            done(self._knowledge(asked))
+        else:
+            self._verify_here(asked, done, now)
+
+    def _knowledge(self, inquiry: Inquiry) -> int | Refused:
+        shard = self.at(inquiry.index)
+        if isinstance(shard, ErrorCode):
+            return _RETRY
+        if any(it.producer[0] == inquiry.producer_id for it in shard.coordinator.active.values()):
+            return Knowledge.ACTIVE
+        return Knowledge.POSSIBLY_LOST if shard.partition.log.holes.all else Knowledge.NONE
 
     def _leadership(self, partitions: Sequence[TopicPartition]) -> list[object]:
         """Return a value that changes if another leader may have written to these partitions."""
@@ -148,17 +188,23 @@ class Transactions(StateShards[TransactionShard]):
         now: Instant,
     ) -> None:
         """Serve another broker's VERIFY or WRITE_MARKER."""
-        kind = _Verification if question is Question.VERIFY else Marker
+        replicas = self._host.replicas
+        assert replicas is not None
         try:
-            asked = msgspec.msgpack.decode(detail, type=kind)
+            asked = _decode_request(question, detail)
+            if isinstance(asked, Forwarded) and asked.to == replicas.me:
+                asked = _decode_request(question, asked.detail)
         except UNREADABLE as error:
             done(Refused(ErrorCode.INVALID_REQUEST, f"cannot decode {question.name}: {error}"))
             return
-        if isinstance(asked, _Verification):
+        if isinstance(asked, Forwarded):
+            self._router.forward(asked, question, leader_epoch, done)
+        elif isinstance(asked, Inquiry):
+            done(self._knowledge(asked))
+        elif isinstance(asked, _Verification):
             self._verify_here(asked, done, now)
         elif partition is not None and partition.leader_epoch == leader_epoch:
-            assert isinstance(asked, Marker)
-            self.markers.write(asked, partition, done, now)
+            self.markers.receive(asked, partition, done, now)
         else:  # a delayed marker must not end a later transaction
             done(NOT_LEADER)
 
@@ -200,24 +246,23 @@ class Transactions(StateShards[TransactionShard]):
             for producer_id, known in list(self.producers(partition).items()):
                 if known.first_offset >= 0 and epochs.get((producer_id, target), -1) < known.epoch:
                     marker = Marker(producer_id, known.epoch, False, LEADER_EPOCH)
-                    self.markers.write(marker, partition, lambda _: None, now)
-                    message = (
-                        f"aborted a transaction of producer {producer_id} in"
-                        f" {partition.topic}-{partition.index}, whose outcome was lost"
-                    )
-                    broker.warnings.add("orphaned transaction", message, now)
+                    self.markers.abort_orphan(marker, partition, now)
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
         if self.markers.has_synced:
             return Instant(1)
-        of_calls, of_shards = self.calls.next_deadline(), super().next_deadline()
-        return of_shards if of_calls is None else min(of_calls, of_shards or of_calls)
+        soonest = super().next_deadline()
+        for due in (self.calls.next_deadline(), self._orphans.next_deadline()):
+            if due is not None and (soonest is None or due < soonest):
+                soonest = due
+        return soonest
 
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`."""
         super().wake(now)
         if self._orphans_due:
             self.abort_orphans(now)
+        self._orphans.wake(now)
         self.markers.report_synced()
         self.calls.wake(now)

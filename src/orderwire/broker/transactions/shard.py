@@ -1,5 +1,6 @@
 """One partition of `__transaction_state`: persists a coordinator and completes its decisions."""
 
+from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 
@@ -33,6 +34,8 @@ _SUPERSEDED = (ErrorCode.INVALID_PRODUCER_EPOCH, ErrorCode.TRANSACTION_COORDINAT
 class TransactionShard(StateShard):
     """Call `persist` after every change to `coordinator`."""
 
+    _copies_changes = True
+
     def __init__(
         self,
         broker: TransactionHost,
@@ -49,7 +52,11 @@ class TransactionShard(StateShard):
         self._counters = counters
         self._unmarked: dict[str, set[TopicPartition]] = {}
         self._behind: set[str] = set()
-        """Prepared ids whose marker a partition refused because it knows a later epoch."""
+        """Prepared ids whose producer may have reached a later epoch than is known here."""
+        self._lost_since: Counter[str] = Counter()
+        """During the replay: how many records, at most, were lost after each id's last one."""
+        self._copies = 1
+        """Of each record at this point of the replay. Release 0.4.0 wrote one."""
         self._completion: dict[str, Told] = {}
 
     def persist(self, now: Instant) -> None:
@@ -118,14 +125,46 @@ class TransactionShard(StateShard):
 
     def replay(self, record: Record, now: Instant) -> None:
         """Apply one record of the log."""
-        self.coordinator.replay(*decode_record(record))
+        key, transaction = decode_record(record)
+        self.coordinator.replay(key, transaction)
+        self._lost_since.pop(key, None)
+        if record.headers:
+            self._copies = 2
+
+    def replay_loss(self, offsets: range, now: Instant) -> None:
+        """Distrust every id until a later record replaces its state."""
+        for key, _ in self.coordinator:
+            self._lost_since[key] += len(offsets) // self._copies
+        self.accept_loss(offsets)
 
     def start(self, now: Instant) -> None:
         """Complete the transactions that a predecessor decided."""
         self.coordinator.start(now)
         for key, known in self.coordinator.active.items():
-            if known.state in PREPARED:
+            if known.state in PREPARED and key not in self._lost_since:
                 self.when_durable(partial(self._send_markers, key, known), None, now)
+        if self._lost_since:
+            self._retire_distrusted(now)
+
+    def _retire_distrusted(self, now: Instant) -> None:
+        """Fence producers that could otherwise commit without the partitions of a lost record."""
+        active = self.coordinator.active
+        for key, lost in self._lost_since.items():
+            # Two records can hold a commit's completion and the start of the next transaction,
+            # which a repeated marker would commit.
+            self.coordinator.retire(key, now, abort=lost > 1)
+        self._behind.update(key for key in self._lost_since if key in active)
+        aborted = sorted(key for key in self._behind if active[key].state is State.PREPARE_ABORT)
+        name = f"{self.partition.topic}-{self.partition.index}"
+        message = (
+            f"{name} may have lost the latest state of {len(self._lost_since)} transactional ids."
+            " Their producers are fenced and must restart"
+        )
+        if aborted:
+            message += f". The unfinished transactions of {aborted} are aborted"
+        self._broker.warnings.add(f"lost transactions in {name}", message, now)
+        self._lost_since.clear()
+        self.persist(now)
 
     def ids(self) -> Iterable[str]:
         """Return the transactional ids."""

@@ -36,6 +36,21 @@ def timestamp_range(
     return _scan(data if type(data) is bytes else bytes(data), count, base_timestamp, keyed)
 
 
+def record_heads(data: bytes, count: int, base_timestamp: int) -> list[tuple[int, bool]]:
+    """Return each record's timestamp and whether it has a key. Raises RemoteProtocolError."""
+    timestamp_range(data, count, base_timestamp)
+    heads = []
+    start = 0
+    for _ in range(count):
+        size, body_at = _varint(data, start)
+        time_delta, delta_at = _varint(data, body_at + 1, 64)
+        _, key_at = _varint(data, delta_at)
+        timestamp = base_timestamp + ((time_delta >> 1) ^ -(time_delta & 1))
+        heads.append((timestamp, not data[key_at] & 1))
+        start = body_at + (size >> 1)
+    return heads
+
+
 def _scan(data: bytes, count: int, base_timestamp: int, keyed: bool) -> tuple[int, int]:
     oldest = newest = NO_TIMESTAMP
     previous_time = previous_size = -1

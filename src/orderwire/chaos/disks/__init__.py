@@ -1,1 +1,1 @@
-"""Injects disk faults into a broker cluster, and checks each on its own topic."""
+"""Injects disk faults into brokers, and checks each on its own topic and groups."""

@@ -1,4 +1,4 @@
-"""Checks one partition after a disk fault. It imports nothing from Orderwire."""
+"""Checks one partition or one group after a disk fault. It imports nothing from Orderwire."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 Record = tuple[int, bytes]
 """An offset and a value."""
+NO_OFFSET = -1
 
 
 class Observed(NamedTuple):
@@ -20,30 +21,67 @@ class Observed(NamedTuple):
     destroyed: Collection[int]
     """The offsets whose batch the fault changed on every replica."""
     read: Sequence[Record]
-    """By one consumer, from the start of the log, after the last write."""
+    """By one `read_committed` consumer, from the start of the log, after the last write."""
     reported: Sequence[range]
     """The offsets that a broker reports as lost."""
+    outcomes: Mapping[bytes, bool | None] = {}
+    """Whether each transactional value was committed. None if its producer's commit failed."""
+    keys: Mapping[bytes, bytes] = {}
+    """The key of each value, if the topic is compacted."""
+    refused_at: int | None = None
+    """Where the consumer stopped with an error, outside the reported offsets."""
+    ends: Sequence[int] = ()
+    """The end of the partition, as the consumer and ListOffsets last reported it."""
+    is_repaired: bool = False
+    """Whether the operator has accepted the loss and decided the transactions in doubt."""
+
+
+class ObservedGroup(NamedTuple):
+    """One group's offset in one partition."""
+
+    commits: Sequence[int]
+    """The acknowledged offsets, oldest first, without those of aborted transactions."""
+    intact: Collection[int]
+    """Those that a replica's files still hold."""
+    fetched: int | None
+    """The coordinator's response, which may be `NO_OFFSET`. None is an error."""
+    is_repaired: bool = False
 
 
 def check(observed: Observed) -> Iterator[tuple[str, str]]:
     """Yield the rule and a description of each violation."""
-    sent, before, after, destroyed, read, reported = observed
+    before, after, read = observed.before, observed.after, observed.read
     acknowledged = [*before, *after]
     values, stored = dict(read), set(read)
-    missing = {offset for offset, _ in acknowledged if offset not in values}
-    lost = {offset for offset, _ in acknowledged if any(offset in each for each in reported)}
+    expected = _expected(observed)
+    missing = expected - values.keys()
+    needless_refusal = []
+    if (refused_at := observed.refused_at) is not None:
+        missing = {offset for offset in missing if offset < refused_at}
+        if observed.is_repaired or not (observed.destroyed and observed.outcomes):
+            needless_refusal.append(refused_at)
+    lost = {at for at, _ in acknowledged if any(at in each for each in observed.reported)}
     end = max((offset + 1 for offset, _ in before), default=0)
     found: Mapping[tuple[str, str], Iterable[int]] = {
-        ("needless-loss", "have an intact copy but were not served"): missing - {*destroyed},
+        ("needless-loss", "have an intact copy but were not served"): missing.difference(
+            observed.destroyed
+        ),
         ("silent-loss", "were neither served nor reported as lost"): missing - lost,
-        ("false-report", "were served but are reported as lost"): lost - missing,
+        ("false-report", "were served but are reported as lost"): lost & values.keys(),
+        ("needless-error", "were refused although no transaction is in doubt"): needless_refusal,
+        ("aborted-read", "were served although they were not committed"): [
+            offset for offset, value in read if observed.outcomes.get(value) is False
+        ],
+        ("false-end", "lie after the reported end of the partition"): [
+            offset for offset in expected if any(each <= offset for each in observed.ends)
+        ],
         ("offset-reuse", "were assigned again"): [
             *(offset for offset, _ in after if offset < end),
             *(a for a, b in pairwise(sorted(offset for offset, _ in acknowledged)) if a == b),
         ],
         ("integrity", "were served with a value that was not written there"): [
             *(one[0] for one in acknowledged if one[0] in values and one not in stored),
-            *(offset for offset, value in read if value not in sent),
+            *(offset for offset, value in read if value not in observed.sent),
         ],
         ("order", "were served twice or out of order"): [
             later for (earlier, _), (later, _) in pairwise(read) if later <= earlier
@@ -52,6 +90,32 @@ def check(observed: Observed) -> Iterator[tuple[str, str]]:
     for (rule, text), offsets in found.items():
         if offsets:
             yield rule, f"offsets {spans(offsets)} {text}"
+
+
+def _expected(observed: Observed) -> set[int]:
+    """Return the offsets of the committed records that compaction may not remove."""
+    served = {value for _, value in observed.read}
+    latest: dict[bytes | int, int] = {}
+    for offset, value in sorted([*observed.before, *observed.after]):
+        outcome = observed.outcomes.get(value, True)
+        if outcome or (outcome is None and value in served):
+            latest[observed.keys.get(value, offset)] = offset
+    return set(latest.values())
+
+
+def check_group(observed: ObservedGroup) -> Iterator[tuple[str, str]]:
+    """Yield the rule and a description of the violation, if there is one."""
+    commits, intact, fetched, is_repaired = observed
+    surviving = [index for index, offset in enumerate(commits) if offset in intact]
+    history = f"committed {list(commits)}, of which {sorted(intact)} are intact"
+    if fetched is None:
+        if is_repaired or commits[-1] in intact:
+            yield "group-error", f"gets an error; it {history}"
+    elif fetched == NO_OFFSET:
+        if surviving or not is_repaired:
+            yield "group-reset", f"has no offset; it {history}"
+    elif fetched not in commits[max(surviving, default=0) :]:
+        yield "group-offset", f"has offset {fetched}; it {history}"
 
 
 def spans(offsets: Iterable[int]) -> str:

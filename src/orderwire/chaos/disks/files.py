@@ -1,7 +1,8 @@
-"""Flips bits in a partition's files or shortens them, and finds the batches left intact."""
+"""Changes bytes of a partition's files or shortens them, and finds the batches left intact."""
 
 import os
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from pathlib import Path
 from random import Random
 from typing import Literal, NamedTuple
@@ -15,6 +16,11 @@ Scope = Literal["one", "apart", "same"]
 _DERIVED = ("*.index", "*.producers", "epochs", "checkpoint", "clean")
 """Files whose content a broker can rebuild from the segments."""
 _DERIVED_SHARE = 0.2
+_CRITICAL_SHARE = 0.5
+"""Of the faults that hit a marker, or the snapshot of an internal topic."""
+_OVERWRITTEN_SHARE = 0.5
+_OVERWRITTEN_BYTES_MAX = 80
+_TRANSACTIONAL = 0x10
 
 
 class Copy(NamedTuple):
@@ -24,10 +30,28 @@ class Copy(NamedTuple):
     path: Path
     position: int
     data: bytes
+    is_marker: bool
+    names: tuple[str, ...]
+    """The texts in angle brackets within its records."""
 
-    def is_intact(self) -> bool:
-        """Whether the file still holds these bytes."""
-        return self.path.read_bytes()[self.position :].startswith(self.data)
+
+class Selection(NamedTuple):
+    """Which batches of a partition matter."""
+
+    start_offset: int = 0
+    prefix: str = ""
+    """If given, the fault begins in a batch with a name that starts so."""
+
+
+class Damage(NamedTuple):
+    """What a fault has done."""
+
+    destroyed: frozenset[int]
+    """The offsets that have no intact copy left."""
+    changes: list[str]
+    intact_names: set[str]
+    destroyed_names: set[str]
+    """The names at the destroyed offsets. Other batches may have them too."""
 
 
 def damage(
@@ -38,51 +62,81 @@ def damage(
     *,
     same: bool,
     crashed: bool,
-) -> tuple[set[int], list[str]]:
+    selection: Selection,
+) -> Damage:
     """Damage one batch at each victim, and sometimes another file. `folders` has every replica.
 
-    Return the offsets that have no intact copy left, and a description of each change. If the
-    victims `crashed`, one replica keeps its last batch: a broker cannot distinguish the loss of
-    all its copies from a write that never completed.
+    If the victims `crashed`, one replica keeps its last batch: a broker cannot distinguish the
+    loss of all its copies from a write that never completed.
     """
-    copies = {broker: _copies(folder) for broker, folder in folders.items()}
+    copies = {broker: _copies(folder, selection) for broker, folder in folders.items()}
     choices = copies[victims[0]]
     if crashed and len(victims) == len(folders):
         last = choices[-1]
         choices = [each for each in choices[:-1] if kind == "corrupt" or each.path != last.path]
-    chosen = rng.sample(choices, len(victims))
+    critical = [each for each in choices if each.is_marker]
+    if selection.prefix:
+        choices = [each for each in choices if each.names]
+        critical = [max(choices, key=lambda each: len(each.names))]
+    if critical and rng.random() < _CRITICAL_SHARE:
+        choices = critical if same or len(critical) >= len(victims) else choices
+    chosen = rng.sample(choices, 1 if same else min(len(victims), len(choices)))
     changes = []
-    for broker, one in zip(victims, chosen, strict=True):
-        offset = (chosen[0] if same else one).offsets[0]
-        copy = next(each for each in copies[broker] if offset in each.offsets)
+    for broker, one in zip(victims, cycle(chosen)):
+        copy = next(each for each in copies[broker] if each.offsets.stop > one.offsets.start)
         change = _damage_batch(copy, kind, rng)
-        changes.append(f"broker {broker}: {change}, in the batch at offset {offset}")
+        what = "marker" if copy.is_marker else "batch"
+        changes.append(f"broker {broker}: {change}, in the {what} at offset {copy.offsets.start}")
         derived = sorted(path for name in _DERIVED for path in folders[broker].glob(name))
         if rng.random() < _DERIVED_SHARE and derived:
             path = derived[int(rng.random() * len(derived))]
             if size := path.stat().st_size:
                 change = _damage_file(path, int(rng.random() * size), kind, rng)
                 changes.append(f"broker {broker}: {change}")
-    every = [copy for replica in copies.values() for copy in replica]
-    intact = {offset for copy in every if copy.is_intact() for offset in copy.offsets}
-    return {offset for copy in every for offset in copy.offsets} - intact, changes
+    return _compare([copy for replica in copies.values() for copy in replica], changes)
 
 
-def _copies(folder: Path) -> list[Copy]:
-    return [
-        Copy(range(batch.first, batch.last + 1), path, start, data[start:end])
-        for path in segments(folder)
-        for data in [path.read_bytes()]
-        for start, end, batch, _ in batches_of(data)
-        if not batch.seal
-    ]
+def _compare(copies: Sequence[Copy], changes: list[str]) -> Damage:
+    files = {path: path.read_bytes() for path in {copy.path for copy in copies}}
+    intact = [copy for copy in copies if files[copy.path].startswith(copy.data, copy.position)]
+    every = frozenset(offset for copy in copies for offset in copy.offsets)
+    destroyed = every.difference(*(copy.offsets for copy in intact))
+    return Damage(
+        destroyed,
+        changes,
+        {name for copy in intact for name in copy.names},
+        {name for copy in copies if copy.offsets.start in destroyed for name in copy.names},
+    )
+
+
+def _copies(folder: Path, selection: Selection) -> list[Copy]:
+    """Return the data batches and transaction markers."""
+    copies = []
+    for path in segments(folder):
+        data = path.read_bytes()
+        for start, end, batch, _ in batches_of(data, selection.prefix):
+            attributes = HEADER.unpack_from(data, start)[5]
+            if batch.last < selection.start_offset or (
+                batch.seal and not attributes & _TRANSACTIONAL
+            ):
+                continue
+            offsets = range(batch.first, batch.last + 1)
+            copies.append(Copy(offsets, path, start, data[start:end], batch.seal, batch.messages))
+    return copies
 
 
 def _damage_batch(copy: Copy, kind: Kind, rng: Random) -> str:
     """Prefer the header, which the checksum covers only in part, and cuts that look complete."""
     header, anywhere = (copy.position + rng.randrange(n) for n in (HEADER.size, len(copy.data)))
     positions = [header, anywhere] if kind == "corrupt" else [header, anywhere, copy.position, 0]
-    return _damage_file(copy.path, rng.choice(positions), kind, rng)
+    position = rng.choice(positions)
+    if kind == "shorten" or rng.random() >= _OVERWRITTEN_SHARE:
+        return _damage_file(copy.path, position, kind, rng)
+    old = copy.data[position - copy.position :][: rng.randint(2, _OVERWRITTEN_BYTES_MAX)]
+    with copy.path.open("r+b") as file:
+        file.seek(position)
+        file.write(bytes(byte ^ rng.randint(1, 255) for byte in old))
+    return f"{len(old)} bytes from byte {position} of {copy.path.name} overwritten"
 
 
 def _damage_file(path: Path, position: int, kind: Kind, rng: Random) -> str:

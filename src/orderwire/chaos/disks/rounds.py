@@ -4,32 +4,42 @@ These faults may destroy records, which the invariants of the main topic do not 
 """
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from pathlib import Path
-from typing import NamedTuple
-
-from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
 
 from orderwire.aio.launch.broker import BrokerDidNotStart
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.chaos.disks import files
-from orderwire.chaos.disks.checker import Observed, Record, check
-from orderwire.chaos.disks.clients import Clients
-from orderwire.chaos.disks.syscalls import tampering
-from orderwire.chaos.evidence import lost_offsets, partition_folder
-from orderwire.chaos.status import ChaosFailed, ClusterStatus, Place, Replicas
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.transactions.model import ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
+from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
+from orderwire.chaos.disks import files, operator
+from orderwire.chaos.disks.checker import spans
+from orderwire.chaos.disks.coordinator import Coordinator
+from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Cluster, Deployment, State
+from orderwire.chaos.disks.groups import Groups
+from orderwire.chaos.disks.syscalls import NO_FREE_BLOCKS, tampering
+from orderwire.chaos.disks.topic import RECORDS, SMALL_SEGMENT_BYTES, Topic
+from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed
 from orderwire.kernel import stream
 
-WAIT_SECONDS_MAX = 20.0
-"""For one write, for reading the topic, and for the report of a loss."""
+Subject = Literal[
+    "plain", "compacted", "groups", "transactions", "compacted-transactions", "transaction-state"
+]
+"""What the damaged partition holds. `groups` and `transaction-state` are the internal topics."""
+TRANSACTIONAL: tuple[Subject, ...] = ("transactions", "compacted-transactions", "transaction-state")
+_STATES: tuple[State, ...] = ("running", "stopped", "killed")
 _HOLD_S = 2.0
 """A full or hung disk stays so until a write sent this much later is acknowledged."""
-_PAUSE_S = 0.1
-_RECORDS = 20
 _WRITES = 6
-"""Of `_RECORDS` each, before files are damaged. A segment ends only between two writes."""
-_CONFIG = {"segment.bytes": "16384", "unclean.leader.election.enable": "false"}
+_LAG_VALUE_BYTES = 20_000
+"""A full follower still accepts about 1 MiB, which a few writes must exceed."""
+_LARGE_SEGMENT_BYTES = 1 << 20
+"""Without a new segment, a log has no producer snapshot."""
+_LONG_ID = "\N{FLOPPY DISK}" * (ID_CHARACTERS_MAX - 4) + "{}"
+"""With four bytes per character, it fills `__transaction_state` in the fewest requests."""
 
 
 class Violation(NamedTuple):
@@ -41,83 +51,74 @@ class Violation(NamedTuple):
     text: str
 
 
-class _Topic(NamedTuple):
-    name: str
-    id: str
-    clients: Clients
-    before: list[list[Record]]
-    after: list[list[Record]]
+@dataclass
+class _Scene:
+    """What a round has written, and what its fault has hit."""
+
+    topic: Topic
+    groups: Groups | None = None
+    coordinator: Coordinator | None = None
+    """Set if the fault hits its internal topic."""
+    victims: Sequence[int] = ()
+    destroyed: frozenset[int] = frozenset()
+
+    @property
+    def damaged_topic(self) -> str:
+        return self.coordinator.topic if self.coordinator else self.topic.name
 
 
 class DiskRounds:
     """The disk faults of one run. A round's choices depend only on the seed and its number."""
 
-    def __init__(
-        self,
-        cluster: ClusterProcess,
-        status: ClusterStatus,
-        folder: Path,
-        seed: int,
-        create: Callable[[AdminClient, NewTopic], str],
-    ) -> None:
-        """`create` creates a topic and returns the name of its folder."""
+    def __init__(self, deployment: Deployment, seed: int) -> None:
         self.violations: list[Violation] = []
-        self.counts = dict.fromkeys(
-            ("files_damaged", "records_destroyed", "records_lost", "longest_stall_ms"), 0
+        self.counts = Counter(
+            files_damaged=0, records_destroyed=0, records_lost=0, longest_stall_ms=0
         )
-        self._cluster = cluster
-        self._status = status
-        self._folder = folder
+        self._deployment = deployment
         self._seed = seed
-        self._create = create
         self.begin(0, "")
 
     def begin(self, number: int, fault: str) -> None:
         """Start a round."""
         self._number, self._fault = number, fault
+        self._name = f"chaos-disk-{number}"
         self._rng = stream(self._seed, f"chaos/disks/{number}")
         self._done: list[str] = []
         """What the round has done, for its violations."""
 
-    def damage(
-        self, kind: files.Kind, scope: files.Scope, restart: Callable[[Sequence[int]], None]
-    ) -> None:
-        """Damage a partition's files while its brokers run, are stopped or have been killed."""
-        rng, brokers = self._rng, self._cluster.brokers
-        replicas = rng.sample(range(len(brokers)), rng.choice((1, 3, 3)) if scope == "one" else 3)
-        victims = [rng.choice(replicas[:2])] if scope == "one" else replicas
-        state = rng.choice(("running", "running", "stopped", "killed"))
-        self._done.append(f"replicas {replicas}, brokers {victims} {state}")
-        with self._topic([replicas], _WRITES) as topic:
-            if state != "running":
-                for broker in victims:
-                    (brokers[broker].kill if state == "killed" else brokers[broker].ask_to_end)()
-                for broker in victims:
-                    brokers[broker].stop()
-            folders = {
-                broker: partition_folder(self._folder / f"broker-{broker}", topic.id, 0)
-                for broker in replicas
-            }
-            destroyed, changes = files.damage(
-                folders, victims, kind, rng, same=scope == "same", crashed=state == "killed"
-            )
-            self._done += changes
-            self.counts["files_damaged"] += len(changes)
-            self.counts["records_destroyed"] += len(destroyed)
-            restart(victims)
-            if rng.random() < 0.5:  # Otherwise the first to meet the damage is a producer.
-                self._read(topic, _HOLD_S)
-            if self._write(topic, _RECORDS):
-                self._check(topic, destroyed)
+    def damage(self, kind: files.Kind, scope: files.Scope) -> None:
+        """Damage a plain partition while its brokers run, are stopped or have been killed."""
+        with self._scene("plain", kind, scope) as scene:
+            self._damage(scene, kind, scope)
+            self._resume(scene, is_repaired=False)
+
+    def damage_and_repair(self, kind: files.Kind, scope: files.Scope, subject: Subject) -> None:
+        """Like `damage`, for any partition, and with a second check after `log repair`."""
+        with self._scene(subject, kind, scope) as scene:
+            state = self._damage(scene, kind, scope)
+            # An operator can decide only transactions that have ended.
+            may_repair_first = state != "running" and not scene.topic.transactions.open
+            if not (may_repair_first and self._chance(0.4)):
+                self._resume(scene, is_repaired=False)
+                # Later rounds use the internal topics too, so those must keep no hidden damage.
+                if not (scene.destroyed or scene.coordinator):
+                    return
+            if self._repair(scene):
+                self._resume(scene, is_repaired=True)
 
     def stall(self, *choices: Sequence[str]) -> None:
         """Tamper with the system calls of a broker that leads one partition and follows another."""
-        victim, a, b = self._rng.sample(range(len(self._cluster.brokers)), 3)
+        cluster = self._cluster
+        victim, a, b = self._rng.sample(range(len(cluster.brokers)), 3)
         injections = self._rng.choice(choices)
         self._done.append(f"broker {victim}: {[each.partition(':')[0] for each in injections]}")
-        assignment = [[victim, a, b], [a, victim, b]]
-        with self._status.reopening(victim), self._topic(assignment, 1) as topic:
-            with tampering(self._cluster.brokers[victim].pid, *injections):
+        with (
+            cluster.status.reopening(victim),
+            self._topic([[victim, a, b], [a, victim, b]]) as topic,
+        ):
+            topic.fill(1)
+            with tampering(cluster.brokers[victim].pid, *injections):
                 began = sent = time.monotonic()
                 while self._write(topic, 1):
                     waited_ms = round((time.monotonic() - sent) * 1_000)
@@ -126,82 +127,187 @@ class DiskRounds:
                     )
                     if sent - began >= _HOLD_S:
                         break
-                    time.sleep(_PAUSE_S)
+                    time.sleep(PAUSE_S)
                     sent = time.monotonic()
-            self._check(topic, set())
+            self._report(topic.check((), is_repaired=False))
+
+    def lag(self) -> None:
+        """Let a replica fall behind on a full disk, and meanwhile restart those that are ahead."""
+        cluster, rng = self._cluster, self._rng
+        replicas = rng.sample(range(len(cluster.brokers)), 3)
+        victim = rng.choice(replicas[:2])
+        others = [each for each in replicas if each != victim][: rng.choice((1, 2))]
+        state = rng.choice(_STATES[1:])
+        self._done.append(f"replicas {replicas}, broker {victim} full, brokers {others} {state}")
+        with self._topic([replicas], segment_bytes=_LARGE_SEGMENT_BYTES) as topic:
+            topic.fill(1)
+            topic.clients.value_bytes = _LAG_VALUE_BYTES
+            folder = cluster.folders(topic.name)[victim]
+            with tampering(cluster.brokers[victim].pid, NO_FREE_BLOCKS):
+                end = time.monotonic() + HEAL_SECONDS_MAX
+                while len(topic.absent_from(folder)) <= RECORDS:
+                    if not self._write(topic, RECORDS) or time.monotonic() > end:
+                        raise ChaosFailed(f"the others did not continue without broker {victim}")
+                    time.sleep(PAUSE_S)
+                cluster.halt(others, state)
+                cluster.restart(others)
+                if self._write(topic, RECORDS):
+                    self._report(topic.check((), is_repaired=False))
+            cluster.settle(topic.name)
+            if absent := topic.absent_from(folder):
+                self._violated("recovery", f"the ISR has a replica without offsets {spans(absent)}")
+
+    @property
+    def _cluster(self) -> Cluster:
+        assert isinstance(self._deployment, Cluster)
+        return self._deployment
+
+    def _chance(self, share: float) -> bool:
+        return self._rng.random() < share
 
     @contextmanager
-    def _topic(self, assignment: list[list[int]], writes: int) -> Iterator[_Topic]:
-        """Create a topic and fill every replica. At the end its ISR must be full again."""
-        name = f"chaos-disk-{self._number}"
-        new = NewTopic(name, len(assignment), replica_assignment=assignment, config=_CONFIG)
-        topic_id = self._create(self._admin(), new)
-        violations = len(self.violations)
-        with closing(Clients(self._cluster.bootstrap, name, len(assignment))) as clients:
-            before: list[list[Record]] = [[] for _ in assignment]
-            for _ in range(writes):
-                if clients.write(before, _RECORDS, WAIT_SECONDS_MAX):
-                    raise ChaosFailed(f"{name} did not acknowledge its records before the fault")
-
-            def is_replicated(place: Place, replicas: Replicas) -> bool:
-                marks = (one["high_watermark"] for one in replicas.values())
-                return place[0] != name or min(marks) > max(before[place[1]])[0]
-
-            self._status.wait(is_replicated)
+    def _topic(self, assignment: list[list[int]], **options: Any) -> Iterator[Topic]:
+        """Create the round's topic. At the end its ISR must be full again."""
+        deployment, violations = self._deployment, len(self.violations)
+        with closing(Topic(deployment, self._name, assignment, self._rng, **options)) as topic:
             try:
-                yield _Topic(name, topic_id, clients, before, [[] for _ in assignment])
+                yield topic
                 if len(self.violations) == violations:
-                    self._status.wait()
+                    deployment.settle()
             except (BrokerDidNotStart, ChaosFailed) as error:
                 self._violated("recovery", str(error))
                 raise
-        self._status.ignore(name)
-        if len(self.violations) == violations:  # Otherwise its files are evidence.
-            admin = self._admin()
-            admin.delete_topics([name])[name].result(WAIT_SECONDS_MAX)
+        self.counts["records_lost"] += topic.lost_records
+        if len(self.violations) == violations:
+            deployment.delete(topic.name)
+        elif isinstance(deployment, Cluster):  # Its files are evidence.
+            deployment.status.ignore(topic.name)
 
-    def _admin(self) -> AdminClient:
-        """A new client, which has no connection to a broker that was killed."""
-        return AdminClient({"bootstrap.servers": self._cluster.bootstrap, "log_level": 0})
+    @contextmanager
+    def _scene(self, subject: Subject, kind: files.Kind, scope: files.Scope) -> Iterator[_Scene]:
+        """Write what precedes the fault."""
+        deployment, rng = self._deployment, self._rng
+        brokers = range(len(deployment.brokers))
+        copies = rng.choice((1, 3)) if scope == "one" else 3
+        replicas = rng.sample(brokers, min(copies, len(brokers)))
+        ids = []
+        if subject in TRANSACTIONAL:
+            ids = Coordinator(deployment, TRANSACTIONS_TOPIC).ids(f"<{self._name}.{{}}>", 2)
+        is_one_segment = subject == "transactions" and kind == "corrupt" and self._chance(0.6)
+        with self._topic(
+            [replicas],
+            is_compacted=subject.startswith("compacted"),
+            transactional_ids=ids,
+            segment_bytes=_LARGE_SEGMENT_BYTES if is_one_segment else SMALL_SEGMENT_BYTES,
+        ) as topic:
+            topic.fill(_WRITES)
+            scene = _Scene(topic)
+            if subject == "groups":
+                self._add_groups(scene)
+            elif subject == "transaction-state":
+                self._add_transaction_state(scene)
+            yield scene
+            if ids:
+                self.counts["reads_refused"] += topic.refusals
+            if scene.groups:
+                self.counts["groups_refused"] += scene.groups.refusals
 
-    def _write(self, topic: _Topic, count: int) -> bool:
-        if stalled := topic.clients.write(topic.after, count, WAIT_SECONDS_MAX):
+    def _add_groups(self, scene: _Scene) -> None:
+        scene.coordinator = Coordinator(self._deployment, GROUPS_TOPIC)
+        transactions = Coordinator(self._deployment, TRANSACTIONS_TOPIC)
+        scene.groups = Groups(scene.coordinator, transactions, self._name, self._rng)
+        scene.groups.commit_some()
+        if self._chance(0.6):
+            scene.groups.trim()
+            self._note_trim()
+        scene.groups.commit_some()
+
+    def _add_transaction_state(self, scene: _Scene) -> None:
+        scene.coordinator = coordinator = Coordinator(self._deployment, TRANSACTIONS_TOPIC)
+        if self._chance(0.4):
+            requests = [InitProducerIdRequest(coordinator.ids(_LONG_ID, 1)[0], 1_000)] * 50
+            coordinator.trim(lambda: coordinator.ask_all(ApiKey.INIT_PRODUCER_ID, 1, requests))
+            self._note_trim()
+            scene.topic.fill(1)
+
+    def _note_trim(self) -> None:
+        self._done.append("trimmed")
+        self.counts["trims"] += 1
+
+    def _damage(self, scene: _Scene, kind: files.Kind, scope: files.Scope) -> State:
+        """Choose the victims, bring them into a state, and damage their files."""
+        deployment, rng = self._deployment, self._rng
+        selection, states = files.Selection(), _STATES
+        if scene.coordinator:
+            deployment.settle(scene.damaged_topic)
+            selection = files.Selection(scene.coordinator.start_offset(), f"{self._name}.")
+            if kind == "shorten":  # It may have only one segment, whose end must survive a kill.
+                states = _STATES[:2]
+        folders = deployment.folders(scene.damaged_topic)
+        replicas = list(folders)
+        scene.victims = [rng.choice(replicas[:2])] if scope == "one" else replicas
+        state = rng.choice(states)
+        self._done.append(f"{scene.damaged_topic} on {replicas}, brokers {scene.victims} {state}")
+        deployment.halt(scene.victims, state)
+        with deployment.frozen():
+            damage = files.damage(
+                folders,
+                scene.victims,
+                kind,
+                rng,
+                same=scope == "same",
+                crashed=state == "killed",
+                selection=selection,
+            )
+        scene.destroyed = damage.destroyed
+        if scene.groups:
+            scene.groups.damaged(damage)
+        self._done += damage.changes
+        self.counts["files_damaged"] += len(damage.changes)
+        self.counts["records_destroyed"] += len(damage.destroyed)
+        return state
+
+    def _repair(self, scene: _Scene) -> bool:
+        """Run `log repair` on one victim, or on all."""
+        deployment, brokers, data = self._deployment, scene.victims, self._deployment.folder
+        if len(brokers) == 1 or not (scene.coordinator or self._chance(0.3)):
+            brokers = [self._rng.choice(brokers)]
+            data = deployment.data(brokers[0])
+        deployment.halt(brokers, "stopped")
+        decisions, failure = operator.repair(data, scene.damaged_topic, scene.topic.was_committed)
+        self._done.append(" ".join([f"log repair on {brokers}", *decisions]))
+        self.counts.update(repairs=1, transactions_decided=len(decisions))
+        if failure is not None:
+            self._violated("recovery", f"`log repair` failed: {failure}")
+        return failure is None
+
+    def _resume(self, scene: _Scene, *, is_repaired: bool) -> None:
+        """Start the victims, write again, and check the topic and the groups."""
+        topic = scene.topic
+        self._deployment.restart(scene.victims)
+        if self._chance(0.5):  # Otherwise the first to meet the damage is a producer.
+            self._report(topic.glance())
+        if is_repaired:
+            self._deployment.settle(scene.damaged_topic)
+        if scene.groups:
+            self._report(scene.groups.check(is_repaired=is_repaired))
+            scene.groups.commit_some()
+        if self._chance(0.3):
+            topic.transactions.close()
+        topic.transactions.finish()
+        if self._write(topic, RECORDS):
+            destroyed = () if scene.coordinator else scene.destroyed
+            self._report(topic.check(destroyed, is_repaired=is_repaired))
+
+    def _write(self, topic: Topic, count: int) -> bool:
+        if stalled := topic.clients.write(count):
             text = f"partitions {stalled} did not acknowledge a write in {WAIT_SECONDS_MAX:g} s"
             self._violated("write-stall", text)
         return not stalled
 
-    def _read(self, topic: _Topic, seconds: float) -> list[list[Record]]:
-        """Read up to the last acknowledged record, and seek past what is reported as lost."""
-        written = [a + b for a, b in zip(topic.before, topic.after, strict=True)]
-
-        def skip(partition: int, position: int) -> int:
-            due = min((at for at, _ in written[partition] if at >= position), default=position)
-            lost = self._reported(topic, partition)
-            return max((each.stop for each in lost if due in each), default=position)
-
-        read, errors = topic.clients.read([max(each)[0] for each in written], seconds, skip)
-        for error in errors:
-            self._violated("read-error", error)
-        return read
-
-    def _reported(self, topic: _Topic, partition: int) -> list[range]:
-        self._status.poll()
-        return lost_offsets(self._status.partitions[topic.name, partition].values())
-
-    def _check(self, topic: _Topic, destroyed: set[int]) -> None:
-        read = self._read(topic, WAIT_SECONDS_MAX)
-        end = time.monotonic() + WAIT_SECONDS_MAX
-        for at, (before, after) in enumerate(zip(topic.before, topic.after, strict=True)):
-            while True:
-                reported = self._reported(topic, at)
-                seen = Observed(topic.clients.sent, before, after, destroyed, read[at], reported)
-                found = dict(check(seen))
-                if found.keys() != {"silent-loss"} or time.monotonic() > end:
-                    break
-                time.sleep(_PAUSE_S)
-            for rule, text in found.items():
-                self._violated(rule, f"partition {at}: {text}")
-            self.counts["records_lost"] += len({*before} - {*read[at]})
+    def _report(self, violations: Iterable[tuple[str, str]]) -> None:
+        for rule, text in violations:
+            self._violated(rule, text)
 
     def _violated(self, rule: str, text: str) -> None:
         described = f"{text} ({'; '.join(self._done)})"

@@ -9,24 +9,30 @@ clock, and the `process` that recorded it. A sample is identified by its writer'
 | `writer`, `reader` | `id`, `channel`, `order`, `durability`, `domain`, `name`; `topics`; `late` |
 | | `position`: the name under which a persistent reader commits and resumes |
 | | `spread`: whether a persistent topic has `partitions=` |
+| | `holds`: whether a reader has `Overflow.HOLD` |
 | `matched`, `ended` | `id`: a writer matched all readers; an endpoint raised an error or closed |
 | `write`, `rejected` | `writer`, `seq`; a write also `topic`, `key`, `clock`, `crc` |
 | `flushed` | `writer`, `topic`, `seq` |
 | `missed` | `name`, `count`, `domain`: one entry of the result of a flush |
 | `commit`, `committed` | `reader`: it began to commit what it has received; the commit returned |
 | `deliver` | `reader`, `writer`, `seq`, `topic`, `source`, `crc`, `replayed`, and two counts |
-| `drop`, `unreachable` | The arguments of `on_drop`; the `name` that `on_member` reported |
+| `drop` | The arguments of `on_drop` |
+| `reachable`, `unreachable` | The `name` that `on_member` reported |
 | `request`, `handled`, `reply`, `unanswered` | `id`; `deadline`, `name`, `source` or `error` |
 | `gone`, `stopped` | The process was killed, or got SIGSTOP |
 | `election`, `healed`, `error` | An unclean election; the end of the faults; `text` |
 | `started`, `linked` | A member's `name`, `host` and `pid`; the `pid` of a Unix socket's peer |
 | `trimmed` | One partition of each persistent topic has lost its records |
+| `transfer`, `finished` | A scene's `transfer`; the `name` of its reader, or its flush's `losses` |
+| `sent`, `taken` | `transfer`, `seq`; whether the write `waited`, or `size` and `dropped_before` |
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from graphlib import CycleError, TopologicalSorter
 from itertools import combinations, pairwise
+from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
 Event: TypeAlias = dict[str, Any]
@@ -34,6 +40,10 @@ SampleId: TypeAlias = tuple[str, int]
 
 CLOCK_SLACK_S = 2.0
 """How far recorded times may differ from group time, through scheduling and clock steps."""
+ADVERTISED_S = 1.0
+"""A member's readers are known this long after `on_member` has reported its connection."""
+IN_FLIGHT_BYTES_MAX = 8 << 20
+"""What a reader may take from a bulk transfer while an alarm is on its way."""
 _WRITER_REASONS = ("unsent", "unconfirmed")
 _CAUSAL_ORDERS = ("causal", "published", "total")
 _SHOWN_MAX = 6
@@ -163,6 +173,17 @@ class History:
         """Return how many losses `on_drop` reported, summed over the destinations."""
         drops = self._drops(writer)
         return sum(each["count"] for each in drops if each["reason"] in _WRITER_REASONS)
+
+    def reported_by_flushes(self) -> Counter[tuple[str, str, str]]:
+        """Return the losses by process, ordering domain and member, whichever writer flushed."""
+        reported: Counter[tuple[str, str, str]] = Counter()
+        for each in self.of["missed"]:
+            reported[each["process"], each["domain"], each["name"]] += each["count"]
+        return reported
+
+    def in_transfer(self, kind: str, transfer: str) -> list[Event]:
+        """Return a transfer's events of one kind."""
+        return [each for each in self.of[kind] if each["transfer"] == transfer]
 
     def _drops(self, endpoint: Event) -> list[Event]:
         place = endpoint["process"], endpoint["domain"]
@@ -297,10 +318,7 @@ def _gap_count(history: History) -> Iterator[str]:
 
 
 def _empty_flush(history: History) -> Iterator[str]:
-    """A flush reports per ordering domain and member, whichever writer it was called on."""
-    reported: Counter[tuple[str, str, str]] = Counter()
-    for each in history.of["missed"]:
-        reported[each["process"], each["domain"], each["name"]] += each["count"]
+    reported = history.reported_by_flushes()
     for reader in history.open_readers("volatile"):
         missing: defaultdict[str, list[Event]] = defaultdict(list)
         for writer, writes in history.streams_for(reader) if reader["order"] != "total" else ():
@@ -337,29 +355,105 @@ def _false_report(history: History) -> Iterator[str]:
         (each["name"], each["domain"]) for each in readers if each["durability"] != "persistent"
     }
     logged = {(each["name"], each["domain"]) for each in readers} - live
-    for each in history.of["missed"]:
-        domain = each["domain"]
-        if (each["name"], domain) in logged and not any(
-            _assumes_volatile(history, writer, each["name"])
+    for (process, domain, name), count in history.reported_by_flushes().items():
+        if (name, domain) in logged and count > sum(
+            _assumed_volatile(history, writer, name)
             for writer in writers
-            if (writer["process"], writer["domain"]) == (each["process"], domain)
+            if (writer["process"], writer["domain"]) == (process, domain)
         ):
-            yield f"{each['process']} reported {each['name']}, which reads the log, in {domain}"
+            yield f"{process} reported {count} for {name}, which reads the log, in {domain}"
 
 
-def _assumes_volatile(history: History, writer: Event, name: str) -> bool:
-    """Whether a topic's first write may have come while this member's readers were unknown."""
-    if writer["id"] not in history.matched:
-        return True
+def _assumed_volatile(history: History, writer: Event, name: str) -> int:
+    """Count the writes from a topic's first one until the writer knew a member's readers."""
+    count = 0
+    absences = list(_absences(history, writer, name))
+    for writes in history.streams[writer["id"]].values():
+        known_at = max((end for start, end in absences if start < writes[0]["at"]), default=-1.0)
+        count += sum(each["at"] < known_at for each in writes)
+    return count
+
+
+def _absences(history: History, writer: Event, name: str) -> Iterator[tuple[float, float]]:
+    """Yield the periods in which a member's readers were unknown to a writer."""
     processes = {each["process"] for each in history.readers.values() if each["name"] == name}
-    losses = [each["at"] for each in history.of["gone"] if each["process"] in processes] + [
-        each["at"]
-        for each in history.of["unreachable"]
-        if (each["process"], each["name"]) == (writer["process"], name)
-    ]
-    return any(
-        at < writes[0]["at"] for writes in history.streams[writer["id"]].values() for at in losses
-    )
+    starts = [-1.0, *(each["at"] for each in history.of["gone"] if each["process"] in processes)]
+    matches = [each["at"] for each in history.of["matched"] if each["id"] == writer["id"]]
+    reconnections = []
+    connections = 0  # a new incarnation may connect before the old one times out
+    for each in sorted(history.of["reachable"] + history.of["unreachable"], key=itemgetter("at")):
+        if (each["process"], each["name"]) != (writer["process"], name):
+            continue
+        if each["kind"] == "reachable":
+            connections += 1
+            reconnections.append(each["at"])
+        elif (connections := max(0, connections - 1)) == 0:
+            starts.append(each["at"])
+    for start in starts:
+        ends = [at for at in matches if at > start]
+        ends += [at + ADVERTISED_S for at in reconnections if at > start]
+        yield start, min(ends, default=math.inf)
+
+
+def _reader_gap(history: History) -> Iterator[str]:
+    """The reader itself learns of a gap, also if it was closed since."""
+    for reader in history.readers.values():
+        if reader["durability"] != "volatile" or reader["order"] == "total":
+            continue
+        if reader["process"] in history.gone:
+            continue  # `on_drop` may have been due
+        if reader["order"] == "unordered" and not history.is_open(reader):
+            continue  # overtaken samples may have been in flight
+        received = history.received[reader["id"]]
+        skipped = []
+        for writer, writes in history.streams_for(reader):
+            first = min((each["seq"] for each in writes if _id(each) in received), default=0)
+            if history.is_open(writer):
+                skipped += [each for each in history.skipped(reader, writes) if each["seq"] > first]
+        if len(skipped) > (reported := history.reported_to_reader(reader)):
+            yield f"{reader['id']} skipped {_named(skipped)}, of which {reported} were reported"
+
+
+def _incomplete(history: History, transfer: str) -> Iterator[str]:
+    """A scene's reader takes every sample in order, and neither side reports a loss for it."""
+    for scene in history.in_transfer("transfer", transfer):
+        name, taken = scene["name"], history.in_transfer("taken", transfer)
+        sent = [each["seq"] for each in history.in_transfer("sent", transfer)]
+        if [each["seq"] for each in taken] != sent:
+            yield f"{name} took {len(taken)} samples of {transfer!r}, not the {len(sent)} in order"
+        if dropped := sum(each["dropped_before"] for each in taken):
+            yield f"{name} was notified of {dropped} missing samples of {transfer!r}"
+        if not (finished := history.in_transfer("finished", transfer)):
+            yield f"the transfer {transfer!r} to {name} did not finish"
+        elif lost := finished[0]["losses"].get(name):
+            yield f"the flush of {transfer!r} reported {lost} for {name}"
+
+
+def _hold(history: History) -> Iterator[str]:
+    yield from _incomplete(history, "held")
+    for reader in history.readers.values():
+        drops = history.drops_for(reader) if reader.get("holds") else ()
+        if count := sum(each["count"] for each in drops if each["reason"] == "dropped"):
+            yield f"{reader['id']} dropped {count} samples instead of holding its writers"
+
+
+def _viewer(history: History) -> Iterator[str]:
+    yield from _incomplete(history, "frames")
+    for each in history.in_transfer("sent", "frames"):
+        if each["waited"]:
+            yield f"{each['process']} waited for a stopped viewer before frame {each['seq']}"
+
+
+def _urgent(history: History) -> Iterator[str]:
+    yield from _incomplete(history, "bulk")
+    yield from _incomplete(history, "alarms")
+    sent_at = {each["seq"]: each["at"] for each in history.in_transfer("sent", "alarms")}
+    bulk = history.in_transfer("taken", "bulk")
+    for alarm in history.in_transfer("taken", "alarms"):
+        since = sent_at.get(alarm["seq"], math.inf)
+        ahead = sum(each["size"] for each in bulk if since < each["at"] < alarm["at"])
+        if ahead > IN_FLIGHT_BYTES_MAX:
+            yield f"alarm {alarm['seq']} waited for {ahead} bytes of another ordering domain"
 
 
 def _position(history: History) -> Iterator[str]:
@@ -508,6 +602,10 @@ RULES: dict[str, Callable[[History], Iterator[str]]] = {
     "agreement": _agreement,
     "total-gap": _total_gap,
     "silent-loss": _silent_loss,
+    "reader-gap": _reader_gap,
+    "hold": _hold,
+    "viewer": _viewer,
+    "urgent": _urgent,
     "gap-count": _gap_count,
     "empty-flush": _empty_flush,
     "false-report": _false_report,
@@ -523,6 +621,7 @@ RULES: dict[str, Callable[[History], Iterator[str]]] = {
 EVENTUAL = (
     "total-gap",
     "silent-loss",
+    "reader-gap",
     "gap-count",
     "empty-flush",
     "false-report",

@@ -2,19 +2,22 @@
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from itertools import combinations
 from random import Random
 
+from orderwire.chaos.pubsub import scenes
 from orderwire.chaos.pubsub.admin import SURVIVOR
 from orderwire.chaos.pubsub.member import REFUSED_BYTES
 from orderwire.chaos.pubsub.members import Members
-from orderwire.chaos.pubsub.plan import MEMBERS, SERVER, Fault, Plan
+from orderwire.chaos.pubsub.plan import DURABILITIES, MEMBERS, SCENES, SERVER, Fault, Plan
 from orderwire.chaos.pubsub.servers import BROKERS, send_signal, until
 from orderwire.participant.persistent.appender import PARTITIONS_S
 
 _CHILD_S = 90.0
+_OLDER_REOPEN_S = 1.0
+"""A writer of release 0.4.0 must learn of a closed reader within half of the pause."""
 _REGROWTH_SAMPLES = 60
 """Per member and topic, so that a truncated log grows past the positions of its readers."""
 
@@ -25,16 +28,6 @@ def kafka_topics(plan: Plan) -> list[str]:
     return [topic.replace("/", ".") for channel in persistent for topic in channel.topics]
 
 
-@contextmanager
-def _stopped(members: Members, name: str) -> Iterator[None]:
-    members.signal(name, signal.SIGSTOP)
-    members.journal.record("stopped", process=members.process(name))
-    try:
-        yield
-    finally:
-        members.signal(name, signal.SIGCONT)
-
-
 async def _kill(members: Members, fault: Fault, rng: Random) -> None:
     members.kill(fault.member)
     await asyncio.sleep(rng.choice((0, fault.seconds)))
@@ -42,7 +35,7 @@ async def _kill(members: Members, fault: Fault, rng: Random) -> None:
 
 
 async def _stop(members: Members, fault: Fault, _: Random) -> None:
-    with _stopped(members, fault.member):
+    with members.stopped(fault.member):
         await asyncio.sleep(fault.seconds)
 
 
@@ -54,6 +47,16 @@ async def _block(members: Members, fault: Fault, _: Random) -> None:
 async def _slow_reader(members: Members, fault: Fault, _: Random) -> None:
     members.send(fault.member, "pause_reading", fault.seconds)
     await asyncio.sleep(fault.seconds)
+
+
+async def _reopen(members: Members, fault: Fault, rng: Random) -> None:
+    """Replace a member's volatile readers several times, while samples are in flight to them."""
+    for _ in range(round(fault.seconds) + 1):
+        members.send(rng.choice(members.plan.current), "pace")
+        await asyncio.sleep(rng.uniform(0, 0.1))
+        pause_s = _OLDER_REOPEN_S if members.plan.older else rng.choice((0, 0.01, 0.03, 0.1))
+        members.send(fault.member, "reopen", pause_s)
+        await asyncio.sleep(pause_s + 0.7)
 
 
 async def _fork(members: Members, fault: Fault, _: Random) -> None:
@@ -131,7 +134,7 @@ async def _unclean_election(members: Members, fault: Fault, _: Random) -> None:
     behind = await servers.hold_down([SURVIVOR])
     await servers.admin("out-of-sync", topics)
     await asyncio.sleep(2)
-    with _stopped(members, fault.member):
+    with members.stopped(fault.member):
         ahead = await servers.hold_down([each for each in range(BROKERS) if each != SURVIVOR])
         for pid in behind:
             send_signal(pid, signal.SIGCONT)
@@ -176,7 +179,7 @@ async def _stall_broker(members: Members, fault: Fault, rng: Random) -> None:
 
 async def _trim_partition(members: Members, fault: Fault, _: Random) -> None:
     """Delete one partition's records, as retention would, while one member is stopped."""
-    with _stopped(members, fault.member):
+    with members.stopped(fault.member):
         await asyncio.sleep(fault.seconds)
         await members.servers.admin("trim", kafka_topics(members.plan))
         members.journal.record("trimmed")
@@ -190,6 +193,10 @@ _FAULTS: dict[str, Callable[[Members, Fault, Random], Awaitable[None]]] = {
     "slow-reader": _slow_reader,
     "fork": _fork,
     "clock": _clock,
+    "reopen": _reopen,
+    "hold": scenes.hold,
+    "stop-viewer": scenes.stop_viewer,
+    "urgent": scenes.urgent,
     "cut": _cut,
     "loss": _loss,
     "rate": _rate,
@@ -207,4 +214,8 @@ async def inject(members: Members, fault: Fault) -> None:
     """Wait for the fault's start, and run it."""
     await asyncio.sleep(fault.start_s)
     members.journal.record("fault", fault=fault.kind, member=fault.member)
+    if fault.kind in SCENES:  # other writes would slow the transfer until it fills no buffer
+        members.write()
     await _FAULTS[fault.kind](members, fault, Random(fault.seed))
+    if fault.kind in SCENES:
+        members.write(*DURABILITIES)

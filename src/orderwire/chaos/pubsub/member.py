@@ -32,6 +32,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.chaos.pubsub.journal import Journal
 from orderwire.chaos.pubsub.local import KeptViews, is_shared, unix_peers
 from orderwire.chaos.pubsub.plan import MEMBERS, Channel, Plan
+from orderwire.chaos.pubsub.transfers import Transfers
 
 EXIT_REJOIN = 3
 """The participant could not join or was excluded from discovery, so it needs a restart."""
@@ -50,6 +51,11 @@ _PERSISTENT_BYTES_MAX = 100_000
 _FIELDS_BYTES_MAX = 30_000
 """Bounds the line of JSON at the start of a payload."""
 _BURSTS = {1: 60, 2: 25, 4: 14, 30: 1}
+_PACED_SHARE = 0.015
+_PACED_SAMPLES, _PACED_PAUSE_S = 20, 0.005
+"""Some writes start a series of single small samples, which take the path of header prediction."""
+_IN_FLIGHT_BYTES = 1_500_000
+_HELD_SAMPLES = 4
 _TOTAL_BYTES_MAX = 40_000
 """Larger persistent samples may be replayed out of order around a view change."""
 _Receive = Callable[[ow.Sample, int], None]
@@ -180,6 +186,9 @@ class _Flow:
         self._generations = itertools.count()
         self._wake = asyncio.Event()
         self._writing = asyncio.Lock()
+        self._volatile: tuple[str, Any] | None = None
+        """The id of the open volatile reader, and that reader."""
+        self._reopened: set[str] = set()
 
     async def open_writers(self) -> None:
         member, channel = self._member, self.channel
@@ -203,12 +212,35 @@ class _Flow:
                 async with asyncio.timeout(rng.expovariate(1 / _WRITE_PAUSE_S)):
                     await self._wake.wait()
             self._wake.clear()
-            if channel.durability in self._member.written:
+            if channel.durability not in self._member.written:
+                continue
+            if self._member.probing:
+                for topic in channel.topics:
+                    await self.write([0], topic)
+            else:
                 sizes = [_pick(rng, _SIZES) for _ in range(_pick(rng, _BURSTS))]
                 if channel.durability == "persistent":
                     limit = _TOTAL_BYTES_MAX if channel.order == "total" else _PERSISTENT_BYTES_MAX
                     sizes = [min(size, limit) for size in sizes]
                 await self.write(sizes)
+                if rng.random() < _PACED_SHARE:
+                    await self.write_paced()
+
+    async def write_paced(self, first_size: int = 0) -> None:
+        topic = self._rng.choice(self.channel.topics)
+        for size in [first_size] + [self._rng.choice((0, 300, 5_000))] * _PACED_SAMPLES:
+            if self.channel.durability in self._member.written:
+                await self.write([size], topic)
+                await asyncio.sleep(_PACED_PAUSE_S)
+
+    async def reopen(self, pause_s: float) -> None:
+        if self._volatile is not None:
+            (me, reader), self._volatile = self._volatile, None
+            self._reopened.add(me)
+            self._journal.record("ended", id=me, reason="reopened")
+            await self._member.call(reader.close)
+            await asyncio.sleep(pause_s)
+            await self.keep_reading("volatile")
 
     async def write(self, sizes: list[int], topic: str | None = None) -> None:
         async with self._writing:
@@ -279,6 +311,8 @@ class _Flow:
             if member.spec.name in channel.positions and not late:
                 position = f"{channel.name}/{member.spec.name}"
             options["start"] = ow.Position(position) if position else "earliest"
+        if holds := durability == "volatile" and member.spec.name in channel.holding:
+            options |= {"overflow": ow.Overflow.HOLD, "queue_samples_max": _HELD_SAMPLES}
         pattern = _pattern(self.channel, durability)
         member.patterns[pattern] = {"channel": channel.name, "durability": durability}
         # Only a reader without a callback raises when it is excluded or the log fails.
@@ -288,7 +322,7 @@ class _Flow:
                 f"{channel.order}-{self.channel.durability}/{durability}{next(self._generations)}"
             )
             me = f"{self._journal.process}/{name}"
-            fields = {"name": member.spec.name, "late": late, "position": position}
+            fields = {"name": member.spec.name, "late": late, "position": position, "holds": holds}
             self._journal.record("reader", id=me, **fields, **_describe(channel))
             options["zero_copy"] = self._rng.random() < 0.5
             views = KeptViews(self._journal, me) if options["zero_copy"] else None
@@ -296,6 +330,8 @@ class _Flow:
             if not may_raise and self._rng.random() < 0.5:
                 options["callback"] = partial(receive, out_of_order=0)
             reader = await member.call(member.participant.reader, pattern, **options)
+            if self.channel.durability == "volatile":
+                self._volatile = me, reader
             if "callback" in options:
                 return
             try:
@@ -306,11 +342,15 @@ class _Flow:
                     else self._read(reader, receive, commits)
                 )
             except (ow.MembershipLostError, ow.PersistenceError) as error:
+                if me in self._reopened:
+                    return
+                self._volatile = None
                 self._journal.record("ended", id=me, reason=repr(error))
                 await member.call(reader.close)
                 await asyncio.sleep(_WRITE_PAUSE_S)
             else:
-                self._journal.record("error", text=f"{me} was closed without an exception")
+                if me not in self._reopened:
+                    self._journal.record("error", text=f"{me} was closed without an exception")
                 return
 
     def _take(self, reader: ow.sync.Reader, receive: _Receive, commits: _Commits) -> None:
@@ -379,6 +419,7 @@ class _Member:
         self.participant: Any = None
         self.written: list[str] = []
         """The durabilities that are being written."""
+        self.probing = False
         self.read_from = 0.0
         self.patterns: dict[str | None, dict[str, str]] = {}
         """The channel and durability of each reader."""
@@ -417,10 +458,17 @@ class _Member:
             return EXIT_REJOIN
         for task in self._tasks:
             task.cancel()
+        self._record_predicted()
         # A replaced writer may have lost samples of its other topic. The open ones have flushed.
         with contextlib.suppress(ow.PersistenceError):
             await self.call(self.participant.close)
         return 0
+
+    def _record_predicted(self) -> None:
+        """Record an internal count for the summary. The checker does not use it."""
+        participant = self.participant._inner if self.blocking else self.participant
+        count = sum(getattr(domain, "predicted", 0) for domain in participant._domains)
+        self.journal.record("predicted", count=count)
 
     async def _open(self) -> None:
         spec = self.spec
@@ -519,6 +567,25 @@ class _Member:
         for flow in self._flows:
             for topic in flow.channel.topics if flow.channel.durability == "persistent" else ():
                 await flow.write(sizes, topic)
+
+    async def do_probe(self) -> None:
+        """Write only small samples, to every topic."""
+        self.probing = True
+
+    async def do_pace(self) -> None:
+        """Write paced samples behind a large one, which keeps them in flight."""
+        for flow in self._flows:
+            if flow.channel.durability == "volatile":
+                self._start(flow.write_paced(_IN_FLIGHT_BYTES))
+
+    async def do_reopen(self, pause_s: float) -> None:
+        for flow in self._flows:
+            self._start(flow.reopen(pause_s))
+
+    async def do_transfer(self, role: str, *arguments: Any) -> None:
+        prefix = f"r{self.spec.plan.number}"
+        transfers = Transfers(self.participant, self.call, self.journal, prefix)
+        await getattr(transfers, role)(*arguments)
 
     async def do_read_late(self) -> None:
         for flow in self._flows:

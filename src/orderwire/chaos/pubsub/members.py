@@ -5,7 +5,8 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,9 @@ _CLOSE_S = 60.0
 class Members:
     """Starts, commands and restarts the members, and collects their events."""
 
-    def __init__(self, plan: Plan, servers: Servers, folder: Path) -> None:
+    def __init__(
+        self, plan: Plan, servers: Servers, folder: Path, older_python: str | None = None
+    ) -> None:
         folder.mkdir()
         self.plan = plan
         self.servers = servers
@@ -31,6 +34,7 @@ class Members:
         self.events = Journals(folder).read
         self.wall_offsets_s: dict[str, float] = {}
         self._folder = folder
+        self._older_python = older_python
         self._written: list[str] = []
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._started: list[subprocess.Popen[bytes]] = []
@@ -45,7 +49,9 @@ class Members:
         self._incarnations[name] += 1
         options, offset_s = self.servers.participant_options(name), self.wall_offsets_s.get(name, 0)
         spec = Spec(name, self._incarnations[name], self.plan, str(self._folder), options, offset_s)
-        module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.member")
+        python = self._older_python if name in self.plan.older else sys.executable
+        assert python is not None
+        module = (python, "-P", "-m", "orderwire.chaos.pubsub.member")
         command = [*module, msgspec.json.encode(spec).decode()]
         log = self._folder / f"{self.process(name)}.log"
         # Without namespaces, only this variable keeps a member on the network.
@@ -74,6 +80,16 @@ class Members:
         """Signal a member, unless it is down."""
         if process := self._running.get(name):
             process.send_signal(number)
+
+    @contextmanager
+    def stopped(self, name: str) -> Iterator[None]:
+        """Suspend a member."""
+        self.signal(name, signal.SIGSTOP)
+        self.journal.record("stopped", process=self.process(name))
+        try:
+            yield
+        finally:
+            self.signal(name, signal.SIGCONT)
 
     def is_up(self, name: str) -> bool:
         """Return whether a member has been started, and not been killed since."""

@@ -91,6 +91,18 @@ class Network:
         finally:
             self._hosts[host].run(f"nft delete table {table}")
 
+    def resetting(self, host: str, source: str) -> AbstractContextManager[None]:
+        """Reset a host's TCP connections from another host, and drop that host's datagrams."""
+        sender = f"ip saddr {self.addresses[source]}"
+        return self.dropping(
+            host,
+            [
+                f"{sender} tcp flags rst accept",
+                f"{sender} ip protocol tcp reject with tcp reset",
+                f"{sender} drop",
+            ],
+        )
+
     @contextmanager
     def limited(self, host: str, kilobits: int) -> Iterator[None]:
         """Limit the rate at which a host sends."""

@@ -15,7 +15,8 @@ TOPICS_PER_CHANNEL = 2
 GROUPS = ("network", "local", "mixed")
 """No members, all members, or some members share a host."""
 
-MEMBER_FAULTS = ("kill", "stop", "block", "slow-reader", "fork", "clock")
+MEMBER_FAULTS = ("kill", "stop", "block", "slow-reader", "fork", "clock", "reopen")
+SCENES = ("hold", "stop-viewer", "urgent")
 NETWORK_FAULTS = ("cut", "loss", "rate")
 PARTITION_FAULTS = ("add-partitions", "stall-broker", "trim-partition")
 SERVER_FAULTS = (
@@ -26,7 +27,7 @@ SERVER_FAULTS = (
     *PARTITION_FAULTS,
 )
 """At most one of these runs in a round."""
-FAULTS = MEMBER_FAULTS + NETWORK_FAULTS + SERVER_FAULTS
+FAULTS = MEMBER_FAULTS + NETWORK_FAULTS + SERVER_FAULTS + SCENES
 
 _DURATIONS_S = {(1, 5): 70, (11, 16): 25, (16, 40): 5}
 """Weights of ranges. Failure detection takes 10 s, so only the longer ones remove a member."""
@@ -45,6 +46,8 @@ class Channel(msgspec.Struct, frozen=True):
     """The durabilities of each member's readers; by default the channel's."""
     positions: list[str] = []
     """The members whose persistent reader resumes from a `Position`."""
+    holding: list[str] = []
+    """The members whose volatile reader has a short queue with `Overflow.HOLD`."""
 
     def readers_of(self, member: str) -> list[str]:
         """Return the durabilities of a member's readers."""
@@ -79,6 +82,20 @@ class Plan(msgspec.Struct, frozen=True):
     """How long durable topics are written after the faults. Later samples can hide a lost one."""
     local: list[str] = []
     """The members that share a host, and therefore use local links."""
+    older: list[str] = []
+    """The members that run an older release."""
+
+    @property
+    def current(self) -> list[str]:
+        """The members that run this release."""
+        return [each for each in MEMBERS if each not in self.older]
+
+    def runs_alone(self, fault: Fault) -> bool:
+        """Return whether a fault precedes the overlapping ones.
+
+        A reopened reader estimates its start at older writers, which needs a working connection.
+        """
+        return fault.kind in SCENES or (fault.kind == "reopen" and bool(self.older))
 
     @property
     def group(self) -> str:
@@ -95,7 +112,7 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     turn, position = divmod(number - 1, len(kinds))
     first = stream(seed, f"turn-{turn}").sample(kinds, len(kinds))[position]
     rng = stream(seed, f"round-{number}")
-    others = [kind for kind in kinds if kind != first and kind not in SERVER_FAULTS]
+    others = [kind for kind in kinds if kind != first and kind not in SERVER_FAULTS + SCENES]
     chosen = [first, *rng.sample(others, min(len(others), rng.randrange(3)))]
     pairs = [(order, each) for each in DURABILITIES for order in rng.sample(ORDERS, 2)]
     shared = rng.random() < 0.3  # drops are counted per domain, so separate ones check more exactly
@@ -112,10 +129,21 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     channels = [_spread(each, layout, first) for each in channels]
     audience = stream(seed, f"readers-{number}")
     channels = [_with_readers(each, audience) for each in channels]
+    queues = stream(seed, f"queues-{number}")
+    channels = [_with_holding(each, queues) for each in channels]
     faults = [_fault(rng, kind) for kind in chosen]
     blocking = sorted(rng.sample(MEMBERS, len(MEMBERS) // 2))
     own_seed, cooldown_s = rng.getrandbits(32), rng.choice((0.0, 1.0))
     return Plan(number, own_seed, channels, blocking, faults, cooldown_s, _local(seed, number))
+
+
+def with_older_members(plan: Plan) -> Plan:
+    """Let one or two members run an older release, but none that needs this release's commands."""
+    rng = stream(plan.seed, "releases")
+    needed = {each.member for each in plan.faults if each.kind in (*SCENES, "reopen")}
+    count = 1 if plan.faults[0].kind == "stop-viewer" else rng.randint(1, 2)
+    older = rng.sample([each for each in MEMBERS if each not in needed], count)
+    return msgspec.structs.replace(plan, older=sorted(older))
 
 
 def _local(seed: int, number: int) -> list[str]:
@@ -148,6 +176,12 @@ def _with_readers(channel: Channel, rng: Random) -> Channel:
         readers[member] = chosen + [channel.durability] * (not chosen or rng.random() < 0.6)
     positions = [each for each in MEMBERS if "persistent" in readers[each] and rng.random() < 0.6]
     return msgspec.structs.replace(channel, readers=readers, positions=positions)
+
+
+def _with_holding(channel: Channel, rng: Random) -> Channel:
+    if channel.order not in ("unordered", "fifo"):  # total order always holds
+        return channel
+    return msgspec.structs.replace(channel, holding=rng.sample(MEMBERS, rng.randrange(3)))
 
 
 def _fault(rng: Random, kind: str) -> Fault:

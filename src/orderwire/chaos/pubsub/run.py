@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -24,6 +25,7 @@ from orderwire.chaos.pubsub.plan import (
     Fault,
     Plan,
     draw,
+    with_older_members,
 )
 from orderwire.chaos.pubsub.servers import Servers, until
 from orderwire.chaos.status import ChaosFailed
@@ -31,6 +33,8 @@ from orderwire.chaos.status import ChaosFailed
 SETTLE_S = 60.0
 """Time for the members to match, to reconnect after the faults, and to catch up."""
 _POLL_S = 0.4
+_RECONNECT_S = 2.0
+"""Volatile topics keep their full load for this long. Then a busy machine needs to catch up."""
 _LARGE_BYTES = 64_000
 _PROC_FAULTS = ("kill-service", "unclean-election", "stall-broker")
 
@@ -45,6 +49,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     encryption: str = "both"
     """`on`, `off`, or `both`: even rounds are encrypted, and run alongside the odd ones."""
     seconds_max: float = 3_600.0
+    older_python: str | None = None
+    """An interpreter with an older release, for one or two members of each round."""
 
 
 class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +78,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Result:
     """Run the rounds. The histories and logs of invalid rounds stay in `folder`."""
+    if settings.older_python is not None:
+        _require_release(settings.older_python)
     problem = network.obstacle()
     unavailable = dict.fromkeys(NETWORK_FAULTS, problem) if problem else {}
     if not (is_linux := Path("/proc/self/stat").exists()):
@@ -94,9 +102,8 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
             try:
                 await servers.start()
                 for plan in plans:
-                    outcome = await _round(
-                        plan, servers, folder.absolute() / f"round-{plan.number}"
-                    )
+                    kept = folder.absolute() / f"round-{plan.number}"
+                    outcome = await _round(plan, servers, kept, settings.older_python)
                     result.rounds.append(outcome)
                     progress(describe(outcome))
                     if time.monotonic() > deadline:
@@ -114,6 +121,8 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
             plan = draw(settings.seed, number, kinds)
             if not is_linux:  # Other systems have no local links.
                 plan = msgspec.structs.replace(plan, local=[])
+            if settings.older_python is not None:
+                plan = with_older_members(plan)
             plans.setdefault(encrypted, []).append(plan)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(deployment(own, encrypted=on)) for on, own in plans.items()]
@@ -131,6 +140,12 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
     return result
 
 
+def _require_release(python: str) -> None:
+    command = [python, "-P", "-c", "import orderwire.chaos.pubsub.local"]
+    if subprocess.run(command, capture_output=True, check=False).returncode:
+        raise ChaosFailed(f"{python} cannot run members; install Orderwire 0.4.0 or later for it")
+
+
 def describe(outcome: RoundResult) -> str:
     """Return one line about a round."""
     rules = ", ".join(dict.fromkeys(each.rule for each in outcome.violations))
@@ -140,9 +155,11 @@ def describe(outcome: RoundResult) -> str:
     return f"round {outcome.number}{group}: {verdict} after {outcome.seconds:.0f} s; {faults}"
 
 
-async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
+async def _round(
+    plan: Plan, servers: Servers, folder: Path, older_python: str | None
+) -> RoundResult:
     began = time.monotonic()
-    members = Members(plan, servers, folder)
+    members = Members(plan, servers, folder, older_python)
     (folder / "plan.json").write_bytes(msgspec.json.encode(plan))
     try:
         violations = await _exercise(members)
@@ -171,6 +188,11 @@ async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
             "resumed_readers": sum(map(bool, history.committed_before.values())),
             "replies": len(history.of["reply"]),
             **{f"{each}_rounds": int(each == plan.group) for each in GROUPS},
+            "older_members": len(plan.older),
+            "reopened_readers": sum(each["reason"] == "reopened" for each in history.of["ended"]),
+            "holding_readers": sum(each.get("holds", False) for each in history.of["reader"]),
+            "transfers": len(history.of["transfer"]),
+            "predicted_messages": sum(each["count"] for each in history.of["predicted"]),
             "local_links": len(history.local_links()),
             "large_deliveries": sum(each["size"] >= _LARGE_BYTES for each in history.of["deliver"]),
             "shared_memory_views": sum(each["shared"] for each in history.of["deliver"]),
@@ -215,16 +237,22 @@ async def _exercise(members: Members) -> list[Violation]:
     if violations := await wait(unmatched):
         return violations
     members.write(*DURABILITIES)
-    faults = [asyncio.create_task(inject(members, fault)) for fault in plan.faults]
+    for fault in filter(plan.runs_alone, plan.faults):
+        await inject(members, fault)
+    overlapping = [each for each in plan.faults if not plan.runs_alone(each)]
+    faults = [asyncio.create_task(inject(members, fault)) for fault in overlapping]
     try:
         await asyncio.gather(*faults)
     finally:
         for task in faults:
             task.cancel()
-        await asyncio.wait(faults)
+        await asyncio.gather(*faults, return_exceptions=True)
     members.journal.record("healed")
     await asyncio.sleep(plan.cooldown_s)
     members.write("volatile")
+    await asyncio.sleep(_RECONNECT_S)
+    for name in plan.current:
+        members.send(name, "probe")
     violations = await wait(unconnected)
     members.write()
     late = MEMBERS[plan.number % len(MEMBERS)]

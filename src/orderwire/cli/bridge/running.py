@@ -44,6 +44,7 @@ from orderwire.participant import Dropped, Fifo, Participant, Reader, SelectiveT
 from orderwire.participant.durability import Persistent, Position, TransientLocal, Volatile
 from orderwire.participant.metrics import participant_families, spool_families
 from orderwire.participant.persistent.status.run import BridgeRole
+from orderwire.persistence.enrolled import check_writer
 
 _LOG = logging.getLogger(__name__)
 
@@ -82,6 +83,7 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
             self.durability, self.partitions, self.log_mode, self.record_mib, BRIDGE_RECORD_MIB
         )
         try:
+            check_writer(f"{self.prefix}/**".lstrip("/"), self.kafka_topic)
             return msgspec.structs.replace(durability, kafka_topic=self.kafka_topic)
         except LocalProtocolError as error:
             raise click.BadParameter(str(error), param_hint="--kafka-topic") from None

@@ -5,6 +5,7 @@ import hashlib
 import logging
 import os
 from collections.abc import Iterable, Iterator
+from itertools import combinations
 from pathlib import Path
 
 import click
@@ -19,6 +20,8 @@ _LOG = logging.getLogger(__name__)
 
 _SOURCE_OPTIONS = ("url", "dds_domain")
 """The options that name the other system."""
+_ENTRIES_MAX = 9
+"""The longest address whose shorter lists are tried; `orderwire up` has no more hosts."""
 
 
 def source_options() -> list[object]:
@@ -31,24 +34,37 @@ def with_default_spool(joining: Joining, patterns: Iterable[str]) -> Joining:
     context = click.get_current_context()
     log = joining.brokers or joining.address or address_from_environment()
     identity = joining.me, source_options(), log
-    directory = default_spool(str(context.command.name), identity, sorted(set(patterns)))
+    former = [(joining.me, source_options(), each) for each in _shorter_lists(log or "")]
+    directory = default_spool(str(context.command.name), identity, sorted(set(patterns)), former)
     if directory is None:
         return replace(joining, spool_mib=None, spool_sync_ms=None)
     return replace(joining, spool=directory)
 
 
-def default_spool(kind: str, identity: object, patterns: object) -> Path | None:
+def _shorter_lists(address: str) -> list[str]:
+    """Return what HOST:PORT,… may have been before the deployment gained hosts."""
+    entries = address.split(",")[:_ENTRIES_MAX]
+    sizes = range(len(entries) - 1, 0, -1)
+    return [",".join(each) for size in sizes for each in combinations(entries, size)]
+
+
+def default_spool(
+    kind: str, identity: object, patterns: object, former: Iterable[object] = ()
+) -> Path | None:
     """Return a usable directory that a restart finds again, or warn and return `None`.
 
     Bridges with equal `identity` differ only in their patterns. One that has no directory yet
     takes over that of such a bridge that is not running, because its patterns may have changed.
+    Before that, it looks for a directory with the same patterns and a `former` identity.
     """
     roots = [each / "spool" for each in state_directories() if each.is_absolute()]
     prefix = f"{kind}-{_digest(identity)}-"
     try:
         if not roots:
             raise OSError("this user has no home directory")
-        own = _choose([root / f"{prefix}{_digest(patterns)}" for root in roots], prefix)
+        names = [f"{kind}-{_digest(each)}-{_digest(patterns)}" for each in former]
+        places = [root / f"{prefix}{_digest(patterns)}" for root in roots]
+        own = _choose(places, [*names, f"{prefix}*"])
         for other in _spools(roots, "*-*-*"):
             if other != own and (samples := waiting_samples(other)):
                 _LOG.warning(
@@ -63,13 +79,14 @@ def default_spool(kind: str, identity: object, patterns: object) -> Path | None:
         return None
 
 
-def _choose(places: list[Path], prefix: str) -> Path:
+def _choose(places: list[Path], earlier_names: list[str]) -> Path:
     """Return the place that has this bridge's spool, or else the first. A spool is never copied."""
     if not any(map(os.path.exists, places)):
-        earlier = _spools([each.parent for each in places], f"{prefix}*")
-        for other in sorted(earlier, key=waiting_samples, reverse=True):
-            with contextlib.suppress(OSError), _opened(other, 0):
-                return other.rename(other.with_name(places[0].name))
+        for name in earlier_names:
+            earlier = _spools([each.parent for each in places], name)
+            for other in sorted(earlier, key=waiting_samples, reverse=True):
+                with contextlib.suppress(OSError), _opened(other, 0):
+                    return other.rename(other.with_name(places[0].name))
     existing = []
     for place in filter(os.path.exists, places):
         if os.access(place, os.W_OK):

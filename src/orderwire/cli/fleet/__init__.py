@@ -1,12 +1,14 @@
-"""`orderwire fleet`: remove a source or an ingest from the Fleet page and its metrics."""
+"""`orderwire fleet`: enrol and revoke robots, and remove entries from the Fleet page."""
 
 import importlib
 from contextlib import closing
 from typing import Any
 
 import click
-from confluent_kafka import KafkaError, KafkaException, Producer
+from confluent_kafka import KafkaError, KafkaException
 
+from orderwire.cli.fleet.access import append_record, create_topic
+from orderwire.cli.fleet.enrolment import enrol, revoke
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.output import emit, emit_json
@@ -19,9 +21,9 @@ from orderwire.pipeline.source.status_follower import StatusFollower
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 
 
-@click.group()
+@click.group(commands=[enrol, revoke])
 def command() -> None:
-    """Manage what the console's Fleet page and its metrics show.
+    """Enrol, revoke and retire robots.
 
     Example:  orderwire fleet retire fleet/r7
     """
@@ -77,25 +79,11 @@ def _retire_source(servers: Servers, name: str) -> None:
     if name not in map(source_of, topics) and name not in _source_names(servers):
         raise _unknown(servers, "source", name)
     if RETIRED_TOPIC not in topics:
-        _create_topic(admin)
-    errors: list[Any] = []
-    producer = servers.client(Producer, **{"message.timeout.ms": int(REQUEST_SECONDS * 1_000)})
-    producer.produce(RETIRED_TOPIC, RETIRED_VALUE, name, 0, lambda error, _: errors.append(error))
-    producer.flush()
-    if errors[0] is not None:
-        raise KafkaException(errors[0])
+        create_topic(admin, RETIRED_TOPIC, RETIRED_CONFIG)
+    append_record(servers, RETIRED_TOPIC, name, RETIRED_VALUE)
 
 
 def _source_names(servers: Servers) -> set[str]:
     with closing(servers.client(StatusFollower)) as follower:
         follower.read(REQUEST_SECONDS)
         return {source.name for source in follower.fold.sources()}
-
-
-def _create_topic(admin: Any) -> None:
-    topic = _admin.NewTopic(RETIRED_TOPIC, 1, config=RETIRED_CONFIG)
-    try:
-        admin.create_topics([topic], request_timeout=REQUEST_SECONDS)[RETIRED_TOPIC].result()
-    except KafkaException as error:
-        if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
-            raise

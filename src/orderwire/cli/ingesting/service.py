@@ -46,7 +46,7 @@ class IngestService:
         tables = sorted({name.removesuffix(SUFFIX) for name in progress.rows})
         rows = {name: progress.rows.get(name, 0) for name in tables}
         dead = {name: progress.rows.get(name + SUFFIX, 0) for name in tables}
-        skipped = {"gap": 0, "bad_record": 0}
+        skipped = {"gap": 0, "bad_record": 0, "corrupt": 0}
         for each in progress.skipped:
             skipped[each.reason] += each.records
         lag_s = max(0.0, time.time() - progress.caught_up_at)

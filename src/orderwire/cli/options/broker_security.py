@@ -17,6 +17,7 @@ from orderwire.cli.output import progress
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.text import decode_text
 
+DEFAULT_SUPER_USER = "User:admin"
 _USERS_FILE_BYTES_MAX = 1 << 20
 
 
@@ -118,6 +119,28 @@ def read_users(path: Path) -> dict[str, str]:
         except LocalProtocolError as error:
             raise click.UsageError(f"{where}, line {number}: {error}") from None
     return found
+
+
+def login_options(
+    users: Path | None, super_users: tuple[str, ...], *, authorize: bool
+) -> list[str]:
+    """Return the brokers' options for those of `up`.  Raises click.UsageError."""
+    if super_users and not authorize:
+        raise click.UsageError("--super-user requires --authorize")
+    if users is None:
+        if authorize:
+            raise click.UsageError("--authorize requires --users")
+        return []
+    options = ["--sasl=SCRAM-SHA-256", f"--users={users}"]
+    if not authorize:
+        return options
+    super_users = super_users or (DEFAULT_SUPER_USER,)
+    if not any(f"User:{name}" in super_users for name in read_users(users)):
+        raise click.UsageError(
+            f"--authorize needs an administrator, but {users} does not list "
+            f"{' or '.join(super_users)}; add that user, or pass --super-user User:NAME"
+        )
+    return [*options, "--authorize", *(f"--super-user={each}" for each in super_users)]
 
 
 def security_options(command: Callable[..., Any]) -> Callable[..., Any]:

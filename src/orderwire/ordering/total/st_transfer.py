@@ -45,7 +45,7 @@ NAK_MAX = 256
 """PSEQ numbers of one source in one NAK, at most."""
 
 
-class DataTransfer:
+class DataTransferBase:
     """One member, as long as nothing is lost.  [S003:sec.3.2]"""
 
     RECEIPT: ClassVar[type[Receipt]] = Receipt
@@ -342,8 +342,9 @@ class DataTransfer:
             self._lost(effects, now)
         else:
             self._suspected &= ~(1 << source)
-        for k, (level, here) in enumerate(zip(pdu.ack, receipt.treq, strict=False)):
-            if level > here and k != source:
+        here = receipt.treq
+        for k, level in enumerate(pdu.ack[: len(here)]):
+            if level > here[k] and k != source:
                 self._suspected |= 1 << k
         if (
             mine
@@ -603,3 +604,10 @@ class DataTransfer:
 
     def _change_view(self, effects: Effects, view: ChangeView, now: Instant) -> None:
         raise NotImplementedError
+
+
+class DataTransfer(DataTransferBase):
+    """Keeps the constructor's signature visible, which a compiled class does not."""
+
+    def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
+        super().__init__(me, settings, joining=joining)

@@ -8,7 +8,7 @@ _TRIM = 64
 """Witnesses of one pair above which those that no place needs are dropped."""
 
 
-class Streams:
+class StreamsBase:
     """AL, HDR, ST and WIT.
 
     `al[j][k]` is the TSEQ of j that k expects next, as far as it has told; `header[j]` the
@@ -77,7 +77,8 @@ class Streams:
     def raise_levels(self, informant: int, ack: Numbers, told_at: int) -> int:
         """Take what `informant` tells in its PDU `told_at`; return whose levels rose, as a mask."""
         raised = 0
-        for source, (row, level) in enumerate(zip(self.al, ack, strict=False)):
+        for source, level in enumerate(ack[: self.size]):
+            row = self.al[source]
             if level > row[informant]:
                 row[informant] = level
                 raised |= 1 << source
@@ -90,7 +91,7 @@ class Streams:
         row = self.al[source]
         headers = self.header[source]
         start = at = self.stable[source]
-        low = min([row[k] for k in self.ids], default=0)
+        low = min([row[k] for k in self.ids]) if self.ids else 0
         if low > at:
             for tseq in range(at, low):
                 headers.pop(tseq, None)
@@ -140,3 +141,10 @@ class Streams:
             if len(told) > _TRIM:
                 kept = next((i for i, (level, _) in enumerate(told) if level > needed), len(told))
                 del told[:kept]
+
+
+class Streams(StreamsBase):
+    """Keeps the constructor's signature visible, which a compiled class does not."""
+
+    def __init__(self, size: int, stability: Stability, *, witnesses: bool) -> None:
+        super().__init__(size, stability, witnesses=witnesses)

@@ -1,11 +1,13 @@
 cimport cython
 from libc.stdint cimport int64_t
 
+cdef bint _COMPILED
+
 cdef class ReaderBase:
     cdef public object counters, _queue, _clock, _lifetime_ns, _decode, _gaps, _taking, _owner
-    cdef public object _limit, _bytes_max
-    cdef public int64_t _bytes_in, _bytes_out, _turn_ends
-    cdef public bint _has_gaps, _watches_space
+    cdef public object _limit, _bytes_max, _shared, _sleepers, _idle
+    cdef public int64_t _bytes_in, _bytes_out, _turn_ends, _takers
+    cdef public bint _has_gaps, _watches_space, _needs_sweep
     cdef object _pop, _monotonic_ns, _acquire, _release_lock
     cdef int64_t _gaps_told
 
@@ -19,6 +21,12 @@ cdef class ReaderBase:
 
     cdef _take_locked(self)
 
+    @cython.locals(elapsed=int64_t)
+    cdef _take_atomically(self)
+
     cdef _decoded(self, sample)
     cdef _unlocked(self, function, argument)
     cdef _with_gaps(self, sample)
+
+cdef class BlockingIterator:
+    cdef readonly object _poll, _wait

@@ -1,6 +1,9 @@
 """A reader's queue. Callbacks, iteration and blocking calls all take their samples from it."""
 
+import asyncio
+import contextlib
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from threading import RLock, get_ident
@@ -11,9 +14,11 @@ from msgspec.structs import replace
 
 from orderwire._compiled import why_interpreted
 from orderwire.aio.net.clock import GroupClock
-from orderwire.kernel import NS_PER_US
+from orderwire.kernel import NS_PER_US, ClosedError
 from orderwire.participant.flow.gaps import ReaderGaps
 from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.process.guest_input import Sleeper
+from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.samples import ReaderCounters, Sample
 from orderwire.participant.serialization import direct
 
@@ -24,12 +29,15 @@ _COMPILED = why_interpreted() is None
 RUN_SAMPLES_MAX = 16
 """Samples between two readings of the clock, while callbacks return quickly."""
 RUN_NS = 50 * NS_PER_US
+BACKLOG_SAMPLES, BACKLOG_BYTES = 1_024, 16 << 20
+"""Input never pauses for a queue below both sizes, whose owner wants only the latest samples."""
 
 
 class ReaderBase:
     """The per-message part of `Reader`. The event loop fills the queue; any thread may take."""
 
     _persistent = False
+    closed = False
 
     def __init__(
         self,
@@ -56,8 +64,16 @@ class ReaderBase:
         self._gaps_told = 0
         self._taking: Any = RLock()
         """Held by a thread other than the loop's while it takes a sample, and by `expire`."""
+        self._takers = 0
+        """Compiled: the threads that are using `_taking`."""
         self._acquire, self._release_lock = self._taking.acquire, self._taking.release
         self._owner = LoopThread()
+        loop = self._owner.loop
+        self._shared = loop if isinstance(loop, SharedLoop) else None
+        self._needs_sweep = lifetime_ns is not None
+        self._sleepers: deque[Sleeper] = deque()
+        """Each blocks a thread that waits for a sample."""
+        self._idle: asyncio.Future[None] | None = None
         self._turn_ends = 0
         """When a task that reads without waiting must yield, on the monotonic clock."""
 
@@ -72,6 +88,14 @@ class ReaderBase:
     def _space_freed(self) -> None:
         """Release the writers. Any thread may call this."""
         raise NotImplementedError
+
+    def _tell_idle(self) -> None:
+        """Complete `_idle` if all samples have been consumed."""
+        raise NotImplementedError
+
+    def _is_large(self) -> bool:
+        queued_bytes = self._bytes_in - self._bytes_out
+        return len(self._queue) > BACKLOG_SAMPLES or queued_bytes > BACKLOG_BYTES
 
     def _is_crowded(self) -> bool:
         queued_bytes = self._bytes_in - self._bytes_out
@@ -100,7 +124,33 @@ class ReaderBase:
             self._queue.extend(samples)
         else:
             self._put_tightly(samples)
-        self._notify()
+        if len(self._sleepers) and not self._needs_sweep and not self._is_large():
+            self._wake_threads()  # `_notify` would do no more for a consumer that sleeps
+        else:
+            self._notify()
+
+    def _wake_threads(self) -> None:
+        for _ in range(len(self._sleepers)):  # a woken thread may sleep again before this ends
+            try:
+                self._sleepers.popleft().wake()
+            except IndexError:  # its thread has just timed out
+                break
+
+    def _sleep(self, deadline: float | None) -> bool:
+        """Block this thread until the queue may have changed; return False at the deadline."""
+        if self._shared is not None and self._shared.held:
+            self._shared.send_held()
+        if self._idle is not None:
+            self._owner.post(self._tell_idle)
+        sleeper = Sleeper(self._shared)
+        self._sleepers.append(sleeper)
+        if self._queue or self.closed:
+            return True
+        if sleeper.wait(deadline):
+            return True
+        with contextlib.suppress(ValueError):
+            self._sleepers.remove(sleeper)
+        return deadline is not None and time.monotonic() < deadline
 
     def _has_expired(self, sample: Sample) -> bool:
         return self._is_expired(sample, self._monotonic_ns())
@@ -124,11 +174,30 @@ class ReaderBase:
         if not _COMPILED:  # Ctrl-C could strike between `acquire` and `try`
             with self._taking:
                 return self._take(0)
+        if not len(self._queue):
+            return None
+        if self._decode is None and (sample := self._take_atomically()) is not None:
+            return sample
         self._acquire()
+        self._takers += 1
         try:
             return self._take(0)
         finally:
+            self._takers -= 1
             self._release_lock()
+
+    def _take_atomically(self) -> Any:
+        """Take a sample that needs no Python code. No other thread can run meanwhile."""
+        elapsed = 0 if self._lifetime_ns is None else self._monotonic_ns()
+        if self._takers or self._has_gaps or self._watches_space or not len(self._queue):
+            return None
+        sample = self._pop()
+        if type(sample) is not Sample or self._is_expired(sample, elapsed):
+            self._queue.appendleft(sample)
+            return None
+        self._bytes_out += len(sample.data)
+        self.counters.handed_over += 1
+        return sample
 
     def _is_expired(self, sample: Sample, elapsed: int) -> bool:
         """`elapsed` is the monotonic clock, or 0 if it has not been read."""
@@ -212,7 +281,7 @@ class ReaderBase:
 
         Stops at a call that raises or returns a coroutine; returns its sample, result and error.
         """
-        looked = self._monotonic_ns()
+        looked = 0 if in_thread else self._monotonic_ns()  # a thread does not block the loop
         run = 1
         while looked <= until:
             for _ in range(run):
@@ -229,6 +298,20 @@ class ReaderBase:
             run = min(2 * run, RUN_SAMPLES_MAX) if now - looked < RUN_NS else 1
             looked = now
         return None
+
+
+class BlockingIterator:
+    """The per-message part of `sync.Reader`."""
+
+    def __init__(self, poll: Callable[[], Sample | None], wait: Callable[[None], Sample]) -> None:
+        self._poll, self._wait = poll, wait
+
+    def __next__(self) -> Sample:
+        try:
+            sample = self._poll()
+            return self._wait(None) if sample is None else sample
+        except ClosedError:
+            raise StopIteration from None
 
 
 def _log_undecodable(sample: Sample) -> None:

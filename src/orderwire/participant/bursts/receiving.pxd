@@ -18,4 +18,4 @@ cdef class Delivery:
     cdef tuple _target(self, bytes field)
 
 cpdef route_of(bytes field, source, by_number, by_name)
-cdef _headers(bytes encoded)
+cpdef headers_of(bytes encoded)

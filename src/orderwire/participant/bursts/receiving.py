@@ -77,7 +77,7 @@ class Delivery:
             if not len(lists):
                 continue
             if cursor.headers is not None and (cursor.headers != encoded or not encoded):
-                encoded, headers = cursor.headers, _headers(cursor.headers)  # read-only, so shared
+                encoded, headers = cursor.headers, headers_of(cursor.headers)  # read-only: shared
             viewed = cursor.data_bytes() > _LARGE_BYTES and _take_views(readers)
             sample = make(
                 topic,
@@ -123,7 +123,8 @@ def route_of(field: bytes, source: int, by_number: ByNumber, by_name: ByName) ->
     return by_name(source, name, durability, read_varint(field, at)[0] >> 1)
 
 
-def _headers(encoded: bytes) -> Headers:
+def headers_of(encoded: bytes) -> Headers:
+    """Decode a sample's headers. Raises RemoteProtocolError."""
     try:
         return Headers(decode_headers(encoded))
     except UNREADABLE as error:

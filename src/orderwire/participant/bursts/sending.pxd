@@ -2,11 +2,12 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from orderwire.ordering.bursts cimport BurstBuilder
+from orderwire.participant.bursts.lone cimport LoneSender
 
 cdef int64_t _LARGE_BYTES
 
 cdef class OutletState:
-    cdef public object destinations
+    cdef public object destinations, pacing
     cdef public bytes prefix
     cdef public int64_t samples
 
@@ -15,6 +16,7 @@ cdef class Coalescer:
     cdef object _carrier, _channel, _upcoming, _clock, _monotonic_ns, _me_bit, _loop, _shared
     cdef object _members, _destinations
     cdef public bint mixes
+    cdef public LoneSender lone_sender
     cdef readonly list audiences
     cdef readonly int64_t copies
     cdef BurstBuilder _builder
@@ -23,6 +25,11 @@ cdef class Coalescer:
 
     @cython.locals(now=int64_t)
     cpdef append(self, OutletState outlet, data, bytes key, bytes headers, bytes meta)
+
+    @cython.locals(now=int64_t, size=int64_t, pause_ns=int64_t)
+    cpdef send_directly(self, OutletState outlet, data, bytes key, bytes headers, bytes meta)
+
+    cpdef bint is_blocked(self) except -1
 
     @cython.locals(size=int64_t)
     cpdef write(self, OutletState outlet, data, bytes key, bytes headers, bytes meta, lifetime_ns)

@@ -9,6 +9,7 @@ from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Destinations, Instant
 from orderwire.ordering.bursts import BurstBuilder
 from orderwire.ordering.pdu import Sent
+from orderwire.participant.bursts.lone import LoneSender
 from orderwire.participant.envelopes import Envelope, decode_headers, encode_headers
 from orderwire.participant.lifetimes import TICK_NS
 from orderwire.participant.process.shared_loop import SharedLoop
@@ -31,6 +32,8 @@ class OutletState:
         """The topic's field in a burst."""
         self.samples = 0
         """Samples written, with or without readers."""
+        self.pacing: Any = None
+        """While it is set, other threads call its `enter` before a write and `leave` after it."""
 
 
 class Carrier(Protocol):
@@ -95,6 +98,8 @@ class Coalescer:
         self._loop = loop = asyncio.get_running_loop()
         self._shared = loop if isinstance(loop, SharedLoop) else None
         self._builder = BurstBuilder(TICK_NS)
+        self.lone_sender: LoneSender | None = None
+        """Replaces the carrier for a burst of one message that is sent at once."""
         self.mixes = False
         """Whether one burst may hold messages with different destinations."""
         self.audiences: list[Destinations] | None = None
@@ -143,6 +148,44 @@ class Coalescer:
         stamp: Any = builder.stamp
         return Written(builder.first_number + builder.count - 1, stamp, self._fan_out)
 
+    def send_directly(
+        self,
+        outlet: OutletState,
+        data: bytes | memoryview,
+        key: bytes | None,
+        headers: bytes | None,
+        meta: bytes | None,
+    ) -> Written | None:
+        """Send a lone message if all of its path is predicted. Otherwise return None.
+
+        Like `append`, it calls no interpreted code. If `is_blocked`, `watch_blocked` must follow.
+        """
+        sender, builder = self.lone_sender, self._builder
+        if sender is None or builder.samples or self._scheduled or outlet.pacing is not None:
+            return None
+        elapsed = self._monotonic_ns()
+        if not self._answering and elapsed < self._lone_at:
+            return None
+        now, size = self._clock.origin_ns + elapsed, _size(outlet.prefix, data, key, headers, meta)
+        to = sender.direct_addressees(outlet.destinations, size, now, elapsed)
+        if to is None:
+            return None
+        written = sender.send_directly((outlet.prefix, key, headers, meta, data), to, now)
+        outlet.samples += 1
+        self._answering = False
+        self._lone_at = self._monotonic_ns()
+        pause_ns = LONE_AFTER_NS
+        self._lone_at += pause_ns * len(to.peers)
+        return written
+
+    def is_blocked(self) -> bool:
+        """Whether a socket has not taken all of a direct send."""
+        return self.lone_sender is not None and len(self.lone_sender.lanes.blocked) > 0
+
+    def watch_blocked(self) -> None:
+        """Let the event loop finish direct sends."""
+        self._channel.predictor.watch_blocked()
+
     def write(
         self,
         outlet: OutletState,
@@ -154,6 +197,10 @@ class Coalescer:
     ) -> Written | None:
         """Send one sample, whose headers are encoded. Return None if it has no destination."""
         written = self.append(outlet, data, key, headers, meta)
+        if written is None and lifetime_ns is None and outlet.destinations:
+            written = self.send_directly(outlet, data, key, headers, meta)
+            if self.is_blocked():
+                self.watch_blocked()
         if written is not None:
             return written
         destinations = self._carrier.admit(outlet, len(data), 1)
@@ -281,8 +328,14 @@ class Coalescer:
 
     def _submit(self, lifetime_ns: int | None, at_once: bool) -> Sent:
         builder = self._builder
-        counts = builder.count, builder.samples, builder.data_bytes
+        messages, samples, data_bytes = builder.count, builder.samples, builder.data_bytes
         parts = builder.finish()
+        if self.lone_sender is not None and messages == 1 and at_once and lifetime_ns is None:
+            now = self._written_at
+            sent = self.lone_sender.send(parts, self._members, samples, data_bytes, now)
+            if sent is not None:
+                return sent
+        counts = messages, samples, data_bytes
         times: Any = self._written_at, builder.stamp
         return self._carrier.submit(parts, self._members, counts, times, lifetime_ns, at_once)
 

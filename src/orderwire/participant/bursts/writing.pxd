@@ -10,8 +10,10 @@ cdef class WriterBase:
     cdef public bint _ready
     cdef object _name, _encode, _acquire, _release
     cdef OutletState _state
+    cdef set _inside
 
     cdef _pass_on(self, data, bytes key, bytes headers, lifetime_ns)
+    cdef _send_directly(self, Coalescer coalescer, data, bytes key, bytes headers)
     cdef _write_payload(self, payload, key, headers, lifetime_ms, loop)
     cdef bytes _payload(self, data)
     cdef bytes _checked(self, data)

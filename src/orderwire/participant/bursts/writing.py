@@ -50,8 +50,10 @@ class WriterBase:
         loop = self._owner.loop
         self._acquire: Any = None
         self._release: Any = None
+        self._inside: set[int] = set()
         if isinstance(loop, SharedLoop) and loop.appends_atomically:
             self._acquire, self._release = loop.lock.acquire, loop.lock.release
+            self._inside = loop._inside
 
     def _prepare(self) -> None:
         """Set `_ready`, or raise if this thread cannot write."""
@@ -73,7 +75,9 @@ class WriterBase:
             self._prepare()
         if self._encode is not None:
             data = self._encode(data)
-        if type(data) is bytearray or type(data) is memoryview:
+        if type(data) is bytearray and len(data) <= _LARGE_BYTES:
+            data = bytes(data)
+        elif type(data) is bytearray or type(data) is memoryview:
             with memoryview(data) as view:
                 if _LARGE_BYTES < view.nbytes <= _DATA_BYTES_MAX and view.c_contiguous:
                     with view.cast("B") as flat:  # it is copied once, before the write returns
@@ -93,14 +97,38 @@ class WriterBase:
         if self._owner.ident is None:
             self._owner.require_guest()
         if self._coalescer is not None and self._acquire is not None and self._acquire(False):
+            coalescer, written = self._coalescer, None
             try:
-                if self._ready and self._coalescer is not None and self._tap is None:
-                    written = self._coalescer.append(self._state, payload, key, headers, None)
+                if self._ready and coalescer is not None and self._tap is None:
+                    written = coalescer.append(self._state, payload, key, headers, None)
                     if written is not None:
                         return written
+                    written = self._send_directly(coalescer, payload, key, headers)
             finally:
                 self._release()
-        return loop.visit(self._prepare_and_pass_on, payload, key, headers, lifetime_ns)
+            if written is not None:
+                if coalescer.is_blocked():
+                    loop.visit_or_post(coalescer.watch_blocked)
+                return written
+        if (pacing := self._state.pacing) is not None:
+            pacing.enter()
+        written = loop.visit(self._prepare_and_pass_on, payload, key, headers, lifetime_ns)
+        if (pacing := self._state.pacing) is not None:
+            pacing.leave()
+        return written
+
+    def _send_directly(
+        self, coalescer: Coalescer, data: Data, key: bytes | None, headers: bytes | None
+    ) -> Written | None:
+        """Send under the loop's lock. The write of a finalizer that interrupts it is queued."""
+        me = get_ident()
+        if me in self._inside:
+            return None
+        self._inside.add(me)
+        try:
+            return coalescer.send_directly(self._state, data, key, headers, None)
+        finally:
+            self._inside.discard(me)
 
     def _prepare_and_pass_on(
         self, data: Data, key: bytes | None, headers: bytes | None, lifetime_ns: int | None

@@ -57,6 +57,7 @@ from orderwire.participant.discovery import announcer
 from orderwire.participant.discovery.backbone import Backbones
 from orderwire.participant.discovery.connector import Connector
 from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.participant.discovery.expiries import Expiries
 from orderwire.participant.discovery.kinds import Kinds
 from orderwire.participant.discovery.locating import MDNS_GROUP
 from orderwire.participant.discovery.peer_table import PeerTable
@@ -145,6 +146,7 @@ class Discovering:
             wrong=self._fail,
         )
         self.table = PeerTable(settings.domain, self.peers, self._announcer, self.connector, kinds)
+        self.expiries = Expiries(settings.discovery, self.table.remove)
         self.foreign = self.table.foreign
         self.names = self.table.names
         """Member names by id, `#id` if never seen. Shared with the table: modify it in place."""
@@ -287,6 +289,7 @@ class Discovering:
                 self._submit,
                 id_space=settings.group_size,
                 wish=settings.wish,
+                domain=settings.domain,
             )
         host: DiscoveryHost[Command, Any]
         if self.backbones is not None:
@@ -335,6 +338,7 @@ class Discovering:
 
     def _stop_timers(self) -> None:
         self.foreign.close()
+        self.expiries.close()
         self.table.kinds.close()
         for timer in (self._announcer.timer, *self.connector.lingering.values()):
             if timer is not None:
@@ -550,6 +554,8 @@ class Discovering:
         if self._recorder is not None:
             assert self._host is not None
             self._record(self._recorder, indication, self._host.now)
+        if isinstance(indication, Learnt | Listed):
+            self.expiries.revived(ProcessId(indication.id), indication.inc)
         if isinstance(indication, Joined):
             self._on_joined(indication)
         elif isinstance(indication, Learnt):
@@ -559,10 +565,7 @@ class Discovering:
         elif isinstance(indication, Unreadable):
             self.table.on_unreadable(indication.id, indication.inc, indication.map)
         elif isinstance(indication, Ended):
-            peer = self.peers.get(ProcessId(indication.id))
-            if indication.left and peer is not None and peer.inc == indication.inc:
-                self.on_goodbye(peer.id)
-            self.table.remove(ProcessId(indication.id), indication.inc)
+            self._on_ended(indication)
         elif isinstance(indication, IdWanted):
             assert self._registry is not None
             self._registry.wanted(indication)
@@ -574,6 +577,16 @@ class Discovering:
             self.foreign.tell(None, indication.entries)
         elif self.backbones is not None:
             self.backbones.note(indication)
+
+    def _on_ended(self, ended: Ended) -> None:
+        peer = self.peers.get(ProcessId(ended.id))
+        if peer is None or peer.inc != ended.inc:
+            self.table.remove(ProcessId(ended.id), ended.inc)
+        elif ended.left:
+            self.on_goodbye(peer.id)
+            self.table.remove(peer.id, peer.inc)
+        else:
+            self.expiries.expired(peer)
 
     def _record(self, recorder: DiscoveryRecorder, indication: object, now: int) -> None:
         if isinstance(indication, Learnt | Listed) and is_observer(

@@ -78,10 +78,25 @@ class FirstWrites:
                 not self._matching.is_known(member)
                 and peer.address is not None
                 and discovering.table.readers_of(peer).may_match(outlet.name, outlet.domain)
+                and not self._is_gone(peer, outlet)
             ):
                 discovering.connector.connect(peer)
                 if self._await(peer):
                     outlet.expect(member)
+
+    def _is_gone(self, peer: Peer, outlet: Outlet) -> bool:
+        """Whether a member has disconnected, and is counted as absent or has been restarted."""
+        if (
+            self._endpoint.is_connected(peer.id)
+            or peer.id not in self._discovering.connector.connected
+            or self._linked.get(peer.id) != peer.known.participant.guid
+        ):
+            return False
+        absences = self._matching.absences.get(outlet.domain)
+        if absences is not None and absences.is_absent(peer.id, outlet):
+            return True
+        others = self._discovering.peers.values()
+        return any(each.name == peer.name and each.inc > peer.inc for each in others)
 
     def _await(self, peer: Peer) -> bool:
         """Prepare the link for queued messages; return false if the member is unreachable."""

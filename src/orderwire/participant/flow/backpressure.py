@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from orderwire.aio.pubsub.channel import Channel
-from orderwire.kernel import BufferFullError, Destinations, ProcessId, members_of
+from orderwire.kernel import BufferFullError, Destinations, Instant, ProcessId, members_of
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.flow.holding import Holding
-from orderwire.participant.flow.pace import Pace
+from orderwire.participant.flow.pace import Pace, Paces
 from orderwire.participant.lifetimes import TICK_NS
 from orderwire.participant.routing.outlet import Outlet
 
@@ -38,6 +38,8 @@ class _Skipped:
     """`Outlet.samples` when a flush last reported that absence."""
     left_at: float = 0.0
     name: str = ""
+    replaced_at: Instant | None = None
+    """When a new member of the same name connected. It is a restart unless this one responds."""
     warn_at: float = 0.0
 
 
@@ -57,13 +59,15 @@ class Backpressure:
         self.failed = 0
         """The same for bursts that could not be submitted."""
         self._channel = channel
-        self._me, self._others = me, ~(1 << me)
+        self._me = me
         self._holding = holding
         self._names = names
         self._now = now
         self._members: dict[ProcessId, _Skipped] = {}
         self._unreported: dict[tuple[ProcessId, Outlet], None] = {}
-        self._pace = Pace()
+        self._paces = Paces()
+        self._paced_refusals: dict[Outlet, int] = {}
+        """`Outlet.samples` when a paced write was refused because every destination lagged."""
         self._unraised: Counter[str] = Counter()
         """By member: samples that the default policy skipped since the last flush."""
         self._missed: Counter[str] = Counter()
@@ -82,14 +86,10 @@ class Backpressure:
             return destinations  # the link drops the oldest messages
         own = self._holding is not None and self._holding.blocks(outlet)
         slow = (channel.slow_for(size) | own << self._me) & destinations
-        if slow and (policy == "block" or (policy == "auto" and self._blocks(outlet, slow, size))):
-            names = tuple(self._names[member] for member in members_of(slow))
-            error = BufferFullError(
-                f"send buffer full for topic {outlet.name!r}; await writer.drain() and retry. "
-                f"Slow members: {', '.join(names)}"
-            )
-            error.members = names
-            raise error
+        if policy == "auto" and destinations.bit_count() > 1:
+            slow = self._admit_by_pace(outlet, slow, size, samples)
+        elif slow and policy != "drop":
+            raise self._refusal(outlet, slow)
         for member in members_of(slow):
             if member == self._me or channel.overflows(member, size):
                 destinations = Destinations(destinations & ~(1 << member))
@@ -100,17 +100,42 @@ class Backpressure:
                 self._report(member, outlet)
         return destinations
 
-    def _blocks(self, outlet: Outlet, slow: int, size: int) -> bool:
+    def _admit_by_pace(self, outlet: Outlet, slow: int, size: int, samples: int) -> int:
+        """Apply the default policy; return the members to skip if their buffers overflow."""
+        channel, pace = self._channel, self._paces.of_write(outlet, samples)
+        if slow and self._blocks(outlet, slow, size, pace):
+            refusals = self._paced_refusals.items()
+            self._paced_refusals = {each: at for each, at in refusals if each.writers}
+            if pace.is_paced:
+                self._paced_refusals[outlet] = outlet.samples
+            self._paces.refused(pace)
+            raise self._refusal(outlet, slow)
+        if slow and pace.is_paced:  # a member that caught up during the pause gets the whole burst
+            slow &= channel.slow_since(pace.paused_at)
+        pace.accepted(size * samples)
+        return slow
+
+    def _blocks(self, outlet: Outlet, slow: int, size: int, pace: Pace) -> bool:
         """Whether the default policy refuses a write that has these slow destinations."""
-        if any(each == self._me or self._channel.is_lossless(each) for each in members_of(slow)):
+        if self._any_holds(slow):
             return True
-        blocks = slow == outlet.destinations & self._others or (
-            not self._pace.is_paced(outlet, size)
-            and any(self._channel.overflows(member, size) for member in members_of(slow))
+        if pace.is_paced:
+            return slow & self._channel.slow_since(pace.paused_at) == outlet.destinations
+        return slow == outlet.destinations or any(
+            self._channel.overflows(member, size) for member in members_of(slow)
         )
-        if blocks:
-            self._pace.reset()
-        return blocks
+
+    def _any_holds(self, slow: int) -> bool:
+        return any(each == self._me or self._channel.is_lossless(each) for each in members_of(slow))
+
+    def _refusal(self, outlet: Outlet, slow: int) -> BufferFullError:
+        names = tuple(self._names[member] for member in members_of(slow))
+        error = BufferFullError(
+            f"send buffer full for topic {outlet.name!r}; await writer.drain() and retry. "
+            f"Slow members: {', '.join(names)}"
+        )
+        error.members = names
+        return error
 
     def fail(self, members: Iterable[ProcessId], samples: int) -> None:
         """Count samples that could not be submitted."""
@@ -141,6 +166,8 @@ class Backpressure:
         return losses
 
     def _count_recent(self, state: _Skipped) -> None:
+        if state.replaced_at is not None:
+            return
         if self._loop.time() < state.left_at + ABSENCE_S:
             for outlet in state.absent_from:
                 self._count_absence(state, outlet)
@@ -152,26 +179,61 @@ class Backpressure:
 
     def waits(self, outlet: Outlet) -> bool:
         """Whether `Writer.drain` has to wait."""
-        if outlet.slow_member == "auto":
-            self._pace.reset()
-        return outlet.slow_member != "drop" and self._channel.slow & outlet.destinations != 0
+        slow = self._channel.slow & outlet.destinations
+        if not slow or outlet.slow_member == "drop":
+            return False
+        if self._paced_refusals.get(outlet) == outlet.samples:  # one healthy member is enough
+            return slow == outlet.destinations or self._any_holds(slow)
+        return True
+
+    def awaits(self, member: ProcessId) -> bool:
+        """Whether a disconnected member stays a destination, because it has a holding reader."""
+        return self._channel.awaits(member) and self._channel.is_lossless(member)
+
+    def wanted(self, member: ProcessId) -> None:
+        """Let a writer's member know of a holding reader before its first write."""
+        self._channel.advertise_lossless(member)
 
     def left(self, member: ProcessId, outlet: Outlet) -> None:
         """Start counting what a reader's member misses while it is unreachable."""
         state = self._of(member)
         state.absent_from.setdefault(outlet, outlet.samples)
         state.left_at, state.name = self._loop.time(), self._names[member]
+        if state.replaced_at is not None and self._channel.has_responded(member, state.replaced_at):
+            state.replaced_at = None
+
+    def is_absent(self, member: ProcessId, outlet: Outlet) -> bool:
+        """Whether a destination has `left` and has not been matched again."""
+        return outlet in self._of(member).absent_from
 
     def reconnected(self, member: ProcessId, reads: Callable[[Outlet], bool]) -> None:
         """End the absences that no new match will end, because one side has closed."""
-        absent = self._of(member).absent_from
-        self._count_recent(self._of(member))
-        for outlet in list(absent):
+        state = self._of(member)
+        if not state.name:  # a new incarnation
+            state.name = self._names[member]
+            self._replace_namesakes(member)
+        state.replaced_at = None
+        self._count_recent(state)
+        for outlet in list(state.absent_from):
             if not reads(outlet):
-                del absent[outlet]
-                self._of(member).flushed.pop(outlet, None)
+                del state.absent_from[outlet]
+                state.flushed.pop(outlet, None)
             elif not outlet.writers:
                 self.matched(member, outlet)
+
+    def _replace_namesakes(self, member: ProcessId) -> None:
+        """End the absence of a member that has restarted under another id."""
+        for other in self._channel.peers:
+            known = self._members.get(other)
+            name = known.name if known and known.absent_from else self._names[other]
+            if other == member or name != self._names[member]:
+                continue
+            if self.awaits(other) and self._channel.has_exited(other):
+                self._channel.abandon(other)
+            state = self._of(other)
+            self._count_recent(state)
+            if state.replaced_at is None or self._channel.has_responded(other, state.replaced_at):
+                state.replaced_at = self._channel.probe(other)
 
     def matched(self, member: ProcessId, outlet: Outlet) -> None:
         """Report what a member missed, before it is sent anything newer."""

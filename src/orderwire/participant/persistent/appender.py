@@ -24,9 +24,10 @@ from orderwire.participant.persistent.timestamps import (
     may_concern_timestamps,
 )
 from orderwire.participant.wall_time import WallTime
+from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION, Cause
-from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema
+from orderwire.persistence.schemas import encode_schema, schemas_topic
 from orderwire.schemas import Schema
 
 _LOG = logging.getLogger(__name__)
@@ -124,7 +125,7 @@ def _report(brokers: Brokers, disconnected: asyncio.Event, error: Any) -> None:
 def _refusal(errors: Iterable[Any]) -> str:
     """Describe the first delivery error that a retry would not cure, if there is one."""
     for error in errors:
-        if (name := error.name()) == "INVALID_RECORD":
+        if (name := error.name()) in ("INVALID_RECORD", "_INVALID_DIFFERENT_RECORD"):
             return f"{error.str()} (a compacted topic requires key=)"
         if name in _SEQUENCE_ERRORS:
             return f"{error.str()} (the log may have lost acknowledged samples)"
@@ -178,7 +179,7 @@ class Appender:
         """The ids of all streams so far, including those that have failed."""
         self._latest: dict[str, Stream] = {}
         """By topic. A topic gets another stream when its schema changes."""
-        self._stored_schemas: dict[Schema, asyncio.Task[str]] = {}
+        self._stored_schemas: dict[tuple[str, Schema], asyncio.Task[str]] = {}
 
     def open(self, stream: Stream) -> None:
         """Prepare the stream's Kafka topic in the background."""
@@ -497,19 +498,35 @@ class Appender:
     async def _register(self, stream: Stream) -> None:
         """Publish an irregular topic mapping, so that pattern readers find the topic."""
         record = stream.topic, stream.kafka_topic.encode()
-        if refusal := await self._publish(ALIASES_TOPIC, Persistent(retention_ms=-1), *record):
+        is_enrolled = owner_of(stream.kafka_topic) is not None  # `fleet enrol` has written one
+        if is_enrolled and await self._is_hidden(ALIASES_TOPIC):
+            return
+        refusal = await self._publish(ALIASES_TOPIC, Persistent(retention_ms=-1), *record)
+        if refusal and not is_enrolled:
             self.fail(stream, f"cannot write to {ALIASES_TOPIC!r}: {refusal}")
+
+    async def _is_hidden(self, name: str) -> bool:
+        """Return whether the ACLs deny all access to a Kafka topic."""
+        while True:
+            try:
+                await self._describe_topic(name)
+                return False
+            except kafka().KafkaException as failure:
+                if failure.args[0].name() not in _UNREACHABLE:
+                    return is_denied(failure.args[0])
+            await asyncio.sleep(RETRY_S)
 
     async def _store_schema(self, stream: Stream, schema: Schema) -> None:
         """Append a schema once, before any record that refers to it."""
-        if (task := self._stored_schemas.get(schema)) is None:
+        topic = schemas_topic(stream.kafka_topic)
+        if (task := self._stored_schemas.get((topic, schema))) is None:
             durability = Persistent(retention_ms=-1, replicas=stream.durability.replicas)
-            task = self._stored_schemas[schema] = self._loop.create_task(
-                self._publish(SCHEMAS_TOPIC, durability, schema.id, encode_schema(schema))
+            task = self._stored_schemas[topic, schema] = self._loop.create_task(
+                self._publish(topic, durability, schema.id, encode_schema(schema))
             )
         if refusal := await task:
-            self._stored_schemas.pop(schema, None)
-            problem = f"cannot write the schema of {stream.topic!r} to {SCHEMAS_TOPIC!r}: {refusal}"
+            self._stored_schemas.pop((topic, schema), None)
+            problem = f"cannot write the schema of {stream.topic!r} to {topic!r}: {refusal}"
             if stream.has_inline_schema:  # such topics worked without that permission before
                 _LOG.warning("%s; readers of the log will lack it", problem)
             else:

@@ -2,10 +2,12 @@
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Any, Protocol
 
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.participant.samples import NO_HEADERS, TOMBSTONE, Headers, Sample
+from orderwire.persistence.enrolled import alias_of, believed_stream_name, is_own, owner_of
 from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import (
@@ -51,6 +53,8 @@ def entries_of(
     log, partition = messages[0].topic(), messages[0].partition()
     home, plain_source = log if partition == PARTITION else None, f"kafka:{log}:{partition}"
     stream, topic, source, wanted, skipped = 0, "", "", False, 0.0  # of the current run
+    if (owner := owner_of(log)) is not None:
+        plain_topic = alias_of(owner)
     narrow = True
     causes: tuple[Cause, ...] = ()
     for message in messages:
@@ -80,6 +84,8 @@ def entries_of(
             stamp = message.timestamp()[1] * NS_PER_MS
             latest = stamp + NS_PER_MS - 1
         else:
+            if owner is not None:
+                header.source, header.topic = owner, believed_stream_name(owner, header.topic)
             sequence = header.sequence
             if header.stream != stream or header.topic != topic or (spread is None) != narrow:
                 narrow = spread is None
@@ -100,6 +106,9 @@ def entries_of(
         name = topic
         if "*" in topic:
             name, key = split_key(key)
+            if owner is not None and not is_own(owner, name):
+                _warn_of_false_names(log, owner)
+                name = ""
             if not (name and matches(name)):
                 ordering = stream, sequence, topic, source, latest, causes, size, offset
                 entries.append(Entry(*ordering, None, spread, correction_ns=correction_ns))
@@ -122,3 +131,8 @@ def entries_of(
         entry.correction_ns = correction_ns
         entries.append(entry)
     return entries
+
+
+@lru_cache(1_024)
+def _warn_of_false_names(log: str, owner: str) -> None:
+    _LOG.warning("skipping records of %s with names outside %r; is its login stolen?", log, owner)

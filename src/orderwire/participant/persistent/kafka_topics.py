@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.persistence.names import CLOCK_TOPIC
-from orderwire.persistence.schemas import SCHEMAS_TOPIC
+from orderwire.persistence.schemas import is_schemas_topic
 from orderwire.persistence.status.topics import is_status_topic, topic_config
 
 _LOG = logging.getLogger(__name__)
@@ -31,10 +31,6 @@ _TOPIC_SOURCE = 1
 """Kafka's DYNAMIC_TOPIC_CONFIG."""
 _UNLIMITED = 2**63 - 1
 _DEFAULT_RETENTION_MS = 604_800_000
-_INTERNAL_CONFIGS = {
-    SCHEMAS_TOPIC: {"cleanup.policy": "compact"},
-    CLOCK_TOPIC: {"cleanup.policy": "delete", "message.timestamp.type": "LogAppendTime"},
-}
 
 
 class TopicSettings(NamedTuple):
@@ -87,7 +83,7 @@ class KafkaTopics:
                     raise
                 if is_denied(error):  # the right to write does not include DescribeConfigs
                     await self._create_if_allowed(name, durability)
-                    return _settings(_config(name, durability), durability)
+                    return _settings(new_topic_config(name, durability), durability)
                 missing = not missing and error.name() == "UNKNOWN_TOPIC_OR_PART"
                 self._admin().poll(0)
                 await asyncio.sleep(0 if missing else RETRY_S)
@@ -110,7 +106,7 @@ class KafkaTopics:
             topic = kafka().admin.NewTopic(name, *shape, config=config)
             await self._request(self._admin().create_topics, topic)
 
-        config = _config(name, durability)
+        config = new_topic_config(name, durability)
         if self._knows_arrival:
             try:
                 await create(config | {RETENTION_FROM: "arrival"})
@@ -151,8 +147,15 @@ class KafkaTopics:
         return True
 
 
-def _config(name: str, durability: Persistent) -> dict[str, str]:
-    config = topic_config(name) if is_status_topic(name) else dict(_INTERNAL_CONFIGS.get(name, {}))
+def new_topic_config(name: str, durability: Persistent) -> dict[str, str]:
+    """Return the settings with which a Kafka topic is created."""
+    config = {}
+    if is_status_topic(name):
+        config = topic_config(name)
+    elif is_schemas_topic(name):
+        config = {"cleanup.policy": "compact"}
+    elif name == CLOCK_TOPIC:
+        config = {"cleanup.policy": "delete", "message.timestamp.type": "LogAppendTime"}
     if durability.retention_ms is not None:
         config["retention.ms"] = str(durability.retention_ms)
     if durability.record_bytes_max > RECORD_BYTES_DEFAULT:

@@ -25,7 +25,7 @@ REFRESH_S = 30.0
 WAIT_S = 5 * REQUEST_S
 """How long records wait for a reading."""
 _APPEND_MS = 30_000
-_RETENTION_MS = 3_600_000
+CLOCK_DURABILITY = Persistent(retention_ms=3_600_000)
 _POLL_S = 0.005
 
 
@@ -94,7 +94,7 @@ class LogClock:
 
     async def _read(self) -> None:
         try:
-            await self._topics.ensure(CLOCK_TOPIC, Persistent(retention_ms=_RETENTION_MS))
+            await self._topics.ensure(CLOCK_TOPIC, CLOCK_DURABILITY)
             while (record := await self._append()) is None:
                 await asyncio.sleep(RETRY_S)
         except kafka().KafkaException as failure:

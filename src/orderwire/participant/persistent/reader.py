@@ -86,8 +86,12 @@ class PersistentReader(Reader):
 
     @property
     def obstacles(self) -> list[str]:
-        """Internal: also brokers that have not responded yet."""
-        waiting = [] if self._merge.attached else [f"still connecting to {self._tail.brokers}"]
+        """Internal: also brokers that have not responded yet, the replay and corrupt records."""
+        waiting = list(self._tail.unreadable.values())
+        if not self._merge.attached:
+            waiting.append(f"still connecting to {self._tail.brokers}")
+        elif self._merge.replaying:
+            waiting.append(f"still replaying from {self._tail.brokers}")
         return self.incompatible + waiting + list(map(self._describe, self._merge.waiting()[:3]))
 
     def _describe(self, entry: Entry) -> str:
@@ -119,6 +123,7 @@ class PersistentReader(Reader):
         if (
             len(samples) > 1
             and issued is None
+            and merge.lost == self._lost_reported
             and len(queue) + len(samples) <= self._limit
             and self._bytes_in - self._bytes_out < self._bytes_max
             and (run := decode_run(samples))
@@ -136,7 +141,8 @@ class PersistentReader(Reader):
             room = not queue or (
                 len(queue) < self._limit and self._bytes_in - self._bytes_out < self._bytes_max
             )
-            if released := room and merge.advance(
+            is_plain = room and merge.lost == self._lost_reported
+            if released := is_plain and merge.advance(
                 stream, sequence, causes, offset, 1, sample.stamp
             ):
                 self.counters.delivered += 1
@@ -187,19 +193,32 @@ class PersistentReader(Reader):
             return False
         if self._past is not None:
             self._past.extend(entries)
+        if merge.lost > self._lost_reported:
+            self._report_losses(entries)
         entries = [e for e in entries if e.sample is not None and e.stream not in self._ignored]
-        if entries and (lost := counters.lost - self._lost_reported):
-            self._lost_reported += lost
-            entries[0].sample = replace(entries[0].sample, dropped_before=lost)
         if self._issued is not None:
             self._issued.extend(entries)
             for entry in entries if self._bounds else ():
                 entry.bounds = self._bounds
-        samples = [entry.sample for entry in entries]
+        samples: list[Sample] = []
+        for entry in entries:
+            if entry.preceding:
+                samples += entry.preceding
+            samples.append(entry.sample)
         if self._status is not None and self._status.deadline_s is not None:
             self._status.arrived(samples)  # they may have had no live writer
         Reader.put(self, samples)
         return True
+
+    def _report_losses(self, entries: list[Entry]) -> None:
+        """Set `dropped_before` of the first sample after each loss."""
+        lost = 0
+        for entry in entries:
+            lost = max(lost, entry.lost_so_far)
+            is_wanted = entry.sample is not None and entry.stream not in self._ignored
+            if is_wanted and lost > self._lost_reported:
+                entry.sample = replace(entry.sample, dropped_before=lost - self._lost_reported)
+                self._lost_reported = lost
 
     async def _run(self) -> None:
         maintaining = self._loop.create_task(self._tail.maintain())
@@ -249,10 +268,11 @@ class PersistentReader(Reader):
                     self._require_log()
                     await asyncio.sleep(POLL_MAX_S / 4)
         except TimeoutError:
-            raise TimeoutError(
+            problem = (
                 f"the reader of {self.pattern.text!r} is still replaying from {self._tail.brokers} "
                 f"after {timeout_s} s, with {self.pending} unread samples in its queue"
-            ) from None
+            )
+            raise TimeoutError("; ".join([problem, *self._tail.unreadable.values()])) from None
 
     async def commit(self, timeout_s: float | None = None) -> None:
         """See `Reader.commit`."""

@@ -19,6 +19,7 @@ from orderwire.participant.persistent.meta import FIXED, TAG
 from orderwire.participant.persistent.timeline import Timeline, TimelineState
 from orderwire.participant.persistent.timestamps import UNADJUSTED, Timestamps
 from orderwire.participant.transient.history import Kept
+from orderwire.persistence.enrolled import check_writer
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import (
     HEADER,
@@ -133,6 +134,7 @@ class Stream:
         inline_schema: bytes | None = None,
     ) -> None:
         """`inline_schema` is a JSON Schema that some records carry, for release 0.2.0's ingest."""
+        check_writer(topic, durability.kafka_topic)
         self.buffer = buffer
         self.id = secrets.randbelow(2**63 - 1) + 1
         self.topic = topic

@@ -5,22 +5,28 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import Any
 
+from orderwire._compiled import why_interpreted
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.decoding import entries_of
+from orderwire.participant.persistent.fetching import FETCH_RECORDS as FETCH_RECORDS
+from orderwire.participant.persistent.fetching import Fetcher, are_consecutive, by_key
+from orderwire.participant.persistent.fetching import Key as _Key
+from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
 from orderwire.participant.persistent.worker import Worker
 from orderwire.persistence.epochs import Verdict
+from orderwire.persistence.lost_offsets import RepairPendingError
 from orderwire.persistence.marks import decode_log, decode_marks, encode_marks, has_all_marks
-from orderwire.persistence.merge import Checkpoint, Merge, Partition
+from orderwire.persistence.merge import Checkpoint, Entry, Merge, Partition
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION
 
 _LOG = logging.getLogger(__name__)
 
-FETCH_RECORDS = 1_024
 LAG_RECORDS = 4 * FETCH_RECORDS
 PARTITION_BYTES_MAX = 16 << 20
 """A partition is paused while this much of it waits for other partitions."""
@@ -32,11 +38,10 @@ REFRESH_S = 1.0
 CREATION_SEARCHES = 10
 """A commit waits this many searches for the Kafka topic of a sample that was consumed live."""
 
+_DECODES_RUNS = why_interpreted() is None
+"""Interpreted, comparing a header costs more than parsing it."""
 _RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC")
 """Parts of the names of temporary commit errors."""
-
-_Key = tuple[str, int]
-"""Kafka topic and partition number."""
 
 
 class Tail:
@@ -66,6 +71,8 @@ class Tail:
         self.group = group
         self._aliases = {} if only is None else dict([only])
         self._aliases_offset: int | None = None
+        self._aliases_read = 0
+        self._aliases_checked = False
         self._names: dict[str, str] = {}
         """Kafka topic → the topic under which its plain records appear."""
         self._partitions: dict[_Key, Partition] = {}
@@ -86,6 +93,8 @@ class Tail:
         """Offsets at which to continue, once the records fetched before have been examined."""
         self._verified: set[_Key] = set()
         """Partitions whose `history` was measured on the log that is being read."""
+        self.unreadable: dict[_Key, str] = {}
+        """A description of each partition whose corrupt records keep samples from arriving."""
         self.on_diverged: Callable[[int, int], None] = lambda plain, offset: None
         self._at = kafka().TopicPartition
         self._consumer = brokers.client(
@@ -104,16 +113,17 @@ class Tail:
                 "queued.max.messages.kbytes": 16_384,
             },
         )
+        self._fetcher = Fetcher(brokers, self._consumer, self._partitions, self._report)
         self._worker = Worker()
         self._call = self._worker.call
         self.schemas = SchemaResolver(brokers, self._call)
 
-    def close(self) -> "asyncio.Future[None]":
+    def close(self) -> "asyncio.Future[Any]":
         """Release the consumer after any request in progress."""
         self._admin = None
         closing = self._call(self._consumer.close)
         self._worker.close()
-        return closing
+        return asyncio.gather(closing, self._fetcher.close())
 
     def finds(self, topic: str) -> bool:
         """Return whether the records of a matching topic or shared name are looked for."""
@@ -140,13 +150,13 @@ class Tail:
         self._steer()
         if not self._merge.hungry or self.schemas.pending:
             return False
-        messages = self._consumer.consume(FETCH_RECORDS, 0)
-        runs = _by_partition(messages)
+        runs = self._fetcher.take(others=self._aliases_offset is not None)
+        if self.brokers.failing and any(each.error() is None for each in chain(*runs.values())):
+            self.brokers.recovered()
         for key, run in runs.items():
             if (partition := self._partitions.get(key)) is not None:
                 records, fetched = self._records(key, run)
-                plain = partition.plain, self._names[key[0]]
-                entries = entries_of(records, self._merge, self._matches, *plain, now, self.schemas)
+                entries = self._decode(key, records, now)
                 partition.extend(entries, fetched)
                 if key[0] == self._only:  # shared names are otherwise known from the aliases
                     for topic in {entry.topic for entry in entries}:
@@ -154,10 +164,20 @@ class Tail:
             else:
                 self._add_aliases(run)
         self.schemas.request()
-        if self.brokers.failing and any(each.error() is None for each in messages):
-            self.brokers.recovered()
         self._active = runs.keys() & self._partitions.keys() or self._active
-        return len(messages) == FETCH_RECORDS
+        return sum(map(len, runs.values())) == FETCH_RECORDS
+
+    def _decode(self, key: _Key, records: list[Any], now: Instant) -> list[Entry]:
+        def decode(some: list[Any]) -> list[Entry]:
+            plain = self._partitions[key].plain, self._names[key[0]]
+            return entries_of(some, self._merge, self._matches, *plain, now, self.schemas)
+
+        gapless = records and records[-1].offset() - records[0].offset() < len(records)
+        if not (gapless and _DECODES_RUNS):
+            return decode(records)
+        # A position, and a merge of partitions by time, need an entry for each sample.
+        joins = self.group is None and len(self._partitions) == 1
+        return decode_runs(records, decode, self._merge, self.schemas, joins)
 
     def _steer(self) -> None:
         """Apply rewinds and per-partition backpressure."""
@@ -173,6 +193,7 @@ class Tail:
                 if key not in self._paused:
                     self._paused.add(key)
                     self._consumer.incremental_unassign([self._at(*key)])
+                    self._fetcher.discard(key)
             if key in self._paused and partition.size < limit // 2 and key not in self._diverged:
                 self._paused.remove(key)
                 offset = partition.epochs.resume(partition.fetched)
@@ -202,12 +223,12 @@ class Tail:
         first, last = messages[0], messages[-1]
         if (
             epochs.anchored
-            and not any(map(type(first).error, messages))
-            and first.offset() == fetched == epochs.horizon
-            and last.offset() == fetched + len(messages) - 1
+            and fetched == epochs.horizon
+            and are_consecutive(messages, fetched)
             and first.leader_epoch() == last.leader_epoch()
         ):
             epochs.check(last.offset(), _epoch_of(last), fetched)
+            self.unreadable.pop(key, None)
             return messages, fetched + len(messages)
         records = []
         for message in messages:
@@ -219,6 +240,8 @@ class Tail:
             else:
                 if error.name() == "_AUTO_OFFSET_RESET":  # out of range, or truncated
                     self._out_of_range.add(key)
+                elif error.name() == "INVALID_MSG":  # Kafka's CORRUPT_MESSAGE
+                    self._report_unreadable(key, fetched)
                 else:
                     self._report(error)
                 continue
@@ -227,23 +250,45 @@ class Tail:
                     self._diverged[key] = offset
                 partition.rewound = True
                 break
+            if offset >= fetched:
+                self.unreadable.pop(key, None)
+            if offset > fetched:
+                self._skip(key, fetched, offset)
             if error is not None:  # the end also skips transaction markers
-                partition.absent += max(0, offset - fetched)
                 fetched = max(fetched, offset)
                 partition.end = min(partition.end, fetched)
                 partition.history = min(partition.history, fetched)
             elif offset >= fetched:
-                partition.absent += offset - fetched
                 fetched = offset + 1
                 records.append(message)
         if records:
             self._verified.add(key)
         return records, fetched
 
+    def _skip(self, key: _Key, start: int, end: int) -> None:
+        """Account for offsets without a record."""
+        partition = self._partitions[key]
+        partition.absent += end - start
+        for lost in self._fetcher.lost_between(key, start, end):
+            partition.absent -= len(lost)
+            if partition.add_loss(lost):
+                _LOG.warning(
+                    "offsets %d to %d of %s[%d] were lost to corruption", lost[0], lost[-1], *key
+                )
+
+    def _report_unreadable(self, key: _Key, offset: int) -> None:
+        if key not in self.unreadable:
+            self.unreadable[key] = (
+                f"partition {key[0]}[{key[1]}] is corrupt at offset {offset}; restore it, or "
+                "accept the loss with `orderwire log repair`"
+            )
+            _LOG.error("a reader waits: %s", self.unreadable[key])
+
     def _add_aliases(self, messages: Sequence[Any]) -> None:
         for message in messages:
             if (error := message.error()) is None:
                 self._aliases_offset = message.offset() + 1
+                self._aliases_read += 1
                 if message.key() and message.value():
                     topic = message.key().decode(errors="replace")
                     if self._only is None or parse_shared(topic):
@@ -252,6 +297,8 @@ class Tail:
                 self.finds_shared = False
             elif error.name() != "_PARTITION_EOF":
                 self._report(error)
+            elif message.topic() == ALIASES_TOPIC:  # its last offsets may have no record
+                self._aliases_offset = message.offset()
 
     def _report(self, error: Any) -> None:
         if error.name() == "GROUP_AUTHORIZATION_FAILED":
@@ -260,6 +307,12 @@ class Tail:
             raise PersistenceError(
                 f"cannot use position {self.group!r} on {self.brokers}: {error.str()}; allow Read "
                 "on the consumer group of that name"
+            )
+        if error.name() == "POLICY_VIOLATION" and self.group is not None:
+            raise PersistenceError(
+                f"position {self.group!r} is unknown, because {self.brokers} have lost committed "
+                "offsets to corruption; set the offsets of that consumer group, or accept the "
+                "loss with `orderwire log repair`"
             )
         if is_denied(error) or error.name() in ("_BAD_MSG", "_BAD_COMPRESSION", "_NOT_IMPLEMENTED"):
             raise PersistenceError(f"cannot read from {self.brokers}: {error.str()}")
@@ -286,6 +339,8 @@ class Tail:
             except kafka().KafkaException as error:
                 merge.probed(now, None)
                 self._report((not merge.attached and self.brokers.rejection) or error.args[0])
+            except RepairPendingError:
+                merge.probed(now, None)
             await asyncio.sleep(RETRY_S)
 
     async def _refuses_appends(self) -> bool:
@@ -308,10 +363,7 @@ class Tail:
 
     async def _ask(self, request: Any, keys: Sequence[_Key], value: int) -> dict[_Key, Any]:
         found = await self._call(request, [self._at(*key, value) for key in keys], REQUEST_S)
-        for each in found:
-            if each.error is not None:
-                raise kafka().KafkaException(each.error)
-        return {(each.topic, each.partition): each for each in found}
+        return by_key(found)
 
     async def _offsets(self, keys: Sequence[_Key], time_ms: int) -> dict[_Key, int]:
         found = await self._ask(self._consumer.offsets_for_times, keys, time_ms)
@@ -325,6 +377,16 @@ class Tail:
             await self._call(self._consumer.incremental_assign, [self._at(*key, low)])
         while self._aliases_offset < end and (self._only is None or self.finds_shared):
             await asyncio.sleep(RETRY_S / 10)
+        has_gaps = self._aliases_read < self._aliases_offset - low
+        if has_gaps and not self._aliases_checked:
+            if await self._fetcher.find_lost({key: range(low, end)}):
+                self.unreadable[key] = (
+                    f"{ALIASES_TOPIC} has lost records to corruption, so topics that were written "
+                    "with kafka_topic= may be missing; restart their writers, or read them as a "
+                    "Topic with that kafka_topic="
+                )
+                _LOG.error("%s", self.unreadable[key])
+            self._aliases_checked = True
 
     async def _bounds(self, key: _Key) -> tuple[int, int]:
         low = await self._offsets([key], kafka().OFFSET_BEGINNING)
@@ -385,6 +447,7 @@ class Tail:
             self._merge.lost += max(0, partition.end - partition.fetched)
             partition.history = min(partition.history, partition.fetched)
             partition.end = partition.fetched
+            self.unreadable.pop(key, None)
             partition.rewound = True  # discards prefetched records, which now count as lost
         self._deleted = deleted
 
@@ -416,10 +479,13 @@ class Tail:
         starts = await self._offsets(
             keys, kafka().OFFSET_BEGINNING if since is None else max(0, since // NS_PER_MS)
         )
+        starts = {key: start if start >= 0 else ends[key] for key, start in starts.items()}
+        if since is not None and self._merge.replays:
+            await self._include_losses(starts)
         committed = await self._ask(self._consumer.committed, keys, 0) if self.group else {}
         resumed: dict[str, dict[Partition, dict[int, int]]] = {}
         for key in keys:
-            start = starts[key] if starts[key] >= 0 else ends[key]
+            start = starts[key]
             low = start if since is None else 0
             plain, marks = decode_marks(None)
             partial, epochs = start > 0, dict[int, int]()
@@ -452,6 +518,15 @@ class Tail:
         for log, found in resumed.items():
             self._merge.restore(found, self._names[log])
         self._steer()
+
+    async def _include_losses(self, starts: dict[_Key, int]) -> None:
+        """Start before the lost records that precede a start: their times are unknown."""
+        lows = await self._offsets(list(starts), kafka().OFFSET_BEGINNING)
+        wanted = {key: range(lows[key], start) for key, start in starts.items()}
+        if any(wanted.values()):
+            for key, lost in reversed(await self._fetcher.find_lost(wanted)):
+                if lost.stop == starts[key]:
+                    starts[key] = lost.start
 
     async def _reset(self, key: _Key) -> None:
         low, end = await self._bounds(key)
@@ -503,19 +578,6 @@ class Tail:
         if error is None or any(word in error.name() for word in _RETRIED):
             return error is None
         raise PersistenceError(f"cannot commit position {self.group!r}: {error.str()}")
-
-
-def _by_partition(messages: list[Any]) -> dict[_Key, list[Any]]:
-    if not messages:
-        return {}
-    kind = type(messages[0])
-    logs, numbers = list(map(kind.topic, messages)), list(map(kind.partition, messages))
-    if logs.count(logs[0]) == numbers.count(numbers[0]) == len(messages):
-        return {(logs[0], numbers[0]): messages}
-    runs: dict[_Key, list[Any]] = {}
-    for log, number, message in zip(logs, numbers, messages, strict=True):
-        runs.setdefault((log, number), []).append(message)
-    return runs
 
 
 def _epoch_of(message: Any) -> int:

@@ -30,11 +30,13 @@ UNADJUSTED = Adjustment()
 def may_concern_timestamps(errors: Sequence[Any]) -> bool:
     """Return whether a refused timestamp can explain a stream's delivery errors.
 
-    If Apache Kafka refuses a batch of several records, librdkafka reports INVALID_RECORD whatever
+    If a broker refuses several records of a batch, librdkafka reports INVALID_RECORD whatever
     the reason. A retry begins with one record, which gets the true error.
     """
     names = [error.name() for error in errors]
-    return "INVALID_TIMESTAMP" in names or (len(names) > 1 and "INVALID_RECORD" in names)
+    if "INVALID_TIMESTAMP" in names or "_INVALID_DIFFERENT_RECORD" in names:
+        return True
+    return len(names) > 1 and "INVALID_RECORD" in names
 
 
 class Timestamps:

@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from queue import SimpleQueue
 from typing import Any
 
+from orderwire.kernel import LocalProtocolError
 from orderwire.participant.loop_thread import LOG_WAIT_S, LoopThread, new_private_loop
 from orderwire.participant.process.dispatcher import Dispatcher
 from orderwire.participant.process.log_records import divert_records
@@ -23,6 +25,7 @@ class Background:
 
     def __init__(self, name: str, close: Callable[..., Coroutine[Any, Any, None]]) -> None:
         """`close(linger_s=...)` is awaited on the loop before it stops."""
+        _require_native_threads()
         self._name, self._close = name, close
         self._dispatchers: list[Dispatcher] = []
         self._owner: LoopThread | None = None
@@ -122,3 +125,13 @@ class Background:
         self._ended = True
         while self._waiters:
             self._waiters.pop().release()
+
+
+def _require_native_threads() -> None:
+    monkey = sys.modules.get("gevent.monkey")
+    for module in ("threading", "select", "selectors"):
+        if monkey is not None and monkey.is_module_patched(module):
+            raise LocalProtocolError(
+                f"orderwire.sync needs native threads, but gevent has patched {module!r}; use the "
+                "asyncio API, or a process without gevent's monkey-patching"
+            )

@@ -8,7 +8,7 @@ waiting thread needs no thread switch, and while no guest waits the loop reads a
 import os
 import select
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from threading import Lock
 from typing import Any, Protocol
 
@@ -25,7 +25,7 @@ class Loop(Protocol):
 
     guest_input: "GuestInput | None"
 
-    def read_as_guest(self, descriptors: Iterable[int]) -> bool:
+    def read_as_guest(self, descriptors: list[int]) -> bool:
         """Read these sockets in this thread, or return False and let the loop do it."""
 
 
@@ -43,7 +43,8 @@ class GuestInput:
         self._epoll = _LINUX[0].epoll()
         self.poll = self._epoll.poll
         self.bell: int = _LINUX[1].eventfd(0, os.O_NONBLOCK | os.O_CLOEXEC)
-        self._epoll.register(self.bell, select.POLLIN)
+        # Edge-triggered, it needs no read, which would pass the GIL back to the ringing thread.
+        self._epoll.register(self.bell, select.POLLIN | _LINUX[0].EPOLLET)
         close_on_fork(self._epoll)
         close_on_fork(self.bell)
 
@@ -77,19 +78,18 @@ class GuestInput:
 class Sleeper:
     """One wait of one thread, which the event loop or one of its guests ends with `wake`."""
 
-    __slots__ = ("_input", "_lock", "_loop", "_woken")
-
     def __init__(self, loop: Loop | None) -> None:
         self._loop = loop
         self._input = None if loop is None else loop.guest_input
         self._woken = False
-        self._lock = Lock()
-        self._lock.acquire()
+        self._lock: Any = None
+        """Created only if the thread cannot wait on the sockets."""
 
     def wake(self) -> None:
         """End the wait. Call it at most once."""
         self._woken = True
-        self._lock.release()
+        if self._lock is not None:
+            self._lock.release()
         if self._input is not None and self._input.sleeper is self:
             self._input.ring()
 
@@ -104,6 +104,10 @@ class Sleeper:
                 watched.turn.release()
                 if watched.closed:
                     watched.close()
+        if self._lock is None and not self._woken:
+            lock = Lock()
+            lock.acquire()
+            self._lock = lock  # before the next test, because `wake` may be running
         return self._woken or self._lock.acquire(timeout=_left_s(deadline))
 
     def _read_until(self, watched: GuestInput, deadline: float | None) -> None:
@@ -113,10 +117,9 @@ class Sleeper:
             if self._woken or watched.closed:
                 return
             # If Ctrl-C strikes here, the input waits for the sender's next message or heartbeat.
-            ready = dict(watched.poll(-1 if deadline is None else _left_s(deadline), 16))
+            events = watched.poll(-1 if deadline is None else _left_s(deadline), 16)
             watched.sleeper = None
-            if ready.pop(watched.bell, None):
-                os.read(watched.bell, 8)
+            ready = [descriptor for descriptor, _ in events if descriptor != watched.bell]
             if (ready and not self._loop.read_as_guest(ready)) or self._woken:
                 return
             if deadline is not None and time.monotonic() >= deadline:

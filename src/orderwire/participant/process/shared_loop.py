@@ -13,16 +13,14 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Any
 
 from orderwire._compiled import why_interpreted
 from orderwire.participant.process.dispatcher import Dispatcher
 from orderwire.participant.process.guest_input import EXCLUSIVE, GuestInput
-from orderwire.participant.process.signals import without_signals
 from orderwire.participant.process.stalls import WRITE, LoopBlockedError, StallWatch, cpu_clock
-
-T = TypeVar("T")
+from orderwire.participant.process.visits import Visits
 
 
 class _Selector(selectors.DefaultSelector):
@@ -76,30 +74,22 @@ class _Selector(selectors.DefaultSelector):
         return events
 
 
-class SharedLoop(asyncio.SelectorEventLoop):
+class SharedLoop(Visits, asyncio.SelectorEventLoop):
     """The event loop of a blocking participant."""
 
     def __init__(self) -> None:
-        self._waiting = _Selector()
-        self.lock = self._waiting.lock
-        self.guest_input = self._waiting.guest_input
-        self.has_guest = False
+        Visits.__init__(self, _Selector())
         self.appends_atomically = why_interpreted() is None
         """Compiled code runs no signal handlers, so an append needs only the lock."""
         self.held: set[Callable[[], None]] = set()
         """Functions that send the bursts that guests have left open."""
         self.log_dispatcher: Dispatcher | None = None
         """Handles the records that are logged on this loop; see `divert_records`."""
-        self.clock: int | None = None
-        """The `cpu_clock` of the guest that holds the lock, or else of the loop's thread."""
         self._stall: LoopBlockedError | None = None
         """Set by a guest that finds the loop blocked, so that others do not wait until it runs."""
         self._thread: int | None = None
-        self._inside: set[int] = set()
-        """The loop's thread, and guests from before they take the lock until after its release."""
-        self._must_wake = False
         self._postponed: set[Callable[[], None]] = set()
-        super().__init__(self._waiting)
+        asyncio.SelectorEventLoop.__init__(self, self._waiting)
         self.set_debug(False)  # debug mode rejects calls from other threads
 
     def run_forever(self) -> None:
@@ -129,74 +119,21 @@ class SharedLoop(asyncio.SelectorEventLoop):
             self.guest_input.remove(fd if isinstance(fd, int) else fd.fileno())
         return super().remove_reader(fd)
 
-    def read_as_guest(self, descriptors: Iterable[int]) -> bool:
-        """Read these sockets in this thread, or return False and let the loop do it."""
-        if not (self.lock.locked() or self._waiting.pausing or self._waiting.pauses):
-            try:
-                without_signals(self._visit, self._read, (descriptors,))
-                return True
-            except LoopBlockedError:
-                pass
+    def _post_read(self, descriptors: list[int]) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self.call_soon_threadsafe(self._read, descriptors)
-        return False
 
-    def _read(self, descriptors: Iterable[int]) -> None:
-        """The kernel does not report this input to the loop, so all of it is read from here."""
-        assert self.guest_input is not None
-        for descriptor in descriptors:
-            try:
-                read = self.guest_input.readers.get(descriptor)
-                if read is not None and read():
-                    self._hand_over(descriptor)
-            except Exception as error:
-                self.call_exception_handler({"message": "receiving failed", "exception": error})
+    def _read_failed(self, error: Exception) -> None:
+        self.call_exception_handler({"message": "receiving failed", "exception": error})
+
+    def _wake(self) -> None:
+        if not self.is_closed():
+            self._must_wake, self._waiting.wakes_at = False, 0.0
+            self.call_soon_threadsafe(int)
 
     def _hand_over(self, descriptor: int) -> None:
         if (key := self._waiting.get_map().get(descriptor)) is not None:
             self._waiting.modify(key.fileobj, key.events, key.data)  # reports what is waiting
-
-    def is_inside(self) -> bool:
-        """Whether the calling thread runs the loop or is visiting it."""
-        return threading.get_ident() in self._inside
-
-    def visit(self, function: Callable[..., T], *arguments: object) -> T:
-        """Call a non-blocking function in this thread, as if it ran on the loop.
-
-        Signal handlers run afterwards: one that raised would leave a protocol in mid-step, and one
-        that used the participant would deadlock.
-
-        Raises:
-            LoopBlockedError: The function was not called, because the loop is blocked or this
-                thread is in the middle of one of its steps.
-        """
-        result: T = without_signals(self._visit, function, arguments)
-        return result
-
-    def _visit(self, function: Callable[..., T], arguments: tuple[object, ...]) -> T:
-        me, outer = threading.get_ident(), asyncio._get_running_loop()
-        if me in self._inside:
-            raise LoopBlockedError("a blocking call on the participant's event loop would deadlock")
-        self._inside.add(me)
-        try:
-            if not self.lock.acquire(False):
-                self._wait_for_lock()
-            clock = self.clock
-            try:
-                self.has_guest, self.clock = True, cpu_clock()
-                asyncio._set_running_loop(self)
-                return function(*arguments)
-            finally:
-                asyncio._set_running_loop(outer)
-                self.has_guest, self.clock = False, clock
-                try:
-                    if self._must_wake and not self.is_closed():
-                        self._must_wake, self._waiting.wakes_at = False, 0.0
-                        self.call_soon_threadsafe(int)
-                finally:
-                    self.lock.release()
-        finally:
-            self._inside.discard(me)
 
     def _wait_for_lock(self) -> None:
         if (stall := self._stall) is not None:

@@ -11,13 +11,13 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 _signal = importlib.import_module("_signal")  # the functions of `signal` take ten times as long
+_get_handler, _set_handler = _signal.getsignal, _signal.signal
 _sigaction = ctypes.PyDLL(None).sigaction
 _Action = ctypes.c_char * 256
 """Holds a `struct sigaction`. Libraries such as rclpy install theirs in front of Python's."""
 _SIGNALS = tuple(map(int, signal.valid_signals()))
-_handled: tuple[list[Any], list[int]] = [], []
-"""The handlers of all signals when last seen, and the signals that had a Python handler."""
 _main_thread = threading.main_thread().ident
+_get_ident = threading.get_ident
 
 
 def _after_fork() -> None:
@@ -46,21 +46,20 @@ class _StandIn:
             self.restore()
 
     def install(self) -> None:
-        global _handled
-        if (handlers := list(map(_signal.getsignal, _SIGNALS))) != _handled[0]:
-            _handled = handlers, [n for n, h in zip(_SIGNALS, handlers, strict=True) if callable(h)]
-        for number in _handled[1]:
-            if callable(handler := _signal.getsignal(number)):
-                _sigaction(number, None, action := _Action())
+        for number in _SIGNALS:
+            handler = _get_handler(number)
+            if callable(handler):
+                action = _Action()
+                _sigaction(number, None, action)
                 self._handlers[number] = handler, action
-                _signal.signal(number, self)
+                _set_handler(number, self)
 
     def restore(self) -> None:
         """Put the application's handlers back, then call those whose signals have arrived."""
         for number, (handler, action) in self._handlers.items():
-            if _signal.getsignal(number) is self:
+            if _get_handler(number) is self:
                 try:
-                    _signal.signal(number, handler)
+                    _set_handler(number, handler)
                 finally:
                     _sigaction(number, action, None)
         while self._caught:
@@ -72,9 +71,14 @@ class _StandIn:
                 raise
 
 
+def handles_signals() -> bool:
+    """Whether this is the main thread, the only one that runs signal handlers."""
+    return _get_ident() == _main_thread
+
+
 def without_signals(function: Callable[..., T], *arguments: object) -> T:
     """Call a function, and only then the handlers of the signals that arrive meanwhile."""
-    if threading.get_ident() != _main_thread:
+    if not handles_signals():
         return function(*arguments)
     stand_in = _StandIn()
     try:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import functools
 import gc
+import inspect
 import threading
 import time
 from collections.abc import Callable
@@ -32,7 +33,7 @@ POLLS = 5
 BUSY_SHARE = 0.02
 """A thread that uses this share of a core is slow, but not blocked."""
 
-_clock_of: Callable[[int], int] | None = getattr(time, "pthread_getcpuclockid", None)
+clock_of: Callable[[int], int] | None = getattr(time, "pthread_getcpuclockid", None)
 _collector: dict[str, object] = {}
 """Its last key is the collector's latest phase."""
 
@@ -46,7 +47,9 @@ class LoopBlockedError(LocalProtocolError, TimeoutError):
 
 def cpu_clock() -> int | None:
     """Return the calling thread's CPU-time clock, if the system has one."""
-    return None if _clock_of is None else _clock_of(threading.get_ident())
+    if clock_of is None or not inspect.isbuiltin(threading.get_ident):
+        return None  # gevent's function returns a greenlet's id, which the C library would misread
+    return clock_of(threading.get_ident())
 
 
 @functools.cache

@@ -11,7 +11,7 @@ from orderwire.kernel import (
     ProcessId,
 )
 from orderwire.participant.clocks import Clocks
-from orderwire.participant.control import PERSISTENT
+from orderwire.participant.control import PERSISTENT, VOLATILE
 from orderwire.participant.discovery.adoption import order_from_key
 from orderwire.participant.discovery.finding import Finding
 from orderwire.participant.domains import Domains
@@ -186,9 +186,26 @@ class Subscribing(Finding):
     ) -> None:
         if status is not None:
             reader.report_to(status)
-        domain.add_reader(reader)
+        live = reader.durability == VOLATILE or reader in self.matching.table.accepts_volatile
+        if live and isinstance(domain, TopicDomain):
+            self._add_live_reader(domain, reader)
+        else:  # its parts, a history or the log decide where it begins
+            domain.add_reader(reader)
         if isinstance(reader, TransientReader):
             self._transfers.add_reader(reader)
+
+    def _add_live_reader(self, domain: TopicDomain, reader: Reader) -> None:
+        """Add a reader, with a gate if samples from before a gap may still arrive."""
+        starts = self.matching.starts
+        withdrawn_ns, newest = starts.last_withdrawn_ns(domain.key), domain.overtaking_stamps()
+        if withdrawn_ns is None and not newest and "*" not in reader.pattern.text:
+            domain.add_reader(reader)
+            return
+        gate = reader._add_gate(withdrawn_ns or 0)
+        for source, stamp in newest.items():
+            gate.start_at(source, stamp)
+        domain.add_reader(reader)
+        starts.watch(self.matching.table.token_of(reader), reader.pattern.text, domain.key, gate)
 
     def _open_part(
         self, create: Callable[..., Reader], overflow: Overflow | None, parent: Reader, key: str

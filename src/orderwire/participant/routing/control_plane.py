@@ -68,6 +68,7 @@ class ControlPlane:
         discovering.list_endpoints = self._endpoints_offered
         discovering.is_in_use = matching.shares_topics
         discovering.on_goodbye = matching.close_readers
+        discovering.expiries.endpoint = endpoint
         matching.interest_only = interest_only and secured
         self._first_writes = FirstWrites(discovering, endpoint, matching, settle, secured=secured)
         stack.callback(self._first_writes.close)

@@ -9,6 +9,7 @@ from orderwire.ordering.wire import encode_varint
 from orderwire.participant.bursts.sending import OutletState
 from orderwire.participant.control import VOLATILE
 from orderwire.participant.flow.audience import Audience
+from orderwire.participant.routing.skips import Skips
 from orderwire.participant.subscriptions import HAS_SCHEMA, name_prefix
 from orderwire.schemas import Schema
 
@@ -29,6 +30,7 @@ class Outlet(OutletState):
         history: int = 0,
         schema: Schema | None = None,
         sent_live: Counter[ProcessId] | None = None,
+        skips: Skips | None = None,
     ) -> None:
         super().__init__()
         self.audience = Audience(me, Counter() if sent_live is None else sent_live)
@@ -62,6 +64,16 @@ class Outlet(OutletState):
         self._readers: dict[ProcessId, int] = {}
         """By member; 0 if it is only expected."""
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._skips = skips
+        self._recorded = 0, 0
+        """`samples` and `destinations` at the last `record_skips`."""
+
+    def record_skips(self) -> None:
+        """Record the destinations of the samples that were written since the last call."""
+        samples, destinations = self._recorded
+        self._recorded = self.samples, self.destinations
+        if self._skips is not None and samples != self.samples:
+            self._skips.record(self.name, destinations)
 
     def set_readers(self, member: ProcessId, readers: int) -> None:
         """Note how many readers this member has."""
@@ -111,6 +123,7 @@ class Outlet(OutletState):
         self._changed()
 
     def _changed(self) -> None:
+        self.record_skips()
         self.audience.update(self.samples, self.destinations)
         self.unseated = self.destinations.bit_count() < len(self._readers)
         flags = self.durability | (0 if self.schema is None else HAS_SCHEMA)

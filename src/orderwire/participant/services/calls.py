@@ -63,6 +63,9 @@ class Request:
 
     def reply(self) -> Sample:
         """Return the only responder's reply, or raise its failure."""
+        reply = self.calls[0].outcome
+        if type(reply) is Sample and self._decode is None:
+            return reply
         if isinstance(outcome := self._outcome(self.calls[0]), Exception):
             raise outcome
         return outcome

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -40,6 +41,7 @@ HANDSHAKE_S = 5.0
 ACCEPTED_MAX = 65_536
 ACCEPTED_BYTES_MAX = 256 << 20
 """Limits of a participant's unanswered requests. Further ones are rejected."""
+_NAMES_MAX = 256
 
 
 class _Job:
@@ -85,6 +87,7 @@ class Exchange:
         self._responders: dict[int, Responder] = {}
         self._working: WeakSet[Responder] = WeakSet()
         """Includes closed responders that still have requests."""
+        self._found = lru_cache(_NAMES_MAX)(self._search)
         self._arrived: list[_Job] = []
         self._early: dict[ProcessId, tuple[list[_Job], asyncio.Task[None]]] = {}
         self._accepted = self._accepted_bytes = 0
@@ -100,6 +103,7 @@ class Exchange:
         def withdraw() -> None:
             del self._responders[token]
             self._matching.unsubscribe(token)
+            self._found.cache_clear()
 
         responder = Responder(
             service,
@@ -177,6 +181,10 @@ class Exchange:
             )
 
     def _find(self, name: str) -> list[Address]:
+        return list(self._found(name, self._matching.changes))
+
+    def _search(self, name: str, changes: int) -> list[Address]:
+        """`changes` only keeps `_found` from returning an outdated result."""
         return [
             (member, each.token)
             for member, each in self._matching.subscribers(name)

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import NamedTuple, Protocol
 
 from orderwire.kernel import BufferFullError, OrderwireError, ProcessId
-from orderwire.participant.envelopes import Envelope
+from orderwire.participant.envelopes import Envelope, encode_headers
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.writer import RETRY_PAUSE_S
@@ -59,6 +59,8 @@ class Courier:
     def __init__(self, me: ProcessId, domain: TopicDomain) -> None:
         self._me = me
         self._domain = domain
+        assert domain.coalescer is not None
+        self._bursts = domain.coalescer
         self._loop = asyncio.get_running_loop()
         self._queues: dict[ProcessId, tuple[deque[Message], asyncio.Task[None]]] = {}
         self._outlet: Callable[[ProcessId, str], Outlet] = lru_cache(_OUTLETS_MAX)(self._new_outlet)
@@ -89,9 +91,11 @@ class Courier:
         """Return false if the message must wait."""
         envelope, failure = message.envelope(), None
         if envelope is not None and self._domain.matching.is_known(message.member):
+            outlet = self._outlet(message.member, message.name)
+            headers = encode_headers(envelope.headers) if envelope.headers else None
             try:
-                self._domain.write_envelopes(
-                    self._outlet(message.member, message.name), (envelope,)
+                self._bursts.write(
+                    outlet, envelope.data, envelope.key, headers, envelope.meta, None
                 )
             except BufferFullError:
                 return False

@@ -1,6 +1,5 @@
 """The request/reply methods of a participant."""
 
-import contextlib
 from abc import ABC, abstractmethod
 from functools import partial
 from typing import Any, cast
@@ -116,9 +115,10 @@ class Requesting(ABC):
         sleeper = Sleeper(loop)
         request.deadline = deadline = loop.time() + request.timeout_s  # the loop may be busy
         try:
-            started = False
-            with contextlib.suppress(LoopBlockedError):  # `run` waits longer
+            try:
                 started = exchange is not None and loop.visit(exchange.start, request, sleeper.wake)
+            except LoopBlockedError:
+                started = False  # `run` waits longer
             if not started:
                 owner.run(lambda: self._opened_exchange().run(request))
             else:

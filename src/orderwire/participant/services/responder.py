@@ -178,7 +178,8 @@ class Responder:
             task.add_done_callback(partial(self._awaited, job, result))
             return
         self._running -= 1
-        self._start_waiting()
+        if self._waiting or self.closed:
+            self._start_waiting()
 
     async def _await(self, job: Job, result: Awaitable[Any]) -> bytes | None:
         # A coroutine function's body begins only now, perhaps after others have blocked the loop.

@@ -78,6 +78,8 @@ def to_bytes(topic: Topic | None, value: Any, what: str) -> bytes:
     """Serialise a request or a reply. Raises `PayloadTypeError` and `MessageTooLargeError`."""
     if topic is not None and topic.encode is not None:
         data = topic.encode(value)
+    elif type(value) is bytes:
+        data = value
     elif value is None or isinstance(value, bytes | bytearray | memoryview):
         data = b"" if value is None else bytes(value)
     else:

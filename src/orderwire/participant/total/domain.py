@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 import msgspec
@@ -54,17 +55,22 @@ from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.interests import Interests
 from orderwire.participant.total.payload import (
     BURST,
+    REPORTS_STARTS,
+    STARTS,
     Greeting,
     decode,
     decode_burst,
+    decode_starts,
     digest,
     encode_greeting,
     encode_stamp,
+    encode_starts,
     head,
 )
 from orderwire.participant.total.schemas import ANNOUNCED, GroupSchemas
 from orderwire.participant.total.seats import Seats
 from orderwire.participant.total.settings import TotalGroupSettings
+from orderwire.participant.total.starts import GroupStarts
 from orderwire.participant.tracing import Trace
 from orderwire.participant.transient.history import TAG, origin_of
 from orderwire.trace.errors import TraceError
@@ -168,6 +174,16 @@ class TotalDomain(TopicDomain):
         self._schemas = GroupSchemas()
         self._full: set[Reader] = set()
         """The readers that applied backpressure when they were last given samples."""
+        self._last_number = -1
+        """That of the last message with samples."""
+        self._starts = matching.starts.groups[self.key] = GroupStarts(
+            self._seats,
+            matching.starts.gates.setdefault(self.key, {}),
+            lambda: self._last_number + 1,
+            is_fixed=order.relay is not None,
+        )
+        if order.relay is not None:  # its greetings list no readers
+            self._may_be_skipped()
         self._loop = asyncio.get_running_loop()
         matching.seat(self.key, frozenset())
         self._running = self._loop.create_task(self._run())
@@ -258,7 +274,7 @@ class TotalDomain(TopicDomain):
         _LOG.error("%s", why)
         self.lost = why
         self._drop_backlog()
-        self._seats = Seats()
+        self._seats.install(())
         self.matching.seat(self.key, frozenset())
         for writer in list(self.writers):
             writer.lose(why)
@@ -273,7 +289,9 @@ class TotalDomain(TopicDomain):
         self._interests.keep(stayed)
         self._schemas.keep(stayed)
         self._view = members
-        for seat in self._seats.install(members):
+        left = self._seats.install(members)
+        self._starts.install(members, left)
+        for seat in left:
             self._counters.lost += self._defragmenter.abandon(seat.member.process)
             self._tell(MemberChange(seat.name, False))
         self._strangers &= {member.process for member in members}
@@ -296,8 +314,15 @@ class TotalDomain(TopicDomain):
         )
 
     def _own_greeting(self) -> bytes:
+        self._may_be_skipped()
         readers = tuple(self._announced.values())
-        return encode_greeting(Greeting(self._me, self._place.name, self._digest, readers))
+        return encode_greeting(
+            Greeting(self._me, self._place.name, self._digest, readers, (REPORTS_STARTS,))
+        )
+
+    def _may_be_skipped(self) -> None:
+        """Make later readers ask for their start: a greeting ends a joiner's writes to all."""
+        self.matching.starts.withdrawn_ns[self.key] = self.clock.monotonic_ns()
 
     def _announce(self) -> None:
         """Send the changes of the readers to the members that have had the first greeting."""
@@ -359,7 +384,7 @@ class TotalDomain(TopicDomain):
 
     def _tell(self, change: MemberChange) -> None:
         for reader in self.readers:
-            reader.tell_change(change)
+            (reader._gate or reader).tell_change(change)
 
     # ------------------------------------------------------------------ writing
 
@@ -401,6 +426,7 @@ class TotalDomain(TopicDomain):
         if group is not None and alone and not self._trace:
             written = self._burst.add(group, mask, outlet.name, first, self.clock.now())
             if written is not None:
+                self._last_number = written.number
                 outlet.samples += 1
                 count_written(self._counters, 1, written.members, len(first.data))
                 return [(written, 1)]
@@ -420,8 +446,9 @@ class TotalDomain(TopicDomain):
         """Return the group (`None` while joining) and the members that may read this, if any."""
         group = self._group
         if not self._joined.is_set():
-            if outlet.unseated:
+            if outlet.unseated or outlet.name in self._sent_to_unidentified:
                 self._sent_to_unidentified.add(outlet.name)
+                self._starts.skips.record(outlet.name, -1)  # the whole first view
                 return None, 0
         elif group is not None:
             view = group.view
@@ -436,7 +463,9 @@ class TotalDomain(TopicDomain):
             if unmatched := self._interests.mask(outlet.name, outlet.durability) & ~mask:
                 mask |= self._still_reading(outlet, unmatched, view.members)
             if mask:
+                self._starts.skips.record(outlet.name, mask)
                 return group, mask
+        self._starts.skips.record(outlet.name, 0)
         self._counters.unread += 1
         outlet.samples += samples
         return None
@@ -498,6 +527,7 @@ class TotalDomain(TopicDomain):
             self._backlog_bytes += len(payload)
             self._backlog_parts += fragment_count(payload)
             number = self._backlog_parts  # the greeting will be message 0
+        self._last_number = number
         copies = len(self._view) if mask == EVERYBODY else mask.bit_count()
         count_written(self._counters, 1, copies, data_bytes)
         return Written(number, stamp, copies)
@@ -539,7 +569,10 @@ class TotalDomain(TopicDomain):
                 VOLATILE if reader in self.matching.table.accepts_volatile else reader.durability
             )
             subscribe = Subscribe(token, reader.pattern.text, "", durability)
-            self._announced[reader] = self._unannounced[token] = subscribe
+            self._announced[reader] = subscribe
+            self._unannounced[token] = msgspec.structs.replace(
+                subscribe, asks_start=reader.asks_start
+            )
             self._loop.call_soon(self._announce)
 
     def forget_reader(self, reader: Reader) -> None:
@@ -561,6 +594,9 @@ class TotalDomain(TopicDomain):
                 payload = self._schemas.learn(source, payload)
             if payload.startswith(BURST):
                 self._take_burst(message, source == group.me, *decode_burst(payload))
+                return
+            if payload.startswith(STARTS):
+                self._starts.receive(source, decode_starts(payload))
                 return
             said = decode(payload)
         except RemoteProtocolError:
@@ -667,12 +703,22 @@ class TotalDomain(TopicDomain):
         if source != group.me:
             try:
                 self._interests.update(source, greeting)
+                self._report_starts(group, source, greeting)
             except RemoteProtocolError:
                 self._counters.malformed += 1
         seat = self._seats.greet(source, greeting)
         if seat is not None:
+            self._starts.seated(seat, greeting, own=source == group.me)
             self._seated()
             self._tell(MemberChange(seat.name, True))
+
+    def _report_starts(self, group: TotalGroup, source: ProcessId, greeting: Greeting) -> None:
+        may_read = partial(allows, self._identities[source].subscribe)
+        starts = self._starts.responses(source, greeting.opened, may_read)
+        if starts and self._seats.member(source) in group.view.members:
+            self._burst.seal()
+            with contextlib.suppress(MembershipLostError, ClosedError):
+                group.write_parts(fragments(encode_starts(starts)), [source])
 
     def _readers_of(self, topic: str, own: bool) -> tuple[Reader, ...]:
         readers = self._routes.get((topic, own))

@@ -26,7 +26,7 @@ from orderwire.kernel import (
     read_varint,
 )
 from orderwire.ordering.wire import encode_varint
-from orderwire.participant.control import Subscribe
+from orderwire.participant.control import Start, Subscribe
 from orderwire.participant.envelopes import Envelope, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
 
@@ -35,6 +35,11 @@ MESSAGE_BYTES_MAX = 47_000
 
 BURST = b"\x05**"
 """The head of several writes (see `bursts`): that of an invalid topic name."""
+
+STARTS = b"\x0d*start"
+"""The header of a list of `Start`s, which is also that of an invalid topic name."""
+REPORTS_STARTS = -1
+"""In `Greeting.closed`, where older releases ignore it: the member responds to `asks_start`."""
 
 _STAMP = struct.Struct("<q")
 
@@ -64,6 +69,7 @@ class Entry(NamedTuple):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Greeting)
+_starts_decoder = msgspec.msgpack.Decoder(list[Start])
 
 
 def digest(order: str, participants: str) -> bytes:
@@ -74,6 +80,17 @@ def digest(order: str, participants: str) -> bytes:
 def encode_greeting(greeting: Greeting) -> bytes:
     """Return its bytes."""
     return b"\x00" + _encoder.encode(greeting)
+
+
+def encode_starts(starts: list[Start]) -> bytes:
+    """Return the message with these responses."""
+    return STARTS + _encoder.encode(starts)
+
+
+def decode_starts(payload: bytes) -> list[Start]:
+    """Return the responses that follow `STARTS`.  Raises RemoteProtocolError."""
+    starts: list[Start] = parsed(_starts_decoder.decode, payload[len(STARTS) :], "readers' starts")
+    return starts
 
 
 @lru_cache(4_096)

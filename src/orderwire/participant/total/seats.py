@@ -93,6 +93,10 @@ class Seats:
         """Return the seat of this member."""
         return self._seats.get(process)
 
+    def of(self, participant: ProcessId) -> Seat | None:
+        """Return a participant's newest seat, if it can be written to."""
+        return self._of.get(participant)
+
     @property
     def names(self) -> list[str]:
         """Names of the participants that have seats, ascending."""

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from orderwire.kernel import NS_PER_S
+from orderwire.persistence.status.claims import believed
 from orderwire.persistence.status.records import Heartbeat, Page, decode_status
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.persistence.status.topics import source_of
@@ -60,6 +61,8 @@ class StatusFold(msgspec.Struct):
     topics: dict[str, TopicStatus] = {}
     malformed: int = 0
     """Records that were skipped."""
+    enrolled: frozenset[str] = frozenset()
+    """The sources with a reserved Kafka topic. Set it before adding their records."""
 
     def add(self, kafka_topic: str, offset: int, logged_ms: int, value: bytes | None) -> None:
         """Include a record of a status topic, with its offset and Kafka timestamp."""
@@ -67,6 +70,8 @@ class StatusFold(msgspec.Struct):
             topic = self.topics[kafka_topic] = TopicStatus()
         topic.position, topic.logged_ms = offset + 1, logged_ms
         record = decode_status(value)
+        if record is not None and self.enrolled:
+            record = believed(record, source_of(kafka_topic), self.enrolled)
         if isinstance(record, Heartbeat):
             topic.add_heartbeat(record, offset, logged_ms)
         elif isinstance(record, Page):

@@ -27,7 +27,7 @@ from orderwire.pipeline.account.holdings import Holdings, changed
 from orderwire.pipeline.account.packing import CorruptAccountError
 from orderwire.pipeline.account.scans import DataFile, scan
 from orderwire.pipeline.account.segments import Account, Segments
-from orderwire.pipeline.account.spans import NO_TIME, Series, Span
+from orderwire.pipeline.account.spans import NO_TIME, Kind, Series, Span
 from orderwire.pipeline.ingestion.journal import EVENTS, Journal
 from orderwire.pipeline.ingestion.records import Record
 from orderwire.pipeline.ingestion.state import IngestCommit, Skipped
@@ -76,7 +76,7 @@ class Ledger:
         if holdings.has_account:
             topics = {t: state for t, state in record.topics.items() if t not in journal.topics}
             try:
-                return self._added(account, [*new, _starts(topics)], record)
+                return self._added(account, [*new, _starts(topics)], record, arrivals)
             except CorruptAccountError as error:
                 journal.check_fence()
                 _LOG.warning("%s; rebuilding the account from the rows", error)
@@ -86,7 +86,7 @@ class Ledger:
             _starts(record.topics),
             self._marks(holdings.states),
         ]
-        return self._added(replace(account, files=(), recent=b""), new, record)
+        return self._added(replace(account, files=(), recent=b""), new, record, arrivals)
 
     def _marks(self, topics: Collection[str]) -> Arrivals:
         """Mark the topics that are compacted, or whose settings the ingest may not read."""
@@ -108,17 +108,19 @@ class Ledger:
         is_derived = account.is_derived or upserts or record.kind is not None
         return replace(account, dead_letters=letters, is_derived=is_derived)
 
-    def _added(self, account: Account, new: list[Arrivals], record: Record) -> Account:
+    def _added(
+        self, account: Account, new: list[Arrivals], record: Record, batch: Arrivals
+    ) -> Account:
         if record.skipped:
-            known = [self._segments.load(account), *new]
-            new = [*new, _expired(record.skipped, known)]
+            known = [self._segments.load(account), *new, batch]
+            new = [*new, _skipped_offsets(record.skipped, known)]
         return self._segments.added(account, new, record.batch)
 
 
 def rebuilt(holdings: Holdings, account: Account, stored: Arrivals) -> Arrivals:
     """Return the arrivals of a table without an account, given its rows and dead letters."""
     states = holdings.states
-    expired = _expired(holdings.skipped(), [stored])
+    expired = _skipped_offsets(holdings.skipped(), [stored])
     if account.is_derived:
         return union([_starts(states, at_end=True), expired])
     if holdings.journal.is_typed:  # the table may also have the rows of a bag or a fleet
@@ -175,7 +177,7 @@ def _starts(states: _States, *, at_end: bool = False) -> Arrivals:
     return Arrivals.of(starts)
 
 
-def _expired(skipped: Iterable[Skipped], known: Iterable[Arrivals]) -> Arrivals:
+def _skipped_offsets(skipped: Iterable[Skipped], known: Iterable[Arrivals]) -> Arrivals:
     """Give each range of offsets the times of the plain records around it, if there are any."""
     if not (gaps := list(skipped)):
         return NOTHING
@@ -190,6 +192,7 @@ def _expired(skipped: Iterable[Skipped], known: Iterable[Arrivals]) -> Arrivals:
         before = [span.last_ms for span in spans if span.last < gap.start]
         after = [span.first_ms for span in spans if span.first >= gap.end]
         times = max(before, default=NO_TIME), min(after, default=time_ns() // NS_PER_MS)
-        series = Series("expired", gap.topic, gap.partition)
+        kind: Kind = "corrupt" if gap.reason == "corrupt" else "expired"
+        series = Series(kind, gap.topic, gap.partition)
         expired.setdefault(series, []).append(Span(gap.start, gap.end - 1, *times))
     return Arrivals.of(expired)

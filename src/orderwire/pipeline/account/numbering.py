@@ -6,6 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.enrolled import is_own, owner_of
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import (
     DDS_SAMPLE_HEADER,
@@ -229,6 +230,8 @@ class _Batch:
         ):
             stream, guid = self._streams[index], value[:_GUID_DIGITS].decode(errors="replace")
             topic = (split_key(key)[0] if "*" in stream.topic else "") or stream.topic
+            if (owner := owner_of(stream.kafka_topic)) and not is_own(owner, topic):
+                topic = f"{owner}/**"
             series.append(Series("publisher", stream.kafka_topic, 0, 0, topic, stream.source, guid))
         return [Arrivals(series, found.fields(self._stamps_ms(found), self._offsets))]
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.enrolled import believed_stream_name, owner_of
 from orderwire.persistence.records import RecordHeader, SpreadHeader
 
 Kind = Literal[
@@ -12,6 +13,7 @@ Kind = Literal[
     "offsets",  # the offsets of a partition's plain records
     "publisher",  # the sequence numbers of a DDS writer
     "expired",  # the offsets that the brokers deleted before they were ingested
+    "corrupt",  # the offsets that they lost to corruption
     "erased_stream",  # the sequence numbers that were erased on request
     "erased_offsets",  # the same for plain records
     "compacted",  # marks a Kafka topic whose unused offsets may be those of compacted records
@@ -153,6 +155,9 @@ def split_after(span: Span, numbers: Sequence[int]) -> list[Span]:
 
 def stream_series(header: RecordHeader, prefix: bytes | None) -> Series:
     """Return the series of a record's stream. A bridge's prefix, if it has one, is its source."""
+    if owner := owner_of(header.kafka_topic):
+        topic = believed_stream_name(owner, header.topic)
+        return Series("stream", header.kafka_topic, 0, header.stream, topic, owner)
     source = prefix.decode(errors="replace") if prefix else ""
     if not header.topic.startswith(f"{source}/"):
         source = header.source

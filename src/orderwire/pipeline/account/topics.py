@@ -22,6 +22,8 @@ from orderwire.pipeline.account.streams import NOT_INGESTED, Stream
 
 DELETED = "deleted"
 _OFFSET_MAX = 2**63 - 1
+_SKIPPED: tuple[Kind, ...] = ("expired", "corrupt")
+"""The series of offsets that the brokers no longer had. Their kind is the gap's reason."""
 
 
 class Ingested(NamedTuple):
@@ -61,7 +63,8 @@ class TopicAccount:
         self.streams = self._streams(announced)
         self.holes = [hole for stream in self.streams for hole in stream.holes()]
         self.ingested: list[Ingested] = []
-        self._add_expired()
+        for kind in _SKIPPED:
+            self._add_skipped(kind)
         self._add_unread()
         if self._log.is_compacted:
             self._remove_compacted()
@@ -97,22 +100,22 @@ class TopicAccount:
             return "**"
         return names.pop() if names else topic_name(self._kafka_topic) or self._kafka_topic
 
-    def _add_expired(self) -> None:
-        """Give expired offsets to the holes that can have been there, and report the others."""
-        for series in self._series["expired"]:
-            for expired in self._evidence.arrived[series]:
-                left, holes = expired.size, []
+    def _add_skipped(self, kind: Kind) -> None:
+        """Give skipped offsets to the holes that can have been there, and report the others."""
+        for series in self._series[kind]:
+            for skipped in self._evidence.arrived[series]:
+                left, holes = skipped.size, []
                 for hole in sorted(self.holes, key=lambda each: _offsets(each.span).last):
-                    room = size_of(within([_offsets(hole.span)], [expired]))
+                    room = size_of(within([_offsets(hole.span)], [skipped]))
                     is_unexplained = hole.state != "unknown" and hole.reason in (None, NOT_INGESTED)
                     taken = min(hole.samples, room, left) if is_unexplained else 0
                     left -= taken
                     if taken:
-                        holes.append(hole._replace(state="lost", samples=taken, reason="expired"))
+                        holes.append(hole._replace(state="lost", samples=taken, reason=kind))
                     if taken < hole.samples:
                         holes.append(hole._replace(samples=hole.samples - taken))
                 if left:
-                    holes.append(Hole("", self._name, expired, "lost", left, "expired"))
+                    holes.append(Hole("", self._name, skipped, "lost", left, kind))
                 self.holes = holes
 
     def _add_unread(self) -> None:
@@ -133,7 +136,7 @@ class TopicAccount:
 
     def _remove_compacted(self) -> None:
         """A compacted record leaves an unused offset, and one that never arrived does not."""
-        unused = sum(self._log.positions.values()) - size_of(self._spans("expired"))
+        unused = sum(self._log.positions.values()) - size_of(self._spans(*_SKIPPED))
         unused -= sum(span.first for span in self._spans("start"))
         unused -= sum(span.records for span in self._spans("stream", "plain"))
         if unused <= 0:
@@ -174,7 +177,9 @@ class TopicAccount:
     def _add_plain(self, series: Series) -> None:
         (whole,) = self._evidence.arrived[series]
         offsets = Series("offsets", series.kafka_topic, series.partition)
-        spans = without([whole], self._evidence.arrived.get(offsets._replace(kind="expired"), ()))
+        spans = [whole]
+        for kind in _SKIPPED:
+            spans = without(spans, self._evidence.arrived.get(offsets._replace(kind=kind), ()))
         name = self._name
         holes, absent = self._without_rows(offsets, spans, "", name)
         # Transaction markers and the records of streams take offsets too.

@@ -78,6 +78,13 @@ class Brokers:
             found |= self.probe(topic).last_records(list(ranges))
         return found
 
+    def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
+        """Return the parts of these ranges that the brokers have lost to corruption."""
+        found = []
+        for topic, ranges in groupby(sorted(read), lambda each: each.topic):
+            found += self.probe(topic).lost_offsets(list(ranges))
+        return found
+
     def compacted(self, topics: Collection[str]) -> dict[str, bool]:
         """Return whether each topic is compacted, as far as that is known."""
         return {}
@@ -115,6 +122,10 @@ class NativeBrokers(Brokers):
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one."""
         return self.client.last_records(wanted)
+
+    def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
+        """Return the parts of these ranges that the brokers have lost to corruption."""
+        return self.client.lost_offsets(read)
 
     def compacted(self, topics: Collection[str]) -> dict[str, bool]:
         """Return whether each topic is compacted, if its settings may be read."""

@@ -13,7 +13,8 @@ ATTEMPTS_MAX = 4
 """Consecutive attempts without progress, after failures that a restart may overcome."""
 _INTERFERENCE = (WORKER_TIMEOUT, "InterferenceError", "FencedError")
 _LOSS_IN_TASK = ("DataLossError", "OffsetsWentBackError")
-_BROKER_OUTAGES = ("BrokerUnavailableError", "ReadStuckError")
+_STUCK_READS = ("ReadStuckError", "CorruptLogError")
+_BROKER_OUTAGES = ("BrokerUnavailableError", *_STUCK_READS)
 _STORE_OUTAGE = re.compile(
     "AWS Error (NETWORK_CONNECTION|SERVICE_UNAVAILABLE|INTERNAL_FAILURE|SLOW_DOWN|THROTTLING"
     r"|REQUEST_TIMEOUT|UNKNOWN \(HTTP status (5\d\d|408|429)\))"
@@ -44,6 +45,11 @@ def restarting(attempt: Callable[[], None], totals: Totals) -> None:
                 "restarting the ingest (attempt %d of %d): %s",
                 *(failures + 1, ATTEMPTS_MAX, cause.partition(". ")[0]),
             )
+
+
+def is_stuck_read(error: Exception) -> bool:
+    """Return whether the brokers have listed offsets, but do not serve them."""
+    return cause_of(error)[0] in _STUCK_READS
 
 
 def outage_of(error: Exception, *, has_connected: bool) -> str:

@@ -220,7 +220,7 @@ class Journal:
         Args:
             append: Writes the rows, if that has not been done, and commits them.
             batch: A number from `claim`.
-            topics: The states that change.
+            topics: The states that change. `verify` may still amend them.
             verify: Runs after the rows were written, and raises if they must not be committed.
             replaces_rows: Whether the table may shrink.
             account: Returns the account after this record and these new files.

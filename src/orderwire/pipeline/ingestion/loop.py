@@ -22,7 +22,7 @@ from orderwire.pipeline.errors import DataLossError, InterferenceError, OptionEr
 from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.failures import FAILURES
 from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
-from orderwire.pipeline.ingestion.failures import outage_of, restarting
+from orderwire.pipeline.ingestion.failures import is_stuck_read, outage_of, restarting
 from orderwire.pipeline.ingestion.journal import EVENTS
 from orderwire.pipeline.ingestion.lag import LagReporter
 from orderwire.pipeline.ingestion.planner import Batch, Planner
@@ -230,7 +230,7 @@ class Loop:
         except DataLossError as error:  # since the survey; the next one decides what to do
             raise InterferenceError(str(error)) from None
         except FAILURES as error:
-            if status and not outage_of(error, has_connected=True):
+            if status and (is_stuck_read(error) or not outage_of(error, has_connected=True)):
                 with suppress(*FAILURES):
                     status.save()  # so that the lake shows the backlog
             raise

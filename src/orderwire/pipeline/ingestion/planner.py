@@ -22,7 +22,7 @@ from orderwire.pipeline.ingestion.resume import (
     check_table,
     resume_topics,
 )
-from orderwire.pipeline.ingestion.state import IngestCommit, Position, named, replaced_logs
+from orderwire.pipeline.ingestion.state import IngestCommit, Position, Skipped, named, replaced_logs
 from orderwire.pipeline.ingestion.topic_probe import RecordDigest
 from orderwire.pipeline.lake import Appended, Lake
 from orderwire.pipeline.source import anchors
@@ -210,7 +210,7 @@ class Planner:
 
     def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
         """Commit a batch under a claimed number; see `Journal.commit`."""
-        journal, verify = self.journal, partial(self._verify, batch)
+        journal, verify = self.journal, partial(self._after_reading, batch)
         account = partial(self.ledger.account_after, batch.ranges, batch.arrivals)
         appended = journal.commit(
             append, number, batch.states, verify=verify, account=account, **more
@@ -225,6 +225,23 @@ class Planner:
             self.totals.rows[journal.table] += appended.rows
         self.totals.batches += 1
         return appended
+
+    def _after_reading(self, batch: Batch) -> None:
+        self._verify(batch)
+        self._include_losses(batch)
+
+    def _include_losses(self, batch: Batch) -> None:
+        """Record the offsets that the batch's readers have passed after `orderwire log repair`."""
+        fetched, sparse = batch.fetched or {}, []
+        for each in batch.ranges:
+            records = fetched.get(TopicPartition(each.topic, each.partition), ())
+            if len(records) < each.end - each.start:
+                sparse.append(each)
+        for each in self.brokers.lost_offsets(sparse):
+            lost = Skipped(**each._asdict(), records=each.end - each.start, reason="corrupt")
+            known = batch.states[each.topic].skipped
+            if lost not in known:
+                self.include(batch, each.topic, skipped=(*known, lost))
 
     def _verify(self, batch: Batch) -> None:
         """Check, after a batch was read, that the logs are still those that it was planned from."""

@@ -24,7 +24,7 @@ class Skipped(msgspec.Struct, frozen=True, kw_only=True):
     start: int
     end: int
     records: int
-    reason: Literal["gap", "bad_record"]
+    reason: Literal["gap", "bad_record", "corrupt"]
     saved_in: str | None = None
     """The folder that holds the bad records as Parquet, relative to the lake."""
 
@@ -32,6 +32,8 @@ class Skipped(msgspec.Struct, frozen=True, kw_only=True):
         why = "no longer on the broker"
         if self.reason == "bad_record":
             why = f"not valid trace records, saved in {self.saved_in}"
+        elif self.reason == "corrupt":
+            why = "lost to corruption on the broker"
         return (
             f"{self.topic}/{self.partition}: {self.records} records at offsets {self.start} to "
             f"{self.end - 1} are {why}"

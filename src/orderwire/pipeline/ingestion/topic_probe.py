@@ -2,7 +2,7 @@
 
 import time
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol
 
@@ -16,9 +16,11 @@ from orderwire.pipeline.errors import (
 )
 from orderwire.pipeline.source.anchors import Anchor, Anchors, digest
 from orderwire.pipeline.source.client import ReadLimits
+from orderwire.pipeline.source.corruption import lost_ranges
 from orderwire.pipeline.source.kafka_client import REQUEST_SECONDS_MAX, KafkaClient, spelled_id
 from orderwire.pipeline.source.offsets import (
     OffsetRange,
+    Offsets,
     TopicPartition,
     Watermarks,
     refuse_unanswered,
@@ -59,6 +61,10 @@ class TopicProbe(Protocol):
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one."""
+        ...
+
+    def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
+        """Return the parts of these ranges that the brokers have lost to corruption."""
         ...
 
     def uncommitted(self) -> "TopicProbe":
@@ -106,6 +112,10 @@ class NativeProbe:
         for (record,) in list(self._client.read(wanted, ReadLimits(fail_on_data_loss=False))):
             return RecordDigest.of(offset, record.timestamp()[1], record.key(), record.value())
         return None
+
+    def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
+        """Return the parts of these ranges that the brokers have lost to corruption."""
+        return self._client.lost_offsets(read)
 
     def uncommitted(self) -> "NativeProbe":
         """Return a new probe whose bounds include open transactions."""
@@ -180,6 +190,17 @@ class JavaProbe:
                 return None
             sha256 = digest(last.timestamp(), last.key(), last.value())
             return Anchor(last.offset(), last.leaderEpoch().orElse(None), sha256)
+
+    def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
+        """Return the parts of these ranges that the brokers have lost to corruption."""
+        return lost_ranges(self._offsets_for_times, read)
+
+    def _offsets_for_times(self, times_ms: Offsets) -> Offsets:
+        with self._errors():
+            names = {where: self._kafka.common.TopicPartition(*where) for where in times_ms}
+            found = self._consumer.offsetsForTimes({names[p]: at for p, at in times_ms.items()})
+            records = {where: found.get(name) for where, name in names.items()}
+            return {p: -1 if record is None else record.offset() for p, record in records.items()}
 
     def uncommitted(self) -> "JavaProbe":
         """Return a new probe whose bounds include open transactions."""

@@ -5,6 +5,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.persistence.enrolled import believed_stream_name, owner_of
 from orderwire.persistence.records import HEADER, decode_header
 
 _CAUSE = pa.struct(
@@ -42,6 +43,8 @@ def order_columns(topics: pa.Array, partitions: pa.Array, headers: pa.Array) -> 
     for row, value, topic, partition in zip(*(each.to_pylist() for each in columns), strict=True):
         if header := decode_header(value):
             causes = header.causes if header.belongs(topic, partition) else None
+            if owner := owner_of(topic):
+                header.source, header.topic = owner, believed_stream_name(owner, header.topic)
             found[row] = (
                 header.source,
                 header.stream,

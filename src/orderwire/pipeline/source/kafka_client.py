@@ -19,6 +19,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # t
 
 from orderwire.pipeline.errors import (
     BrokerUnavailableError,
+    CorruptLogError,
     OptionError,
     PipelineError,
     TopicAccessError,
@@ -33,6 +34,7 @@ from orderwire.pipeline.source.client import (
     replaced,
     stuck,
 )
+from orderwire.pipeline.source.corruption import lost_ranges
 from orderwire.pipeline.source.offsets import (
     Bounds,
     OffsetRange,
@@ -68,7 +70,8 @@ _EARLIEST, _LATEST = -2, -1  # ListOffsets' own timestamps for the two watermark
 _NO_TOPIC_ID = "A" * 22
 """The zero UUID in base64: brokers without topic ids report it."""
 _REJECTED = (KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE)
-_RANGE_ENDS = (KafkaError._PARTITION_EOF, KafkaError._UNKNOWN_PARTITION, *_REJECTED)
+_CORRUPT = KafkaError.INVALID_MSG
+_RANGE_ENDS = (KafkaError._PARTITION_EOF, KafkaError._UNKNOWN_PARTITION, _CORRUPT, *_REJECTED)
 
 _INTERNAL_TOPICS = {"__consumer_offsets", "__share_group_state", "__transaction_state"}
 
@@ -83,7 +86,7 @@ _DEFAULTS = {
 }
 _ADMIN: dict[str, Any] = {"log_level": 0, "allow.auto.create.topics": False}
 """Otherwise a reconnection would recreate a deleted topic that the client has described."""
-_OURS = {
+FIXED_SETTINGS = {
     "auto.offset.reset": "error",  # a trimmed range must be noticed, not jumped over
     "enable.partition.eof": "true",  # an idle partition ends its range at once
     "enable.auto.offset.store": "false",
@@ -140,13 +143,15 @@ class KafkaClient:
 
     def __init__(self, configuration: Iterable[tuple[str, str]]) -> None:
         given = dict(configuration)
-        clash = sorted(set(given) & set(_OURS))
+        clash = sorted(set(given) & set(FIXED_SETTINGS))
         if clash:
             raise OptionError(
                 f"option kafka.{clash[0]} is set by the source and cannot be overridden"
             )
         self._last_error = "no error reported"
-        settings = {"group.id": f"orderwire-source-{os.getpid()}"} | _DEFAULTS | given | _OURS
+        settings = (
+            {"group.id": f"orderwire-source-{os.getpid()}"} | _DEFAULTS | given | FIXED_SETTINGS
+        )
         try:
             self._consumer = Consumer({**settings, "error_cb": self._note_error})
         except (KafkaException, ValueError, TypeError) as error:
@@ -219,6 +224,10 @@ class KafkaClient:
         finally:
             consumer.unassign()
         return {where: anchor_of(record) for where, record in last.items()}
+
+    def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
+        """Return the parts of these ranges that the brokers have lost to corruption."""
+        return lost_ranges(self.offsets_for_times, read)
 
     def topics(self) -> list[str]:
         """Return the names of all topics except the broker's internal ones."""
@@ -301,6 +310,14 @@ class KafkaClient:
                     code = error.code()
                     if code == KafkaError._PARTITION_EOF:
                         position = max(position, event.offset())
+                    elif code == _CORRUPT:
+                        position = max(position, event.offset())
+                        if position < end:
+                            raise CorruptLogError(
+                                f"{topic}/{number} is corrupt at offset {position}. Restore the "
+                                "broker from a backup, or accept the loss with `orderwire log "
+                                "repair`"
+                            )
                     elif code in _REJECTED:
                         # librdkafka has no code of its own for a truncation found by leader epoch.
                         if "truncation" in error.str() and limits.fail_on_data_loss:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from orderwire.kernel.extras import optional_imports
+from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.topics import is_status_topic
@@ -76,7 +77,9 @@ class StatusFollower:
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
         wanted = {}
         # The consumer would otherwise wait up to a second for the metadata of a new topic.
-        for name, topic in self._consumer.list_topics(timeout=timeout_s).topics.items():
+        topics = self._consumer.list_topics(timeout=timeout_s).topics
+        self.fold.enrolled = frozenset(filter(None, map(owner_of, topics)))
+        for name, topic in topics.items():
             if not is_status_topic(name):
                 continue
             if PARTITION in topic.partitions and topic.partitions[PARTITION].leader >= 0:

@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.persistence.enrolled import FORBIDDEN_NAME
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.pipeline.account.arrivals import Parcel
 from orderwire.pipeline.account.numbering import Collector
@@ -35,7 +36,7 @@ from orderwire.pipeline.typed.kinds import (
     Notation,
     row_schema,
 )
-from orderwire.pipeline.typed.name_columns import header_arrays, name_columns
+from orderwire.pipeline.typed.name_columns import forbidden_names, header_arrays, name_columns
 from orderwire.pipeline.typed.source_columns import Sourced, source_columns
 from orderwire.pipeline.typed.text_values import csv_payloads
 from orderwire.schemas import Schema
@@ -173,7 +174,9 @@ class DecodeTask:
         for batch in (part for each in self._read(wanted) for part in sliced(each, bytes_max)):
             if getattr(wanted, "is_new", False):
                 arrivals.add(batch)
-            records = self._with_tombstones(batch)
+            if not len(allowed := self._without_forbidden_names(batch, dead)):
+                continue
+            records = self._with_tombstones(allowed)
             if notation.csv_fields and not self.upsert:
                 records = _one_per_line(records, notation)
             grouper.topic = records["topic"][0].as_py() or ""
@@ -204,12 +207,7 @@ class DecodeTask:
             if decoder.kind is not kinds[-1]:
                 kinds.append(decoder.kind)
             if reasons:
-                why = [list(reasons.values()), [self.batch] * len(reasons)]
-                dead.write(
-                    pa.table(
-                        [*records.take(list(reasons)).columns[: len(RECORD)], *why], DEAD_LETTERS
-                    )
-                )
+                dead.write(self._dead_letters(records.take(list(reasons)), [*reasons.values()]))
             if expanded:
                 # The metadata is repeated for each row, and a value only shows a tombstone.
                 cut = pc.binary_slice(records["value"], 0, 0)
@@ -254,6 +252,19 @@ class DecodeTask:
             notes + decoder.notes,
             arrivals.parcels(),
         )
+
+    def _dead_letters(self, records: pa.RecordBatch, reasons: list[str]) -> pa.Table:
+        columns = [*records.columns[: len(RECORD)], reasons, [self.batch] * len(reasons)]
+        return pa.table(columns, DEAD_LETTERS)
+
+    def _without_forbidden_names(self, records: pa.RecordBatch, dead: PartWriter) -> pa.RecordBatch:
+        """Write the records that claim another source's name as dead letters."""
+        forbidden = forbidden_names(records)
+        if not forbidden.true_count:
+            return records
+        reasons = [FORBIDDEN_NAME] * forbidden.true_count
+        dead.write(self._dead_letters(records.filter(forbidden), reasons))
+        return records.filter(pc.invert(forbidden))
 
     def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
         """Make empty values without a schema null, as MQTT clears a retained message with one.

@@ -23,8 +23,7 @@ from orderwire.broker.log import (
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.repair.salvage import FETCHED, salvage
-from orderwire.broker.wire.batch import TRANSACTIONAL, walk
-from orderwire.broker.wire.marker import Marker, build_marker
+from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.parts import FileSlice
 from orderwire.broker.wire.records import Record, build_batch, read_records
 
@@ -265,34 +264,13 @@ def test_consumers_pass_a_loss_once_it_is_accepted_or_deleted(folder: Path) -> N
     flip(path, positions[-1])
     log = repaired(DiskStorage(folder))
     assert not log.is_readable
-    accepted = open_log(in_memory(folder), CONFIG, NOW_MS, accept_loss=True)
+    accepted = open_log(in_memory(folder), CONFIG, NOW_MS)
+    accepted.holes.lose(0, END, accepted=True)
     assert accepted.is_readable
     assert [each.offset for each in read_records(accepted.read(2, 999))][:2] == [4, 5]
     log.delete_records(4, NOW_MS)
     assert log.is_readable
     assert not log.damaged_ranges
-
-
-def test_a_lost_abort_marker_does_not_let_the_next_commit_publish_its_records(
-    tmp_path: Path,
-) -> None:
-    log = PartitionLog.open(DiskStorage(tmp_path), LogConfig(), NOW_MS)
-    for sequence, commit in enumerate([False, True]):
-        log.producers.transactions.verdict = PRODUCER, 0
-        records = build_batch(
-            [Record(b"v", timestamp=NOW_MS)],
-            attributes=TRANSACTIONAL,
-            producer_id=PRODUCER,
-            producer_epoch=0,
-            base_sequence=sequence,
-        )
-        log.append(records, 0, NOW_MS)
-        log.append(build_marker(Marker(PRODUCER, 0, commit, 0), NOW_MS), 0, NOW_MS, internal=True)
-    log.sync(checkpoint=False)
-    assert log.last_stable_offset(4) == 4
-    path, positions, _ = list(places(tmp_path))[1]
-    flip(path, positions[-1])
-    assert open_log(DiskStorage(tmp_path), LogConfig(), NOW_MS).last_stable_offset(4) == 0
 
 
 def test_a_repair_that_would_fill_the_disk_waits_and_changes_no_segment(folder: Path) -> None:
@@ -306,3 +284,12 @@ def test_a_repair_that_would_fill_the_disk_waits_and_changes_no_segment(folder: 
         repaired(Small(folder))
     assert path.read_bytes() == shortened
     check(repaired(DiskStorage(folder)), {6, 7})
+
+
+def test_a_producer_continues_after_its_lost_last_batch(folder: Path) -> None:
+    path, positions, _ = list(places(folder))[-1]
+    flip(path, positions[-1])
+    repaired(DiskStorage(folder)).close()
+    log = repaired(DiskStorage(folder))
+    assert log.append(batch(b"a", producer=(PRODUCER, 0, END)), 2, NOW_MS) == Appended(END, END)
+    assert isinstance(log.append(batch(b"b", producer=(PRODUCER, 0, END + 2)), 2, NOW_MS), Refused)

@@ -91,6 +91,9 @@ class ActiveStandby:
         self._term: Term | None = None
         self._recovery: Recovery | None = None
         """Set while a new leader checks for missing committed records. It refuses writes then."""
+        self._unannounced: tuple[BrokerId, ...] = ()
+        """The followers to query on their first connection. If this replica opens as the leader,
+        its broker may have dropped their `Here` while it was closed."""
         self._is_successor = False
         """Whether a leader resigned in favour of this newer log, so no election delay applies."""
         self._yield_until = now
@@ -228,6 +231,7 @@ class ActiveStandby:
         self._is_successor = False
         self._following.end()
         others = [each for each in view.replicas if each != self.me]
+        self._unannounced = () if self._connected else tuple(others)
         term = self._term = Term(
             epoch, self.log, self.settings, others, now, self._ended, self._leadership.postponed
         )
@@ -285,7 +289,12 @@ class ActiveStandby:
         """Announce this replica. A leader responds by querying its log position."""
         self._connected.add(broker)
         self._ended.discard(broker)
-        return [Tell(broker, Here(self._state.known_epoch))]
+        effects: Effects = [Tell(broker, Here(self._state.known_epoch))]
+        if self._term is not None and broker in self._unannounced:
+            self._unannounced = tuple(each for each in self._unannounced if each != broker)
+            if (follower := self._term.followers.get(broker)) is not None:
+                effects += self._term.ask(follower, now)
+        return effects
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
         """Forget the peer's position, because messages in flight are lost."""

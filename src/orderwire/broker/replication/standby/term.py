@@ -2,6 +2,9 @@
 
 The leader pushes batches, as in Raft, which saves a fetch request per batch. At most `FLIGHTS_MAX`
 messages per follower are unacknowledged. Batches appended meanwhile share the next message.
+
+A message costs both brokers more than its bytes do. As in Nagle's algorithm, small batches
+therefore wait for the previous message's acknowledgement, unless the follower responds slowly.
 """
 
 from collections import deque
@@ -21,11 +24,15 @@ from orderwire.broker.replication.standby.messages import (
 )
 from orderwire.broker.replication.view import BrokerId, Loss
 from orderwire.broker.wire.batch import walk
-from orderwire.kernel import Instant
+from orderwire.kernel import NS_PER_MS, Instant
 
 FLIGHTS_MAX = 4
 COPY_BYTES = 1 << 20
 """Most record bytes in one message to a lagging follower, unless a single batch is larger."""
+COALESCE_BYTES = 256 << 10
+"""Most bytes that wait in memory for a follower's acknowledgement."""
+PROMPT_NS = 5 * NS_PER_MS
+"""The longest response time for which coalescing is worth its delay."""
 
 
 class Follower:
@@ -39,13 +46,19 @@ class Follower:
         "flights",
         "follows",
         "in_step_at",
+        "is_prompt",
         "lacks",
         "mark",
         "mark_at",
         "sent",
         "since",
+        "timed_offset",
+        "timed_since",
         "told",
         "told_start",
+        "unsent",
+        "unsent_bytes",
+        "unsent_end",
     )
 
     def __init__(self, broker: BrokerId, now: Instant) -> None:
@@ -78,12 +91,46 @@ class Follower:
         """The high watermark last sent."""
         self.told_start = -1
         """The log start offset last sent."""
+        self.unsent: list[bytes] = []
+        """The batches from `sent` to `unsent_end`, so that they need not be read from the log."""
+        self.unsent_bytes = 0
+        self.unsent_end = -1
+        self.timed_offset = -1
+        self.timed_since: Instant | None = None
+        """When the message that begins at `timed_offset` was sent. One is timed at a time."""
+        self.is_prompt = False
+        """Whether the last timed message was acknowledged within `PROMPT_NS`."""
+
+    def keep(self, records: bytes, base: int, end: int) -> bool:
+        """Keep new batches for the next message, if they fit and follow what is sent or kept."""
+        expected = self.unsent_end if self.unsent else self.sent
+        if base != expected or self.unsent_bytes + len(records) > COALESCE_BYTES:
+            return False
+        self.unsent.append(records)
+        self.unsent_bytes += len(records)
+        self.unsent_end = end
+        return True
+
+    def coalesces(self, end: int) -> bool:
+        """Whether the unsent batches, up to the log's `end`, wait for an acknowledgement."""
+        return self.is_prompt and bool(self.flights) and self.unsent_end == end
+
+    def time_next_message(self, now: Instant) -> None:
+        """Measure the response time of the message that is about to be sent."""
+        if self.timed_since is None:
+            self.timed_offset = self.sent
+            self.timed_since = now
 
     def heard(self, counts: int, end: int, now: Instant) -> None:
         """Record an acknowledgement below `counts`, while the leader's log ends at `end`."""
         self.acked = max(self.acked, counts)
         while self.flights and self.flights[0] <= self.acked:
             self.flights.popleft()
+        if self.timed_since is not None and self.acked > self.timed_offset:
+            self.is_prompt = now - self.timed_since <= PROMPT_NS
+            self.timed_since = None
+        if self.sent < end and not self.coalesces(end):
+            self.time_next_message(now)
         if self.acked >= end:
             self.in_step_at = now
         elif self.acked >= self.mark:
@@ -187,8 +234,14 @@ class Term:
             if follower.acked >= base or base == 0:
                 follower.in_step_at = now
                 follower.mark, follower.mark_at = end, now
-            if not follower.follows or len(follower.flights) >= FLIGHTS_MAX:
+            if not follower.follows:
                 continue
+            if len(follower.flights) >= FLIGHTS_MAX:
+                follower.keep(records, base, end)
+                continue
+            if follower.flights and follower.is_prompt and follower.keep(records, base, end):
+                continue
+            follower.time_next_message(now)
             if follower.sent != base:
                 effects += self.push(follower, high_watermark)
                 continue
@@ -210,7 +263,7 @@ class Term:
         """Send a follower its missing batches, or else new watermarks. Raises LogDamaged."""
         effects: Effects = []
         log = self._log
-        if not follower.follows:
+        if not follower.follows or follower.coalesces(log.end_offset):
             return effects
         while follower.sent < log.end_offset and len(follower.flights) < FLIGHTS_MAX:
             if follower.sent < log.start_offset and follower.sent < log.first_base:
@@ -218,10 +271,7 @@ class Term:
                 self._attempts += 1
                 follower.begin(self._attempts)
                 return [*effects, Tell(follower.broker, Lead(self.epoch, self._attempts))]
-            size = min(COPY_BYTES, self.settings.copy_bytes)
-            records = log.copy(max(follower.sent, log.start_offset), size)
-            assert not isinstance(records, Refused), records
-            end = _end_of(records)
+            records, end = self._next_batches(follower)
             effects.append(self._message(follower, follower.sent, high_watermark, records))
             self._record_sent(follower, end, high_watermark)
         moved = follower.told < high_watermark or follower.told_start < log.start_offset
@@ -230,8 +280,21 @@ class Term:
             self._record_watermarks(follower, high_watermark)
         return effects
 
+    def _next_batches(self, follower: Follower) -> tuple[bytes, int]:
+        """Return the batches of a follower's next message, and the offset after them."""
+        log = self._log
+        size = min(COPY_BYTES, self.settings.copy_bytes)
+        if follower.unsent_end == log.end_offset and follower.unsent_bytes <= size:
+            return b"".join(follower.unsent), follower.unsent_end
+        records = log.copy(max(follower.sent, log.start_offset), size)
+        assert not isinstance(records, Refused), records
+        return records, _end_of(records)
+
     def _record_sent(self, follower: Follower, end: int, high_watermark: int) -> None:
         follower.sent = end
+        follower.unsent.clear()
+        follower.unsent_bytes = 0
+        follower.unsent_end = -1
         follower.flights.append(end)
         self._record_watermarks(follower, high_watermark)
 

@@ -31,7 +31,12 @@ from orderwire.broker.replication.standby.messages import (
     Position,
     Records,
 )
-from orderwire.broker.replication.standby.term import FLIGHTS_MAX, common_end
+from orderwire.broker.replication.standby.term import (
+    COALESCE_BYTES,
+    FLIGHTS_MAX,
+    PROMPT_NS,
+    common_end,
+)
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import RemoteProtocolError
@@ -397,6 +402,7 @@ def test_few_messages_are_on_their_way_and_what_waits_goes_together() -> None:
         group.send(0, b"x")
     queue = group.queues[BrokerId(0), BrokerId(1)]
     assert len(queue) == FLIGHTS_MAX
+    group.now += PROMPT_NS + 1
     group.step(0, 1)
     group.step(1, 0)
     assert len(queue) == FLIGHTS_MAX
@@ -405,6 +411,23 @@ def test_few_messages_are_on_their_way_and_what_waits_goes_together() -> None:
     assert len(together.records) == (20 - FLIGHTS_MAX) * len(batch(b"x"))
     group.talk()
     assert (len(group.values(1)), group.high(1)) == (20, 20)
+
+
+@pytest.mark.parametrize(
+    ("response_ns", "size", "messages"),
+    [(0, 1, 1), (0, COALESCE_BYTES // 2, 2), (0, COALESCE_BYTES, 4), (PROMPT_NS + 1, 1, 4)],
+)
+def test_only_small_batches_wait_and_only_for_a_prompt_follower(response_ns, size, messages):
+    group = running(2, min_insync_replicas=1)
+    group.send(0, b"first")
+    group.now += response_ns
+    group.talk()
+    for number in range(4):
+        group.send(0, bytes([number]) * size)
+    assert len(group.queues[BrokerId(0), BrokerId(1)]) == messages
+    group.talk()
+    assert group.values(1) == group.values(0)
+    assert group.high(1) == 5
 
 
 def test_messages_to_who_is_behind_are_bounded() -> None:
@@ -595,3 +618,14 @@ def test_a_replica_that_lost_its_disk_does_not_contend_before_it_has_all() -> No
     group.restart(2)
     group.view = PartitionView(1, None, group.ids, 0, group.ids)
     assert 2 in contenders()
+
+
+def test_a_replica_that_opens_as_the_leader_finds_its_followers() -> None:
+    """Its broker has dropped their announcements while it was closed for a repair."""
+    group = Group()
+    group.elect(0)
+    group.link()
+    for follower in group.ids[1:]:
+        group.queues[follower, BrokerId(0)].clear()
+    group.talk()
+    assert group.replicas[BrokerId(0)].status()["lag"] == {1: 0, 2: 0}

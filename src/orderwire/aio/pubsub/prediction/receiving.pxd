@@ -1,0 +1,15 @@
+cimport cython
+
+cdef int _DATA, _LONG, _COUNTED, _POLL
+cdef Py_ssize_t _HEAD_BYTES, _COUNTS_BYTES, _LENGTH_BYTES
+cdef object _unpack_head, _unpack_counts
+
+@cython.final
+cdef class ReceivePredictor:
+    cdef object _clock, _monotonic_ns, _dispatch, _touched, _polled, _failed
+    cdef bint _is_done
+
+    @cython.locals(size=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, length=Py_ssize_t, kind=int, flags=int, count=int)
+    cpdef bint receive(self, link, data, arrived, bint is_local) except -1
+
+cdef bint _owes_response(link, lane, now) except -1

@@ -1,0 +1,212 @@
+"""Sends a PDU for which a lane has nothing to pack, queue or delay."""
+
+from typing import Any
+
+from orderwire.aio.pubsub import frames
+from orderwire.aio.pubsub.congestion import NEVER
+from orderwire.aio.pubsub.link import _SMALL_BYTES, NOTICE_BYTES_MAX, Lane
+from orderwire.aio.pubsub.local_link import HEARTBEAT_PAUSE_NS, POLL_COST, WINDOW_BYTES
+from orderwire.aio.pubsub.local_socket import DATA, LocalSocket
+from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Packet
+from orderwire.kernel import NS_PER_MS, ProcessId
+from orderwire.ordering.prediction.base import Encoder
+
+_DATA, _LONG, _COUNTED, _POLL = frames.DATA, frames.LONG, frames.COUNTED, frames.POLL
+_LARGE_BYTES, _LENGTH_BYTES, _NEVER = LARGE_BYTES, frames.LENGTH_BYTES, NEVER
+_HEADER_BYTES_MAX = frames.HEAD_BYTES + frames.COUNTS.size + frames.LENGTH_BYTES
+
+
+class SendPredictor:
+    """Does the work of `Channel.send`, the lane's queue and `Link.pump` for one channel.
+
+    The PDU leaves first, and the lane's counters follow. A *direct* send calls only compiled code,
+    and does not use the event loop.
+    """
+
+    def __init__(
+        self, endpoint: Any, lanes: dict[ProcessId, Lane], lifetime_ns: int | None
+    ) -> None:
+        self.blocked: list[LocalSocket] = []
+        """Sockets that did not take all of a direct send. `watch_blocked` must follow."""
+        self._endpoint, self._lanes, self._lifetime_ns = endpoint, lanes, lifetime_ns
+        self._clock, self._monotonic_ns = endpoint.clock, endpoint.clock.monotonic_ns
+        self._now = self._deadline = 0
+        self._encoder = Encoder()
+
+    def send(self, to: ProcessId, pdu: bytes, samples: int) -> bool:
+        """Send a PDU with the channel's lifetime at once, or do nothing and return False."""
+        lane = self._lanes.get(to)
+        self._set_time(self._monotonic_ns())
+        if lane is None or not self._is_clear(lane, len(pdu)):
+            return False
+        link, out = lane.link, lane.outbound
+        if link.local is not None:
+            self._send_local(lane, pdu, samples)
+            self.watch_blocked()
+        else:
+            self._send_datagram(lane, pdu, samples, False)
+        if link.wake_at == _NEVER:
+            pause_ns = max(out.steady_pause_ns, out.heartbeat_pause_ns, 2 * link.trip.rtt_ns)
+            link.wake_at = self._now + pause_ns
+        self._endpoint.watch(link, self._now)
+        return True
+
+    def can_send_directly(self, peers: tuple[ProcessId, ...], size: int, elapsed: int) -> bool:
+        """Whether `send_directly` takes up to `size` bytes per peer, at this monotonic time."""
+        self._set_time(elapsed)
+        for peer in peers:
+            lane = self._lanes.get(peer)
+            if lane is None or not self._is_clear(lane, size):
+                return False
+            link = lane.link
+            if link.wake_at == _NEVER:  # its timer may have to be armed
+                return False
+            if link.local is None and not self._is_bare(lane, size + _HEADER_BYTES_MAX):
+                return False
+        return True
+
+    def send_directly(self, to: ProcessId, pdu: bytes) -> None:
+        """Send a PDU of one sample, right after `can_send_directly`."""
+        lane = self._lanes[to]
+        if lane.link.local is not None:
+            self._send_local(lane, pdu, 1)
+        else:
+            self._send_datagram(lane, pdu, 1, True)
+
+    def watch_blocked(self) -> None:
+        """Let the event loop send what the sockets have not taken."""
+        while self.blocked:
+            self.blocked.pop().watch()
+
+    def _set_time(self, elapsed: int) -> None:
+        self._now = self._clock.origin_ns + elapsed
+        self._deadline = 0 if self._lifetime_ns is None else self._now + self._lifetime_ns
+
+    def _is_clear(self, lane: Any, size: int) -> bool:
+        """Whether `Link.pump` would send this PDU now, whole and without a loss notice."""
+        out, link = lane.outbound, lane.link
+        if size > _LARGE_BYTES or out.open or out.queue or lane.awaited:
+            return False
+        if link.local is not None:
+            socket: LocalSocket = link.local.socket
+            return not socket.unsent and out.flight_cost < WINDOW_BYTES
+        flow, now = out.flow, self._now
+        return not (
+            size + _LENGTH_BYTES > out.payload_bytes_max
+            or not link.peer_session
+            or link.flight_cost >= min(link.window, link._peer_window)
+            or flow.blocked
+            or now < flow._overloaded_until
+            or out.bytes_in_flight >= flow.window
+            or now < flow.send_at
+            or (now < out.lossy_until and lane.header_only is not None)
+            or out.stream.queued
+            or out.settled <= out.last_burst
+            or out.next_to_send - out.settled > lane.lead_max
+        )
+
+    def _is_bare(self, lane: Any, size: int) -> bool:
+        """Whether a datagram needs no poll, probe, pacing, encryption or simulated fault."""
+        endpoint, flow = self._endpoint, lane.outbound.flow
+        path = endpoint._paths.get(lane.link.peer)
+        return not (
+            endpoint.overhead_bytes
+            or endpoint.is_impaired
+            or path is None
+            or size > min(path.unchecked, _SMALL_BYTES)
+            or self._now < lane.repairing_until
+            or flow._pace_ns
+            or flow._unpolled + size >= flow.window >> 2
+            or self._now >= flow._poll_at
+        )
+
+    def _header(self, lane: Any, flags: int, samples: int, size: int) -> bytes:
+        """Return the bytes before a DATA datagram's only PDU, as `frames` defines them."""
+        out, way, encoder = lane.outbound, lane.way, self._encoder
+        source, session, target, channel = way[0], way[1], way[2], way[3]
+        before = out.packed_extra_samples
+        if before or samples > 1:
+            flags |= _COUNTED
+        encoder.fixed(_DATA, 1)
+        encoder.fixed(flags, 1)
+        encoder.fixed(source, 2)
+        encoder.fixed(channel, 2)
+        encoder.fixed(1, 2)
+        encoder.fixed(session, 8)
+        encoder.fixed(target, 8)
+        encoder.fixed(out.next_to_send, 8)
+        encoder.fixed(self._deadline, 8)
+        if flags & _COUNTED:
+            encoder.fixed(before, 8)
+            encoder.fixed(samples - 1, 4)
+        if not flags & _LONG:
+            encoder.fixed(size, _LENGTH_BYTES)
+        return encoder.take()
+
+    def _send_local(self, lane: Any, pdu: bytes, samples: int) -> None:
+        out = lane.outbound
+        socket: LocalSocket = lane.link.local.socket
+        poll = out.unpolled_cost > POLL_COST or self._now > out.poll_at
+        header = self._header(lane, _LONG | _COUNTED | (_POLL if poll else 0), samples, len(pdu))
+        if not socket.write(DATA, header, pdu):
+            self.blocked.append(socket)
+        self._keep(lane, header, pdu, samples)
+        out.steady_pause_ns = HEARTBEAT_PAUSE_NS
+        if poll:
+            out.unpolled_cost, out.poll_at = 0, self._now + HEARTBEAT_PAUSE_NS
+        else:
+            out.unpolled_cost += len(pdu) + OVERHEAD_BYTES
+
+    def _send_datagram(self, lane: Any, pdu: bytes, samples: int, direct: bool) -> None:
+        link, out, endpoint = lane.link, lane.outbound, self._endpoint
+        header, flow = self._header(lane, 0, samples, len(pdu)), out.flow
+        size = len(header) + len(pdu)
+        self._measure_interval(out)
+        if direct:
+            endpoint._udp.send_one(header + pdu, endpoint._addresses[link.peer])
+            self._keep(lane, header, pdu, samples)
+            flow._unpolled += size
+            flow._sends += 1
+        else:
+            self._keep(lane, header, pdu, samples)
+            poll = flow.sent(size, out.next_to_send, out.bytes_in_flight, self._now)
+            if poll or link._fills_window(size):
+                header = frames.polling(header)
+            batch = [header + pdu]
+            if self._now < lane.repairing_until:
+                if out.steady_pause_ns:
+                    link.tails.add(lane.channel)
+                else:
+                    batch.append(link._heartbeat_datagram(lane, frames.QUIET))
+            endpoint.datagrams(link.peer, batch)
+        flow.newest = self._deadline
+        if lane.notice_credit < NOTICE_BYTES_MAX:
+            lane.notice_credit += size >> 3
+
+    def _keep(self, lane: Any, header: bytes, pdu: bytes, samples: int) -> None:
+        """Keep a PDU for retransmission, as `Outbound.pop` and `on_packet_sent` would."""
+        out = lane.outbound
+        number = out.next_to_send
+        packet = Packet.__new__(Packet)
+        packet.fill(number, number, self._deadline, header, False, pdu)
+        packet.sends, packet.sent_at = 1, self._now
+        out.sent_packets.append(packet)
+        out.next_number = out.next_to_send = number + 1
+        out.last_sent_at, out.last_deadline = self._now, self._deadline
+        out.heartbeats = out.expired_heartbeats = 0
+        out.bytes_in_flight += packet.size
+        out.flight_cost += packet.cost
+        lane.link.flight_cost += packet.cost
+        if samples > 1:
+            packet.samples = samples
+            out.packed_extra_samples += samples - 1
+            out.sent_extra_samples += samples - 1
+
+    def _measure_interval(self, out: Any) -> None:
+        """Delay the first heartbeat of steady traffic, as `Outbound.on_packet_sent` does."""
+        longest, latest = out._steady_max_ns, self._now - out._last_data_at
+        if longest and latest > NS_PER_MS:
+            latest, interval = min(latest, longest), out._interval_ns
+            out._interval_ns = interval = max(latest, (3 * interval + latest) >> 2)
+            out.steady_pause_ns = 3 * interval if 3 * interval <= longest else 0
+            out._last_data_at = self._now

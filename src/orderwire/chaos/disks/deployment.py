@@ -1,0 +1,188 @@
+"""The brokers that disk faults hit: a cluster, or a standalone broker."""
+
+import os
+import re
+import signal
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Literal
+
+from confluent_kafka import TopicCollection
+from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
+
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.chaos.evidence import folder_name, lost_offsets, partition_folder
+from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place, Replicas
+from orderwire.chaos.wires import Wires
+
+State = Literal["running", "stopped", "killed"]
+WAIT_SECONDS_MAX = 20.0
+"""For one request or write, for reading the topic, and for the report of a loss."""
+PAUSE_S = 0.1
+
+
+def until(holds: Callable[[], object], failure: str) -> None:
+    """Wait for a condition. Raises ChaosFailed."""
+    end = time.monotonic() + HEAL_SECONDS_MAX
+    while not holds():
+        if time.monotonic() > end:
+            raise ChaosFailed(f"{failure} within {HEAL_SECONDS_MAX:g} s")
+        time.sleep(PAUSE_S)
+
+
+class Deployment(ABC):
+    """Broker N has the node id N, and its data in the folder `broker-N`."""
+
+    def __init__(self, folder: Path, brokers: list[BrokerProcess]) -> None:
+        self.folder = folder
+        self.brokers = brokers
+
+    @property
+    def bootstrap(self) -> str:
+        """The addresses of all brokers."""
+        return ",".join(broker.address for broker in self.brokers)
+
+    def data(self, broker: int) -> Path:
+        """Return a broker's data directory."""
+        return self.folder / f"broker-{broker}"
+
+    def _admin(self) -> AdminClient:
+        """A new client, which has no connection to a broker that was killed."""
+        return AdminClient({"bootstrap.servers": self.bootstrap, "log_level": 0})
+
+    def create(self, topic: NewTopic) -> None:
+        """Create a topic."""
+        admin = self._admin()
+        admin.create_topics([topic])[topic.topic].result(WAIT_SECONDS_MAX)
+
+    def delete(self, topic: str) -> None:
+        """Delete a topic."""
+        admin = self._admin()
+        admin.delete_topics([topic])[topic].result(WAIT_SECONDS_MAX)
+
+    def describe(self, topic: str) -> Any:
+        """Return librdkafka's description of a topic."""
+        admin = self._admin()
+        return admin.describe_topics(TopicCollection([topic]))[topic].result(WAIT_SECONDS_MAX)
+
+    def folders(self, topic: str) -> dict[int, Path]:
+        """Return the replicas of a topic's first partition, by broker."""
+        described = self.describe(topic)
+        name = folder_name(described.topic_id)
+        replicas = [node.id for node in described.partitions[0].replicas]
+        return {broker: partition_folder(self.data(broker), name, 0) for broker in replicas}
+
+    def halt(self, brokers: Sequence[int], state: State) -> None:
+        """Bring brokers into this state."""
+        if state == "running":
+            return
+        for broker in brokers:
+            if state == "killed":
+                self.brokers[broker].kill()
+            else:
+                self.brokers[broker].ask_to_end()
+        for broker in brokers:
+            self.brokers[broker].stop()
+
+    def restart(self, brokers: Sequence[int]) -> None:
+        """Start those of these brokers that are not running. Raises BrokerDidNotStart."""
+        halted = [each for each in brokers if not self.brokers[each].is_running]
+        with ThreadPoolExecutor(len(brokers)) as starters:
+            list(starters.map(self._start, halted))
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Suspend the running brokers, so that their cleaners replace no file."""
+        running = [broker.pid for broker in self.brokers if broker.is_running]
+        try:
+            for pid in running:
+                os.kill(pid, signal.SIGSTOP)
+            yield
+        finally:
+            for pid in running:
+                os.kill(pid, signal.SIGCONT)
+
+    @abstractmethod
+    def _start(self, broker: int) -> None: ...
+
+    @abstractmethod
+    def settle(self, topic: str | None = None) -> None:
+        """Wait for full ISRs, and until this topic's replicas are equal. Raises ChaosFailed."""
+
+    @abstractmethod
+    def reported(self, topic: str, partition: int) -> list[range]:
+        """Return the offsets that the brokers report to their operator as lost."""
+
+
+class Cluster(Deployment):
+    """At least three brokers."""
+
+    def __init__(
+        self, folder: Path, cluster: ClusterProcess, status: ClusterStatus, wires: Wires | None
+    ) -> None:
+        super().__init__(folder, cluster.brokers)
+        self.status = status
+        self._cluster = cluster
+        self._wires = wires
+
+    def create(self, topic: NewTopic) -> None:
+        """Create a topic, and wait for its replicas."""
+        super().create(topic)
+        self.status.partitions |= {(topic.topic, each): {} for each in range(topic.num_partitions)}
+        self.status.wait()
+
+    def delete(self, topic: str) -> None:
+        """Delete a topic."""
+        self.status.ignore(topic)
+        super().delete(topic)
+
+    def _start(self, broker: int) -> None:
+        self._cluster.restart(broker)
+        if self._wires is not None:
+            self._wires.reopen(broker)
+
+    def settle(self, topic: str | None = None) -> None:
+        """See `Deployment.settle`."""
+
+        def is_level(place: Place, replicas: Replicas) -> bool:
+            ends = {
+                one[key] for one in replicas.values() for key in ("high_watermark", "end_offset")
+            }
+            states = {hole["state"] for one in replicas.values() for hole in one["damaged"]}
+            return place[0] != topic or (len(ends) == 1 and states <= {"skipped"})
+
+        self.status.wait(is_level)
+
+    def reported(self, topic: str, partition: int) -> list[range]:
+        """Read the brokers' status."""
+        self.status.poll()
+        return lost_offsets(self.status.partitions[topic, partition].values())
+
+
+class Standalone(Deployment):
+    """One broker without ZooKeeper, which starts at once."""
+
+    def __init__(self, folder: Path, options: Sequence[str]) -> None:
+        super().__init__(folder, [])
+        self._options = ["--node-id=0", *options]
+        self._start(0)
+
+    def _start(self, broker: int) -> None:
+        listen = self.bootstrap or "127.0.0.1:0"
+        self.brokers = [BrokerProcess.start(self.data(0), *self._options, listen=listen, tied=True)]
+
+    def settle(self, topic: str | None = None) -> None:
+        """See `Deployment.settle`."""
+        if not self.brokers[0].is_running:
+            raise ChaosFailed("the broker exited unexpectedly")
+
+    def reported(self, topic: str, partition: int) -> list[range]:
+        """Read the broker's log."""
+        pattern = rf" {re.escape(topic)}-{partition}: offsets (\d+) to (\d+) are lost"
+        found = re.findall(pattern, self.brokers[0].log.read_text(errors="replace"))
+        return [range(int(first), int(last) + 1) for first, last in found]

@@ -1,0 +1,179 @@
+"""The disks workload: only disk faults, also in internal topics, and with `log repair`."""
+
+import shutil
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import cast
+
+from confluent_kafka import KafkaException
+
+from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.broker.replication.settings import Mode
+from orderwire.chaos.disks.deployment import Cluster, Deployment, Standalone
+from orderwire.chaos.disks.files import Kind, Scope
+from orderwire.chaos.disks.rounds import TRANSACTIONAL, DiskRounds, Subject
+from orderwire.chaos.disks.syscalls import FAILED_WRITES, HUNG_SYNCS, NO_FREE_BLOCKS
+from orderwire.chaos.pubsub.checker import Violation
+from orderwire.chaos.pubsub.plan import Fault
+from orderwire.chaos.pubsub.run import Result, RoundResult, Settings
+from orderwire.chaos.status import ChaosFailed, ClusterStatus
+from orderwire.kernel import OrderwireError, stream
+
+STANDALONE = "standalone"
+FAULTS = {
+    "corrupt-one": 6,
+    "corrupt-apart": 2,
+    "corrupt-same": 4,
+    "shorten-one": 2,
+    "shorten-apart": 1,
+    "shorten-same": 1,
+    "no-space": 1,
+    "hung-sync": 1,
+    "lag-no-space": 2,
+}
+"""With their weights."""
+RULES = (
+    "needless-loss",
+    "silent-loss",
+    "false-report",
+    "needless-error",
+    "aborted-read",
+    "false-end",
+    "offset-reuse",
+    "integrity",
+    "order",
+    "read-error",
+    "group-error",
+    "group-reset",
+    "group-offset",
+    "write-stall",
+    "recovery",
+)
+_SUBJECTS: dict[Subject, int] = {
+    "plain": 2,
+    "compacted": 2,
+    "groups": 3,
+    "transactions": 6,
+    "compacted-transactions": 2,
+    "transaction-state": 2,
+}
+_TRACED = ("no-space", "hung-sync", "lag-no-space")
+_OPTIONS = ("--cleaner-interval-ms=500",)
+_TRACEBACK_CHARACTERS = 3_000
+
+
+def run(
+    settings: Settings, folder: Path, progress: Callable[[str], None], mode: str, session_ms: int
+) -> Result:
+    """Run the rounds. After an invalid one the files stay in `folder`, and new brokers continue."""
+    skipped = {kind: why for kind in settings.faults if (why := _obstacle(kind, mode))}
+    kinds = [kind for kind in FAULTS if kind in settings.faults and kind not in skipped]
+    if not kinds:
+        raise ChaosFailed(
+            "; ".join(f"cannot inject {kind}: {why}" for kind, why in skipped.items())
+        )
+    result = Result(rounds=[], skipped=skipped, odd=[])
+    numbers = deque(range(settings.first_round, settings.first_round + settings.rounds))
+    deadline = time.monotonic() + settings.seconds_max
+    while numbers:
+        own = folder.absolute() / f"from-round-{numbers[0]}"
+        with _deployed(own, mode, session_ms, result.odd.append) as deployment:
+            while numbers:
+                outcome = _round(deployment, settings.seed, numbers.popleft(), kinds, mode)
+                result.rounds.append(outcome)
+                progress(_describe(outcome))
+                if time.monotonic() > deadline:
+                    return result
+                if outcome.violations:
+                    break
+    return result
+
+
+def _obstacle(kind: str, mode: str) -> str | None:
+    if mode == STANDALONE and not kind.endswith("-one"):
+        return "it needs several replicas"
+    if kind in _TRACED and not shutil.which("strace"):
+        return "it needs strace, which is missing: apt-get install strace"
+    return None
+
+
+@contextmanager
+def _deployed(
+    folder: Path, mode: str, session_ms: int, report: Callable[[str], None]
+) -> Iterator[Deployment]:
+    if mode == STANDALONE:
+        standalone = Standalone(folder, _OPTIONS)
+        try:
+            yield standalone
+        finally:
+            standalone.halt([0], "killed")
+    else:
+        with ClusterProcess.start(
+            folder, *_OPTIONS, mode=Mode(mode), session_ms=session_ms
+        ) as cluster:
+            yield Cluster(folder, cluster, ClusterStatus(cluster, None, "", report), None)
+
+
+def _round(
+    deployment: Deployment, seed: int, number: int, kinds: Sequence[str], mode: str
+) -> RoundResult:
+    rng, began = stream(seed, f"chaos/disks/plan/{number}"), time.monotonic()
+    (kind,) = rng.choices(kinds, [FAULTS[each] for each in kinds])
+    subjects = list(_SUBJECTS)
+    if kind in _TRACED:
+        subjects = ["plain"]
+    elif mode not in (STANDALONE, Mode.ACTIVE_STANDBY.value):
+        subjects = [each for each in subjects if each not in TRANSACTIONAL]
+    (subject,) = rng.choices(subjects, [_SUBJECTS[each] for each in subjects])
+    rounds, failures = DiskRounds(deployment, seed), []
+    rounds.begin(number, kind)
+    if isinstance(deployment, Cluster):
+        deployment.status.exit_expected = kind == "no-space"
+    try:
+        _inject(rounds, kind, subject)
+    except (OrderwireError, KafkaException, TimeoutError) as error:
+        if not rounds.violations:
+            failures.append(repr(error))
+    violations = [Violation(each.rule, each.text) for each in rounds.violations]
+    violations += [Violation("recovery", text) for text in (*failures, *_tracebacks(deployment))]
+    del rounds.counts["longest_stall_ms"]  # The summary adds the counts up.
+    seconds = time.monotonic() - began
+    return RoundResult(
+        number=number,
+        encrypted=False,
+        faults=[Fault(kind, subject, 0.0, seconds, seed)],
+        seconds=seconds,
+        counts={**rounds.counts, f"rounds_{subject}": 1},
+        violations=violations,
+    )
+
+
+def _inject(rounds: DiskRounds, fault: str, subject: Subject) -> None:
+    if fault == "no-space":
+        rounds.stall([NO_FREE_BLOCKS], [NO_FREE_BLOCKS, FAILED_WRITES])
+    elif fault == "hung-sync":
+        rounds.stall([HUNG_SYNCS])
+    elif fault == "lag-no-space":
+        rounds.lag()
+    else:
+        kind, scope = fault.split("-")
+        rounds.damage_and_repair(cast(Kind, kind), cast(Scope, scope), subject)
+
+
+def _tracebacks(deployment: Deployment) -> Iterator[str]:
+    for number, broker in enumerate(deployment.brokers):
+        log = broker.log.read_text(errors="replace")
+        if (at := log.find("Traceback")) >= 0:
+            yield f"broker {number} logged: {log[at : at + _TRACEBACK_CHARACTERS]}"
+
+
+def _describe(outcome: RoundResult) -> str:
+    (fault,) = outcome.faults
+    line = f"round {outcome.number} ({fault.kind}, {fault.member}), {outcome.seconds:.0f} s"
+    if not outcome.violations:
+        return f"{line}: VALID"
+    first = outcome.violations[0]
+    return f"{line}: INVALID, {first.rule}: {first.text}"

@@ -1,0 +1,165 @@
+"""Creates a source's topics, ACLs and login, and removes a user's. Each step can be repeated."""
+
+import importlib
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import click
+from confluent_kafka import KafkaError, KafkaException, Producer
+
+from orderwire.cli.topic import REQUEST_SECONDS, Servers
+from orderwire.participant.durability import Persistent
+from orderwire.participant.persistent.kafka_topics import RETENTION_FROM, new_topic_config
+from orderwire.participant.persistent.log_clock import CLOCK_DURABILITY
+from orderwire.persistence.enrolled import alias_of, is_own, owner_of, samples_topic
+from orderwire.persistence.names import ALIASES_TOPIC, CLOCK_TOPIC
+from orderwire.persistence.records import PARTITION
+from orderwire.persistence.schemas import schemas_topic
+from orderwire.persistence.status.topics import status_topic
+
+_admin: Any = importlib.import_module("confluent_kafka.admin")
+_ITERATIONS = 4_096
+_POLL_S = 0.05
+
+
+def append_record(servers: Servers, topic: str, key: str, value: bytes) -> None:
+    """Wait until an internal topic has this record. Raises KafkaException."""
+    errors: list[Any] = []
+    producer = servers.client(Producer, **{"message.timeout.ms": int(REQUEST_SECONDS * 1_000)})
+    producer.produce(topic, value, key, PARTITION, lambda error, _: errors.append(error))
+    producer.flush()
+    if errors[0] is not None:
+        raise KafkaException(errors[0])
+
+
+def create_topic(admin: Any, name: str, config: Mapping[str, str], partitions: int = 1) -> None:
+    """Create a topic unless it exists. Raises KafkaException."""
+    topic = _admin.NewTopic(name, partitions, config=dict(config))
+    _request(admin.create_topics, [topic], tolerated=KafkaError.TOPIC_ALREADY_EXISTS)
+
+
+def _request(call: Callable[..., Any], subjects: list[Any], tolerated: int = 0) -> list[Any]:
+    """Return the results, or none after the tolerated error."""
+    try:
+        return [each.result() for each in call(subjects, request_timeout=REQUEST_SECONDS).values()]
+    except KafkaException as error:
+        if error.args[0].code() != tolerated:
+            raise
+        return []
+
+
+class Access:
+    """What one user may do. Its methods raise KafkaException and click.ClickException."""
+
+    def __init__(self, servers: Servers, name: str) -> None:
+        self._servers, self._name = servers, name
+        self._client = servers.client(_admin.AdminClient)
+        self._own_rules = _admin.AclBindingFilter(
+            _admin.ResourceType.ANY,
+            None,
+            _admin.ResourcePatternType.ANY,
+            f"User:{name}",
+            None,
+            _admin.AclOperation.ANY,
+            _admin.AclPermissionType.ANY,
+        )
+
+    def close(self) -> None:
+        """Release the client, which has no close method."""
+        del self._client
+
+    def sources(self) -> set[str]:
+        """Return the sources that were ever enrolled and still have their Kafka topics."""
+        topics = self._client.list_topics(timeout=REQUEST_SECONDS).topics
+        return set(filter(None, map(owner_of, topics)))
+
+    def check_new(self) -> None:
+        """Refuse unless ACLs are enforced and the name is free."""
+        name = self._name
+        self._client.describe_acls(self._own_rules, request_timeout=REQUEST_SECONDS).result()
+        if self._mechanisms():
+            raise click.ClickException(
+                f"user {name!r} exists; to replace its login, run `orderwire fleet revoke` first"
+            )
+        for other in sorted(self.sources()):
+            if is_own(other, name) or is_own(name, other):
+                raise click.ClickException(
+                    f"the topics of {name!r} would overlap those of {other!r}; choose another "
+                    f"prefix, or delete the Kafka topic {samples_topic(other)}"
+                )
+
+    def create_topics(self, durability: Persistent) -> None:
+        """Create every topic that the source writes, and the alias by which readers find it."""
+        samples = samples_topic(self._name)
+        for name, settings in (
+            (samples, durability),
+            (status_topic(self._name), Persistent()),
+            (schemas_topic(samples), Persistent(retention_ms=-1)),
+            (ALIASES_TOPIC, Persistent(retention_ms=-1)),
+            (CLOCK_TOPIC, CLOCK_DURABILITY),
+        ):
+            config, partitions = new_topic_config(name, settings), settings.partitions or 1
+            try:
+                create_topic(self._client, name, config | {RETENTION_FROM: "arrival"}, partitions)
+            except KafkaException as error:
+                if error.args[0].code() != KafkaError.INVALID_CONFIG:
+                    raise
+                create_topic(self._client, name, config, partitions)  # Apache Kafka
+        append_record(self._servers, ALIASES_TOPIC, alias_of(self._name), samples.encode())
+
+    def allow_recording(self) -> None:
+        """Replace the user's ACLs with those of a recorder."""
+        samples, operations = samples_topic(self._name), _admin.AclOperation
+        rules = [
+            _admin.AclBinding(
+                _admin.ResourceType.TOPIC,
+                topic,
+                _admin.ResourcePatternType.LITERAL,
+                f"User:{self._name}",
+                "*",
+                operation,
+                _admin.AclPermissionType.ALLOW,
+            )
+            for topic, operation in (
+                (samples, operations.WRITE),
+                (samples, operations.READ),
+                (samples, operations.DESCRIBE_CONFIGS),
+                (status_topic(self._name), operations.WRITE),
+                (schemas_topic(samples), operations.WRITE),
+                (CLOCK_TOPIC, operations.WRITE),
+            )
+        ]
+        self.delete_rules()
+        _request(self._client.create_acls, rules)
+
+    def create_login(self, mechanism: str, password: str) -> None:
+        """Create the user, with a SCRAM mechanism."""
+        kind = _admin.ScramMechanism[mechanism.replace("-", "_")]
+        info = _admin.ScramCredentialInfo(kind, _ITERATIONS)
+        change = _admin.UserScramCredentialUpsertion(self._name, info, password.encode())
+        _request(self._client.alter_user_scram_credentials, [change])
+
+    def delete_login(self) -> bool:
+        """Delete the user, which closes its connections. Return whether it existed."""
+        had_login, deadline = False, time.monotonic() + 3 * REQUEST_SECONDS
+        while mechanisms := self._mechanisms():  # Kafka takes one change per user and request
+            if time.monotonic() > deadline:
+                raise click.ClickException(f"{self._name!r} can still log in; run this again")
+            had_login = True
+            change = _admin.UserScramCredentialDeletion(self._name, mechanisms[0])
+            alter = self._client.alter_user_scram_credentials
+            if not _request(alter, [change], tolerated=KafkaError.RESOURCE_NOT_FOUND):
+                time.sleep(_POLL_S)
+        return had_login
+
+    def delete_rules(self) -> int | None:
+        """Delete the user's ACLs and return their number; None if ACLs are not enforced."""
+        delete = self._client.delete_acls
+        results = _request(delete, [self._own_rules], tolerated=KafkaError.SECURITY_DISABLED)
+        return len(results[0]) if results else None
+
+    def _mechanisms(self) -> list[Any]:
+        describe = self._client.describe_user_scram_credentials
+        users = _request(describe, [self._name], tolerated=KafkaError.RESOURCE_NOT_FOUND)
+        return [each.mechanism for user in users for each in user.scram_credential_infos]

@@ -1,0 +1,1 @@
+"""Header prediction for the ordering cores: their common case, typed and compiled."""

@@ -1,0 +1,17 @@
+cimport cython
+
+cdef class GuestInput:
+    cdef readonly dict readers
+    cdef readonly object turn, sleeper, poll, bell
+    cdef readonly bint closed
+    cdef object _epoll
+
+@cython.final
+cdef class Sleeper:
+    cdef GuestInput _input
+    cdef object _lock, _loop
+    cdef bint _woken
+
+    cdef _read_until(self, GuestInput watched, deadline)
+
+cdef _left_s(deadline)

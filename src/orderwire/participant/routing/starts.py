@@ -1,0 +1,125 @@
+"""Where a reader's sequence begins: after the last sample that was not sent to its member.
+
+Samples are addressed to members, so a new reader may see some that were meant for another one, or
+that a joining writer sent to its whole group. The writer may have skipped the member since then.
+Such a reader sets `Subscribe.asks_start`. Each writer then keeps the member as a destination, and
+responds with a `Start` from its `Skips`. The reader's `Gate` applies the responses.
+
+Writers before release 0.5.0 do not respond. Their samples count from a time between the closing of
+the last reader and the opening of the new one.
+"""
+
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from typing import Protocol
+
+from orderwire.kernel import ProcessId
+from orderwire.participant.control import Start, Subscribe, encode
+from orderwire.participant.routing.gate import Gate
+from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.routing.skips import Skips
+from orderwire.participant.routing.topic_index import NameIndex
+from orderwire.participant.subscriptions import ANY_DOMAIN
+
+
+class Group(Protocol):
+    """A total-order group, whose members are not those of the direct connections."""
+
+    is_fixed: bool
+
+    def sources(self) -> Mapping[Hashable, bool]:
+        """Return the members that a new reader must ask, and whether each may respond."""
+
+    def first_number(self, member: ProcessId, pattern: str) -> int | None:
+        """`Skips.first_number` for a participant; None if only the group can respond to it."""
+
+
+class Starts:
+    """Both sides of the exchange. `Matching` owns and updates the collections passed in."""
+
+    def __init__(
+        self,
+        me: ProcessId,
+        members: Sequence[str],
+        connected: Collection[ProcessId],
+        outlets: NameIndex[Outlet],
+        send: Callable[[ProcessId, bytes], None],
+    ) -> None:
+        self._me, self._members, self._connected = me, members, connected
+        self._outlets, self._send = outlets, send
+        self.skips: dict[str, Skips] = {}
+        self.groups: dict[str, Group] = {}
+        self.gates: dict[str, dict[int, Gate]] = {}
+        """By ordering domain and the reader's token."""
+        self.withdrawn_ns: dict[str, int] = {}
+        """By ordering domain: the monotonic time of the last reason to skip this member."""
+        self._older: set[ProcessId] = set()
+        """Members of releases that do not respond."""
+        self._asked: dict[ProcessId, str] = {}
+        """The names under which members were asked. An id can be reassigned at any time."""
+
+    def last_withdrawn_ns(self, domain: str) -> int | None:
+        """Return when a writer of this domain was last given a reason to skip this member."""
+        keys = {domain, ANY_DOMAIN} & self.withdrawn_ns.keys()
+        return max((self.withdrawn_ns[key] for key in keys), default=None)
+
+    def watch(self, token: int, pattern: str, domain: str, gate: Gate) -> None:
+        """Pass the responses for a new reader to its gate."""
+        self.gates.setdefault(domain, {})[token] = gate
+        group = self.groups.get(domain)
+        if group is None:
+            sources = self._ask(self._connected)
+        elif group.is_fixed:
+            sources = self._ask([ProcessId(each) for each in range(len(self._members))])
+        else:
+            sources = group.sources()
+        own_name = self._members[self._me]
+        gate.awaited.update(sources, [own_name])
+        gate.confirm(own_name, self._first_number(self._me, pattern, domain) or 0)
+        for source, responds in sources.items():
+            if not responds:
+                gate.estimate(source)
+
+    def _ask(self, members: Collection[ProcessId]) -> Mapping[Hashable, bool]:
+        self._asked.update({each: self._members[each] for each in members})
+        return {self._members[each]: each not in self._older for each in members}
+
+    def respond(self, member: ProcessId, reader: Subscribe) -> None:
+        """Report where a reader begins. Its member must already be a destination of its topics."""
+        if reader.asks_start:
+            number = self._first_number(member, reader.pattern, reader.domain)
+            if number is not None:
+                self._send(member, encode(Start(reader.token, number)))
+
+    def _first_number(self, member: ProcessId, pattern: str, domain: str) -> int | None:
+        for outlet in self._outlets.matching(pattern):
+            outlet.record_skips()
+        skips = self.groups.get(domain) or self.skips.get(domain)
+        return 0 if skips is None else skips.first_number(member, pattern)
+
+    def receive(self, member: ProcessId, start: Start) -> None:
+        """Take a response."""
+        for gates in self.gates.values():
+            if (gate := gates.get(start.token)) is not None:
+                gate.confirm(self._members[member], start.number)
+
+    def connected(self, member: ProcessId, responds: bool) -> None:
+        """Learn from a member's `State` whether it responds."""
+        if responds:
+            self._older.discard(member)
+        else:
+            self._older.add(member)
+            self._estimate(member)
+
+    def disconnected(self, member: ProcessId) -> None:
+        """Stop waiting for a member, unless it can still respond through a group."""
+        self._older.discard(member)
+        self._estimate(member)
+
+    def _estimate(self, member: ProcessId) -> None:
+        if (name := self._asked.pop(member, None)) is None:
+            return
+        for domain, gates in self.gates.items():
+            group = self.groups.get(domain)
+            for gate in list(gates.values()):
+                if group is None or (group.is_fixed and name in gate.awaited):
+                    gate.estimate(name)

@@ -1,0 +1,138 @@
+"""The manual's page on adding and moving hosts, run in network namespaces under traffic."""
+
+import json
+import select
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from namespaces import network
+from process_harness.local_hosts import SCP, WAIT_S, power_off, shell
+from snippets import ROOT, snippets
+
+pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(900)]
+
+CREDENTIALS = """
+umask 077
+orderwire certs keys one app --host {first}
+echo password > password.txt
+echo admin=password > users.txt
+scp keys/ca.pem keys/one.pem keys/one.key users.txt {first}:
+"""
+ONE_HOST = (
+    "orderwire up --listen {first}:9092 --users users.txt --authorize "
+    "--tls-cert one.pem --tls-key one.key --tls-ca ca.pem"
+)
+
+
+class Plant:
+    """Servers, and a last host that has the keys and the application."""
+
+    def __init__(self, hosts, folder):
+        self.hosts, self.folder, self.servers = hosts, folder, {}
+        page = (ROOT / "docs/operating/growing.md").read_text(encoding="utf-8")
+        for number, host in enumerate(hosts, 1):
+            page = page.replace(f"10.0.0.{number}", host.address)
+            (folder / host.address).mkdir()
+        self.blocks = snippets(page)
+
+    def block(self, text):
+        return next(block for block in self.blocks if text in block.code)
+
+    def start(self, index, code):
+        return shell(self.hosts[index], code, self.folder / self.hosts[index].address)
+
+    def run(self, index, code):
+        process = self.start(index, SCP + code)
+        output = process.communicate(timeout=2 * WAIT_S)[0]
+        assert process.returncode == 0, output
+        return output
+
+    def stop(self, *indexes):
+        servers = [self.servers.pop(index) for index in indexes if index in self.servers]
+        for server in servers:
+            server.terminate()
+        assert [server.wait(WAIT_S) for server in servers] == [0] * len(servers)
+
+    def serve(self, index, command):
+        self.servers[index] = self.start(index, f"exec {command.rstrip()} --no-web")
+
+    def start_one_host(self, options=""):
+        first = self.hosts[0].address
+        self.run(-1, CREDENTIALS.format(first=first))
+        self.serve(0, f"{ONE_HOST.format(first=first)} {options}")
+        assert self.servers[0].stdout.readline()
+        script = Path(__file__).with_name("growing_traffic.py")
+        self.traffic = self.start(-1, f"exec python {script} {first}:9092")
+        self.await_traffic()
+
+    def change(self, name, indexes):
+        """Follow the section whose certificate has this name, restarting hosts in this order."""
+        self.run(-1, self.block(f"certs keys {name}").code)
+        up = self.block(f"--tls-cert {name}.pem")
+        for index in indexes:
+            self.stop(index)
+            self.serve(index, up.code.partition("\n")[2])
+        starting = [self.servers[index].stdout for index in indexes]
+        while starting:  # the others would wait for one that has exited
+            output = select.select(starting, [], [])[0][0]
+            assert output.readline() == up.output
+            starting.remove(output)
+        self.address = up.output.strip().partition("=")[2]
+        self.await_traffic()
+
+    def rebalance(self):
+        """Return the hosts that have replicas. Each partition must be on three."""
+        self.run(2, self.block("cluster rebalance").code)
+        reports = json.loads(self.run(2, "orderwire cluster status --data orderwire-data --json"))
+        used = set()
+        for report in reports["brokers"]:
+            host_of = {each["id"]: each["host"] for each in report["brokers"]}
+            for partition in report["partitions"]:
+                hosts = {host_of[node] for node in partition["replicas"]}
+                assert len(hosts) == len(partition["replicas"]) == 3, partition
+                used |= hosts
+        return used
+
+    def await_traffic(self):
+        print(file=self.traffic.stdin, flush=True)
+        line = self.traffic.stdout.readline()
+        assert line
+        print(time.strftime("%X"), "samples flushed:", line, end="")
+
+    def check_traffic(self):
+        self.traffic.communicate(f"{self.address}\n", 2 * WAIT_S)
+        assert self.traffic.returncode == 0
+
+    def close(self):
+        for server in self.servers.values():
+            if server.poll() is None:
+                power_off(server)
+
+
+@pytest.mark.extended
+def test_one_host_becomes_three_and_is_then_not_needed(tmp_path):
+    with network(4) as hosts, closing(Plant(hosts, tmp_path)) as plant:
+        plant.start_one_host()
+        plant.change("three", [2, 1, 0])
+        assert len(plant.rebalance()) == 3
+        power_off(plant.servers.pop(0))
+        plant.check_traffic()
+
+
+@pytest.mark.release
+def test_one_host_becomes_three_then_five_and_moves(tmp_path):
+    with network(7) as hosts, closing(Plant(hosts, tmp_path)) as plant:
+        plant.start_one_host("--replicas 2")
+        plant.change("three", [0, 1, 2])
+        assert len(plant.rebalance()) == 3
+        plant.change("five", [3, 4, 0, 1, 2])
+        assert len(plant.rebalance()) == 5
+        plant.stop(1)
+        plant.run(1, f"mv orderwire-data ../{hosts[5].address}")
+        plant.change("moved", [5, 0, 2, 3, 4])
+        assert plant.rebalance() == {hosts[index].address for index in (0, 2, 3, 4, 5)}
+        plant.run(2, "until orderwire cluster status --data orderwire-data --check; do :; done")
+        power_off(plant.servers.pop(2))
+        plant.check_traffic()

@@ -1,0 +1,106 @@
+"""Lone messages of real participants take the predicted path, unless that is turned off."""
+
+import itertools
+import sys
+import threading
+
+import pytest
+from loopback import free_members
+
+from orderwire import DeltaCausal, EndpointSettings, Fifo, Topic, Unordered, sync
+from orderwire._compiled import why_interpreted
+from orderwire.aio.net.clock import GroupClock
+
+pytestmark = pytest.mark.network
+
+CAUSAL = DeltaCausal(lifetime_ms=600_000)
+DIRECT_WRITES, WRITES_MAX = 50, 5_000
+
+
+@pytest.fixture(autouse=True)
+def every_write_is_lone(monkeypatch):
+    monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 0)
+
+
+def pair(**settings):
+    """Each reading advances their clock, so a busy machine does not look like a long path."""
+    tick = itertools.count(10**9, 2_000).__next__
+    clock = GroupClock(monotonic_ns=tick, wall_ns=lambda: 17 * 10**17 + tick())
+    options = {"members": free_members("ana", "ben"), "settings": EndpointSettings(**settings)}
+    return [
+        sync.Participant(name, clock=clock, restarted=False, **options) for name in ("ana", "ben")
+    ]
+
+
+def predicted(participant):
+    return sum(domain.predicted for domain in participant._inner._domains)
+
+
+@pytest.mark.skipif(bool(why_interpreted()), reason="interpreted writes always postpone signals")
+@pytest.mark.parametrize("local", [True, False])
+@pytest.mark.parametrize("order", [CAUSAL, Fifo(), Unordered()], ids=lambda order: order.label)
+def test_a_direct_send_runs_no_bytecode_in_which_a_signal_handler_could_run(order, local):
+    ana, ben = pair(local=local)
+    with ana, ben:
+        topic, direct, exposed, calls = Topic("t", order), 0, [], []
+        writer, reader = ana.writer(topic), ben.reader(topic)
+        writer.wait_matched(1, 30)
+        loop, counters = ana._owner.loop, writer._inner._domain._counters
+
+        def profile(frame, event, _):
+            if event == "call" and "orderwire" in frame.f_globals["__name__"]:
+                calls.append(name := frame.f_code.co_qualname)
+                if loop.is_inside() and not loop.has_guest and "_wait_for_lock" not in str(calls):
+                    exposed.append(name)
+
+        for number in range(WRITES_MAX):
+            calls.clear()
+            sys.setprofile(profile)
+            try:
+                written = writer.write(b"x", key=b"k")
+            finally:
+                sys.setprofile(None)
+            direct += calls == ["Writer.write"] and counters.written == number + 1
+            sample = reader.take(30)
+            assert (sample.number, sample.stamp, sample.key) == (number, written.stamp, b"k")
+            if direct == DIRECT_WRITES:
+                break
+        assert set(exposed) <= {"SharedLoop._wake"}
+        assert direct == DIRECT_WRITES
+
+
+def test_a_direct_send_that_fills_the_socket_is_completed():
+    ana, ben = pair()
+    with ana, ben:
+        topic, stopped, resume = Topic("t", Fifo()), threading.Event(), threading.Event()
+        writer, reader = ana.writer(topic), ben.reader(topic)
+        writer.wait_matched(1, 30)
+        link = ana._inner._endpoint.link(ben.id)
+        while link.local is None:
+            writer.write(b"")
+            reader.take(30)
+        link.local.socket.shorten_queue()
+        ben._owner.post(lambda: stopped.set() or resume.wait(30))
+        assert stopped.wait(30)
+        sent = []
+        while not link.local.socket.unsent:
+            sent.append(bytes([len(sent)]) * 50_000)
+            writer.write(sent[-1])
+        assert not writer._inner._domain.channel.predictor.blocked
+        resume.set()
+        assert [reader.take(30).data for _ in sent] == sent
+
+
+@pytest.mark.parametrize(
+    ("setting", "variable", "is_on"), [(True, "", True), (False, "", False), (True, "0", False)]
+)
+def test_it_can_be_turned_off(setting, variable, is_on, monkeypatch):
+    monkeypatch.setenv("ORDERWIRE_PREDICTION", variable)
+    ana, ben = pair(prediction=setting)
+    with ana, ben:
+        writer, reader = ana.writer(Topic("t", CAUSAL)), ben.reader(Topic("t", CAUSAL))
+        writer.wait_matched(1, 30)
+        for number in range(20):
+            writer.write(b"x")
+            assert reader.take(30).number == number
+        assert (predicted(ana), predicted(ben) > 0) == (20 * is_on, is_on)

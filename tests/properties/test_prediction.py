@@ -1,0 +1,38 @@
+"""Header prediction changes nothing but the speed."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from order_harness.prediction import ALGORITHMS, ORDERS, PATHS, compare_cores, compare_participants
+
+
+@pytest.mark.parametrize("seeds", [25, pytest.param(1_000, marks=pytest.mark.release)])
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_a_predictor_gives_the_bytes_and_the_state_of_its_core(name, seeds):
+    hits, misses = zip(*(compare_cores(name, seed) for seed in range(seeds)), strict=True)
+    assert sum(hits) > 50 * seeds
+    assert sum(misses) > 5 * seeds
+
+
+@pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.release)])
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("path", PATHS)
+def test_participants_observe_the_same_with_and_without_prediction(path, order, seeds):
+    assert sum(compare_participants(path, order, seed) for seed in range(seeds)) > 100 * seeds
+
+
+def test_traces_have_the_same_events():
+    assert compare_participants("network", "causal", 1, traced=True) > 100
+
+
+@pytest.mark.extended
+def test_the_comparisons_notice_deliberate_bugs():
+    done = subprocess.run(
+        [sys.executable, "-m", "mutants.prediction_mutants"],
+        env=os.environ | {"ORDERWIRE_INTERPRETED": "1", "PYTHONPATH": os.pathsep.join(sys.path)},
+        capture_output=True,
+        text=True,
+    )
+    assert done.stdout == "[]\n", done.stderr

@@ -1,0 +1,62 @@
+"""Deliberate bugs in header prediction. Run it interpreted: it prints those that go unnoticed."""
+
+import inspect
+import logging
+import textwrap
+from functools import partial
+from unittest.mock import patch
+
+from order_harness.prediction import compare_cores, compare_participants
+
+from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
+from orderwire.aio.pubsub.prediction.sending import SendPredictor
+from orderwire.ordering.prediction.base import Predictor
+from orderwire.ordering.prediction.cores import CausalPredictor, FifoPredictor, UnorderedPredictor
+from orderwire.participant.bursts.lone import LoneReceiver, LoneSender
+
+SEEDS = 12
+CAUSAL, FIFO = partial(compare_cores, "bounded-jang"), partial(compare_cores, "fifo")
+UNORDERED = partial(compare_cores, "unordered")
+NETWORK = partial(compare_participants, "network", "causal")
+HOLDING = partial(compare_participants, "network", "fifo")
+
+MUTANTS = [
+    (CAUSAL, Predictor.receive, "not self._has_expired(self.stamp, now)", "True"),
+    (CAUSAL, CausalPredictor._are_settled, "return False", "pass"),
+    (CAUSAL, CausalPredictor._accept, "self._held or ", ""),
+    (CAUSAL, CausalPredictor._accept, "self.stamp <= delivered", "self.stamp < delivered"),
+    (CAUSAL, CausalPredictor._accept, "pdu.is_notice or ", ""),
+    (CAUSAL, CausalPredictor._merge_plain, "known.sole = None", "pass"),
+    (CAUSAL, CausalPredictor._plain_causes, " and sole[1] == remote", ""),
+    (CAUSAL, CausalPredictor._plain_causes, "causes.append((sender, stamp))", "pass"),
+    (CAUSAL, CausalPredictor.send, "highest + 1", "highest"),
+    (FIFO, FifoPredictor._accept, "sequence != incoming.next", "sequence < incoming.next"),
+    (FIFO, FifoPredictor._accept, " or incoming.waiting", ""),
+    (UNORDERED, UnorderedPredictor._accept, "return False", "pass"),
+    (NETWORK, LoneSender._send, "counters.copies += to.count", "counters.copies += 1"),
+    (NETWORK, LoneReceiver._deliver, " and cursor.is_last()", ""),
+    (HOLDING, LoneReceiver._deliver, "if self._holders", "if False"),
+    (NETWORK, SendPredictor._keep, "samples > 1", "False"),
+    (NETWORK, ReceivePredictor.receive, "number != inbound.expected", "number < inbound.expected"),
+]
+
+
+def is_noticed(compare, method, right, wrong):
+    source, mutated = textwrap.dedent(inspect.getsource(method)), {}
+    assert source.count(right) == 1, f"{method.__qualname__} no longer has {right!r} once"
+    exec(source.replace(right, wrong), method.__globals__, mutated)
+    owner, name = method.__qualname__.split(".")
+    with patch.object(method.__globals__[owner], name, mutated[name]):
+        try:
+            for seed in range(SEEDS):
+                compare(seed)
+        except AssertionError:
+            return True
+    return False
+
+
+if __name__ == "__main__":
+    logging.disable()
+    for comparison in {mutant[0] for mutant in MUTANTS}:
+        comparison(0)  # it passes without a bug
+    print([mutant[2] for mutant in MUTANTS if not is_noticed(*mutant)])
