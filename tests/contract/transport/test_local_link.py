@@ -186,6 +186,28 @@ async def test_only_the_invited_member_of_the_same_user_is_paired(stranger):
 
 
 @in_a_loop
+async def test_a_member_that_is_busy_when_invited_is_paired_later(monkeypatch):
+    sent, paired = [], []
+    stream = SimpleNamespace(
+        tunnelled=False, host="127.0.0.1", local_host="127.0.0.1", send=lambda *a: sent.extend(a)
+    )
+    host, guest = (Pairing(lambda *pair: paired.append(pair)) for _ in range(2))
+    host.invite(1, stream)
+    loop = asyncio.get_running_loop()
+    real_time = loop.time
+    monkeypatch.setattr(loop, "time", lambda: real_time() + 10)
+    timers_ran = asyncio.Event()
+    loop.call_later(0, timers_ran.set)
+    await timers_ran.wait()
+    _, listener, source = sent
+    guest.join(0, memoryview(listener + source))
+    assert paired
+    await until(lambda: len(paired) == 2)
+    for _, connected in paired:
+        connected.close()
+
+
+@in_a_loop
 async def test_members_with_credentials_are_paired_until_their_stream_ends(tmp_path):
     ca = Authority(tmp_path, "test")
     options = {name: {"credentials": ca.credentials(name)} for name in ("ana", "ben")}

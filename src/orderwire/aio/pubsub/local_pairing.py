@@ -23,8 +23,6 @@ from orderwire.kernel import ProcessId, RemoteProtocolError
 _LOG = logging.getLogger(__name__)
 
 VARIABLE = "ORDERWIRE_LOCAL_LINK"
-INVITATION_S = 5.0
-"""How long a member listens for the one that it has invited."""
 
 _CREDENTIALS = struct.Struct("iII")
 _PEER_CREDENTIALS = getattr(socket, "SO_PEERCRED", 0)
@@ -62,13 +60,14 @@ def _is_same_user(connected: socket.socket) -> bool:
 class Pairing:
     """One endpoint's invitations. `paired(peer, socket)` takes over each connection.
 
-    A member that cannot be paired stays on the network path.
+    A member that cannot be paired stays on the network path. Its invitation lasts as long as its
+    stream, because a busy member may read it late.
     """
 
     def __init__(self, paired: Callable[[ProcessId, socket.socket], None]) -> None:
         self._paired = paired
         self._loop = asyncio.get_running_loop()
-        self._listeners: dict[ProcessId, tuple[socket.socket, asyncio.TimerHandle]] = {}
+        self._listeners: dict[ProcessId, socket.socket] = {}
         self._closed = False
 
     def invite(self, peer: ProcessId, stream: Stream) -> None:
@@ -88,7 +87,7 @@ class Pairing:
             _LOG.debug("no local link to member %d: %s", peer, error)
             return
         self._loop.add_reader(listener, self._accept, peer, listener, _address(theirs))
-        self._listeners[peer] = listener, self._loop.call_later(INVITATION_S, self.withdraw, peer)
+        self._listeners[peer] = listener
         stream.send(FrameKind.LOCAL, mine, theirs)
 
     def _accept(self, peer: ProcessId, listener: socket.socket, expected: bytes) -> None:
@@ -127,8 +126,7 @@ class Pairing:
     def withdraw(self, peer: ProcessId) -> None:
         """Stop listening for a member."""
         if peer in self._listeners:
-            listener, timer = self._listeners.pop(peer)
-            timer.cancel()
+            listener = self._listeners.pop(peer)
             self._loop.remove_reader(listener)
             listener.close()
 
