@@ -20,7 +20,7 @@ from orderwire.broker.replication.standby.messages import Follow
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, stream
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, stream
 from orderwire.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.sim.replication.run import Faults, Outcome, ReplicationRun, RunSettings
 from orderwire.verify.replicated.invariants import by_invariant
@@ -232,7 +232,7 @@ def test_each_rule_is_needed(twin: type[ActiveStandby]) -> None:
             acks_one_lost=True,
         )
         run = ReplicationRun(lambda *args: twin(args[0], args[1], LOG, *args[2:]), settings, seed)
-        with suppress(AssertionError):  # the world found it first
+        with suppress(AssertionError, RemoteProtocolError):  # the world or a replica noticed first
             run.run()
         if {"I1", "I2", "I3"} & set(by_invariant(run.judge.breaches)):
             return
