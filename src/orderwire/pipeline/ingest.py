@@ -28,7 +28,6 @@ from orderwire.pipeline.ingestion.raw import raw_rows as raw_rows
 from orderwire.pipeline.ingestion.resume import Recovery as Recovery
 from orderwire.pipeline.ingestion.selection import NO_MATCH as NO_MATCH
 from orderwire.pipeline.ingestion.selection import Wanted
-from orderwire.pipeline.ingestion.topic_source import EXACT_COLUMNS
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT as OWN_FORMAT
 from orderwire.pipeline.ingestion.topic_source import TopicSource as TopicSource
 from orderwire.pipeline.ingestion.traces import REJECTED as REJECTED
@@ -150,9 +149,8 @@ def _start_query(
 
     starting = json.dumps({log.topic: writer.offsets})
     source = msgspec.structs.replace(source, starting=starting, starting_ms=None)
-    columns = EXACT_COLUMNS if source.format == OWN_FORMAT else None
     query = (
-        source.stream(spark, log.topic, columns, headers=True)
+        source.ingest_stream(spark, log.topic)
         .writeStream.queryName(f"ingest {'trace' if log.trace else 'raw'} {log.topic}")
         .foreachBatch(land)
         .option("checkpointLocation", spark_path(checkpoint))

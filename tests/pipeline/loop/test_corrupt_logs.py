@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import KINDS, Polls, _trace_record
 from polling import Poller
+from pyspark.sql.types import LongType, StructType
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.batch import walk
@@ -20,8 +21,10 @@ from orderwire.cli.main import main
 from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_offsets
 from orderwire.persistence.names import kafka_name
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
-from orderwire.pipeline.errors import ReadStuckError
+from orderwire.pipeline.errors import DataLossError, ReadStuckError
 from orderwire.pipeline.ingest import ingest, start_ingest
+from orderwire.pipeline.source.options import parse_options
+from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
 
 pytestmark = pytest.mark.extended
 STREAM = "plant/heat"
@@ -181,6 +184,37 @@ def test_a_following_ingest_reports_corruption_as_an_outage(brokers, tmp_path):
     options = {"interval_s": 1, "stop": Polls(iter(())), "on_progress": progress.append}
     run_ingest("typed", brokers.corrupt, Lake(tmp_path), ["plain"], **options)
     assert "plain/0 is corrupt at offset 2" in progress[-1].outage
+
+
+def source_offsets(servers, topic, *, streams=False, **more):
+    given = {"kafka.bootstrap.servers": servers, "kafka.isolation.level": "read_committed"}
+    given |= {"subscribe": topic, "startingOffsets": "earliest", "consumerIdleMs": "0"}
+    arguments = parse_options(given | more), StructType().add("offset", LongType())
+    if streams:
+        reader = OrderwireStreamReader(*arguments)
+        start = reader.initialOffset()
+        tasks = reader.partitions(start, reader.latestOffset(start, reader.getDefaultReadLimit()))
+        reader.stop()
+    else:
+        reader = OrderwireReader(*arguments)
+        tasks = reader.partitions()
+    return [at for task in tasks for rows in reader.read(task) for at in rows[0].to_pylist()]
+
+
+@pytest.mark.parametrize(("topic", "streams"), [("plain", False), ("transactional", True)])
+def test_the_data_source_treats_lost_offsets_as_data_loss(brokers, caplog, topic, streams):
+    start, end = LOST[topic][-1]
+    loss = f"offsets {start} to {end - 1} were lost to corruption"
+    with pytest.raises(DataLossError, match=f"{loss}.*failOnDataLoss=false"):
+        source_offsets(brokers.repaired, topic, streams=streams)
+    left = source_offsets(brokers.repaired, topic, streams=streams, failOnDataLoss="false")
+    assert len(left) == LEFT[topic]
+    assert loss in caplog.text
+
+
+def test_markers_and_aborted_records_are_no_loss_to_the_data_source(brokers):
+    start = json.dumps({"transactional": {"0": 5}})
+    assert source_offsets(brokers.repaired, "transactional", startingOffsets=start) == [9, 10]
 
 
 @pytest.mark.release

@@ -24,6 +24,8 @@ EXACT_COLUMNS = (
     "key binary, value binary, topic string, partition int, offset long, timestampMs long, "
     "timestampType int, headers array<struct<key: string, value: binary>>"
 )
+_INGEST_OPTIONS = {"includeHeaders": "true", "checkCorruption": "false"}
+"""An ingest's commit records the offsets that were lost to corruption."""
 
 
 class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -79,7 +81,17 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         self, spark: SparkSession, topic: str, schema: str | None = None, *, headers: bool = False
     ) -> DataFrame:
         """A topic as a stream. With format `orderwire`, `schema` selects the columns."""
-        given = self._given(topic) | {"includeHeaders": str(headers).lower()}
+        return self._stream(spark, topic, schema, {"includeHeaders": str(headers).lower()})
+
+    def ingest_stream(self, spark: SparkSession, topic: str) -> DataFrame:
+        """Internal: a stream with the columns of `read_ranges`."""
+        columns = EXACT_COLUMNS if self.format == OWN_FORMAT else None
+        return self._stream(spark, topic, columns, _INGEST_OPTIONS)
+
+    def _stream(
+        self, spark: SparkSession, topic: str, schema: str | None, options: dict[str, str]
+    ) -> DataFrame:
+        given = self._given(topic) | options
         if self.rows_max is not None:
             given["maxOffsetsPerTrigger"] = str(self.rows_max)
         return spark.readStream.format(self._format(spark)).options(**given).load(schema=schema)
@@ -165,7 +177,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             "assign": json.dumps({topic: list(map(int, own)) for topic, own in starts.items()}),
             "startingOffsets": json.dumps(starts),
             "endingOffsets": json.dumps(ends),
-            "includeHeaders": "true",
+            **_INGEST_OPTIONS,
         }
         options |= {CLIENT_PREFIX + name: value for name, value in self._settings().items()}
         reader = spark.read.format(self._format(spark)).options(**options)

@@ -1,4 +1,4 @@
-"""Options of the data source: those of Spark's Kafka connector by name, plus two of its own."""
+"""Options of the data source: those of Spark's Kafka connector by name, plus a few of its own."""
 
 import os
 import re
@@ -67,6 +67,8 @@ class SourceOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """`maxTriggerDelay`: longest wait for `rows_min` records."""
     task_rows_max: int | None = None
     """`maxRecordsPerPartition`."""
+    checks_corruption: bool = True
+    """`checkCorruption`: whether to look for the losses that `log repair` has accepted."""
 
 
 _OWN = {
@@ -76,6 +78,7 @@ _OWN = {
     "maxoffsetspertrigger",
     "minpartitions",
     "failondataloss",
+    "checkcorruption",
     "includeheaders",
     "includeorder",
     "kafkaconsumer.polltimeoutms",
@@ -136,6 +139,7 @@ def parse_options(options: Mapping[str, str]) -> SourceOptions:
         rows_max=_number(given, "maxOffsetsPerTrigger", None, least=max(1, rows_min)),
         partitions_min=_number(given, "minPartitions", None, least=1),
         fail_on_data_loss=_truth(given, "failOnDataLoss", True),
+        checks_corruption=_truth(given, "checkCorruption", True),
         headers=_truth(given, "includeHeaders", False),
         order=_truth(given, "includeOrder", False),
         stuck_ms=_number(given, "kafkaConsumer.pollTimeoutMs", 120_000, least=1) or 0,

@@ -28,6 +28,7 @@ from orderwire.pipeline.source import anchors
 from orderwire.pipeline.source import offsets as plan
 from orderwire.pipeline.source.arrow import check_columns, record_batches, sliced
 from orderwire.pipeline.source.client import ReadLimits, TopicClient, fewer_collections, replaced
+from orderwire.pipeline.source.corruption import lost_ranges
 from orderwire.pipeline.source.kafka_client import CLIENTS, KafkaClient
 from orderwire.pipeline.source.offsets import Bounds, OffsetRange, Offsets, TopicPartition
 from orderwire.pipeline.source.offsets import refuse_unanswered as refuse_unanswered
@@ -102,16 +103,36 @@ class _Reading:
             fail_on_data_loss=options.fail_on_data_loss,
             epoch_max=partition.epoch_max if options.fail_on_data_loss else None,
         )
-        client = self._connect(options)
+        client, count = self._connect(options), 0
         try:
             with fewer_collections(limits):
                 for messages in client.read(wanted, limits):
+                    count += len(messages)
                     for batch in record_batches(
                         wanted.topic, wanted.partition, messages, self._schema
                     ):
                         yield from sliced(batch)
+            if options.checks_corruption and count < wanted.end - wanted.start:
+                self._report_corruption(client, wanted)
         finally:
             self.release(client)
+
+    def _report_corruption(self, client: TopicClient, read: OffsetRange) -> None:
+        """A consumer passes the losses that `log repair` has accepted, as it passes markers."""
+        where = TopicPartition(read.topic, read.partition)
+        if not self.options.fail_on_data_loss and where not in client.partitions([read.topic]):
+            return  # it was deleted
+        if not (lost := lost_ranges(client.offsets_for_times, [read])):
+            return
+        losses = "; ".join(
+            f"{where}: offsets {each.start} to {each.end - 1} were lost to corruption"
+            for each in lost[:10]
+        )
+        if self.options.fail_on_data_loss:
+            raise DataLossError(
+                f"{losses}. Start after them, or set failOnDataLoss=false to skip them"
+            )
+        _LOG.warning("skipped (failOnDataLoss=false): %s", losses)
 
     def release(self, client: TopicClient) -> None:
         """Give a client of the process's cache back."""
