@@ -124,12 +124,14 @@ class MarkerWriter:
 
     def abort_orphan(self, marker: Marker, partition: Partition, now: Instant) -> None:
         """Write and report the abort of a transaction that no coordinator will end."""
+        where = f"producer {marker.producer_id} in {partition.topic}-{partition.index}"
+        first = partition.log.producers.transactions.open.get(marker.producer_id)
+        if first is not None:  # a group's pending offsets have no position
+            where += f" from offset {first}"
         self.write(marker, partition, lambda _: None, now)
-        message = (
-            f"aborted a transaction of producer {marker.producer_id} in"
-            f" {partition.topic}-{partition.index}, whose outcome was lost"
-        )
-        self._broker.warnings.add("orphaned transaction", message, now)
+        message = f"aborted a transaction of {where}, whose outcome was lost"
+        # Each has its own kind, so that none is muted. Only a loss of data can cause one.
+        self._broker.warnings.add(f"orphaned transaction of {where}", message, now)
 
     def _confirm_deleted(self, name: str, index: int, done: Told) -> None:
         """A partition that this broker does not know may also be very new."""

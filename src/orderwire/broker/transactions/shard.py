@@ -31,6 +31,11 @@ _SUPERSEDED = (ErrorCode.INVALID_PRODUCER_EPOCH, ErrorCode.TRANSACTION_COORDINAT
 """The partition has a later marker of this producer, so it needs none from this coordinator."""
 
 
+def _describe(key: str, transaction: Transaction) -> str:
+    partitions = ", ".join(f"{topic}-{index}" for topic, index in transaction.partitions)
+    return f"{key!r} (producer {transaction.producer[0]}) in {partitions}"
+
+
 class TransactionShard(StateShard):
     """Call `persist` after every change to `coordinator`."""
 
@@ -161,8 +166,13 @@ class TransactionShard(StateShard):
             " Their producers are fenced and must restart"
         )
         if aborted:
-            message += f". The unfinished transactions of {aborted} are aborted"
-        self._broker.warnings.add(f"lost transactions in {name}", message, now)
+            named = "; ".join(_describe(key, active[key]) for key in aborted)
+            message += (
+                ". These transactions are aborted in each partition that has no marker yet,"
+                f" although they may have been committed: {named}"
+            )
+        kind = f"lost transactions in {name} before offset {self.partition.log.end_offset}"
+        self._broker.warnings.add(kind, message, now)
         self._lost_since.clear()
         self.persist(now)
 

@@ -13,6 +13,7 @@ from orderwire.broker.log import LogConfig
 from orderwire.broker.repair import opening
 from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.transactions.markers import MarkerWriter
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.generated import add_partitions_to_txn as adding
@@ -191,6 +192,53 @@ def test_a_transaction_with_lost_state_commits_wholly_or_fails(count):
         assert broker.is_visible(0, 0)
         assert broker.is_visible(1, offset)
     assert outcomes == ({True} if count == 1 else {True, False})
+
+
+def half_committed(monkeypatch, lost):
+    """Restart after a commit has reached t-0 but not t-1, without some batches of the state."""
+    broker, send = Broker(), MarkerWriter.send
+    producer = broker.init()
+    for index in (0, 1):
+        broker.write(producer, index)
+
+    def only_to_the_first(markers, marker, name, index, *more):
+        if index == 0:
+            send(markers, marker, name, index, *more)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MarkerWriter, "send", only_to_the_first)
+        broker.send(ApiKey.END_TXN, 3, EndTxnRequest("x", *producer, True))
+        broker.settle()
+        broker.init("other")
+        broker.init("other")
+    return broker.restarted(STATE, lost), producer[0]
+
+
+def warnings_of(broker):
+    return "\n".join(broker.broker.warnings.pending.values())
+
+
+@pytest.mark.parametrize("lost", [slice(6, 8), slice(8, 12)], ids=["decision", "later"])
+def test_an_abort_that_may_split_a_commit_is_named(monkeypatch, lost):
+    broker, producer_id = half_committed(monkeypatch, lost)
+    named = f"may have been committed: 'x' (producer {producer_id}) in t-0, t-1"
+    assert named in warnings_of(broker)
+
+
+@pytest.mark.xfail(strict=True, reason="the coordinator aborts instead of waiting for a decision")
+def test_a_commit_whose_decision_is_lost_is_not_split(monkeypatch):
+    broker, _ = half_committed(monkeypatch, slice(6, 8))
+    assert not broker.log("t", 1).aborted_transactions(0, 1)
+
+
+def test_every_partition_of_an_aborted_orphan_is_named():
+    broker = Broker()
+    producer = broker.init()
+    for index in (0, 1):
+        broker.write(producer, index)
+    warnings = warnings_of(broker.restarted(STATE, slice(2, 6)))
+    for index in (0, 1):
+        assert f"producer {producer[0]} in t-{index} from offset 0" in warnings
 
 
 def test_a_fenced_producer_stays_fenced_if_its_successors_record_is_lost():
