@@ -29,6 +29,7 @@ from orderwire.web.fleet.metrics import fleet_families
 from orderwire.web.fleet.watch import Fleet
 from orderwire.web.following import Follower, Following
 from orderwire.web.log import UnknownTopicError
+from orderwire.web.logins import BrokerLogin
 from orderwire.web.messages import Selection, read_page, read_value
 from orderwire.web.participants import Participants
 from orderwire.web.polling import Poller, Row, Snapshot, Source, UnavailableError
@@ -169,6 +170,11 @@ class Console:
         self._pollers: dict[tuple[str, str | None], Poller] = {}
         """By source and principal."""
         self._audits: dict[tuple[str | None, str], TraceAudit | HistoryAudit] = {}
+        self._logins = {
+            user: BrokerLogin(self._brokers(user))
+            for user in settings.users
+            if self._principal(user)
+        }
         self._reading = ThreadPoolExecutor(READERS_MAX)
         self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
         plotly, cached = _plotly(), {"Cache-Control": "private, max-age=3600"}
@@ -208,6 +214,10 @@ class Console:
         poller = self._poller("fleet", user)
         poller.keep_polling()
         return lambda: fleet_families(poller.snapshot)
+
+    async def is_revoked(self, user: str) -> bool:
+        """Internal: whether logins are passed to the brokers, and these refuse this user's."""
+        return user in self._logins and await self._logins[user].is_refused()
 
     def _principal(self, user: str | None) -> str | None:
         """Return the user as which to connect to the brokers, or None for the console's own."""

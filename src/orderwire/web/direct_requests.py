@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager
 from struct import pack
 from typing import Any, BinaryIO, NamedTuple
 
+from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
 from orderwire.broker.wire.generated.describe_log_dirs import DescribeLogDirsRequest
 from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
@@ -32,6 +33,10 @@ _IN_FLIGHT = 50
 
 class UnsupportedMechanismError(UnavailableError):
     """Only librdkafka can log in with this SASL mechanism."""
+
+
+class LoginRefusedError(UnavailableError):
+    """The broker does not know this user with this password."""
 
 
 class Commit(NamedTuple):
@@ -61,6 +66,8 @@ class _Connection:
 
     def request(self, key: ApiKey, body: Any) -> Any:
         (response,) = self.pipeline(key, 1, [body])
+        if response.error_code == ErrorCode.SASL_AUTHENTICATION_FAILED:
+            raise LoginRefusedError("the broker has refused the login")
         if response.error_code:
             raise UnavailableError(f"{key.name} failed with error code {response.error_code}")
         return response
@@ -125,6 +132,12 @@ def _connect(settings: Mapping[str, Any], host: str, port: int) -> Iterator[_Con
             login = settings.get("sasl.username", ""), settings.get("sasl.password", "")
             connection.log_in(mechanism, *login)
         yield connection
+
+
+def log_in(settings: Mapping[str, Any], host: str, port: int) -> None:
+    """Only connect and log in. Raises LoginRefusedError, and otherwise as `log_sizes`."""
+    with _connect(settings, host, port):
+        pass
 
 
 def committed_offsets(

@@ -4,7 +4,7 @@ import base64
 import hmac
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
@@ -17,6 +17,7 @@ FAILURE_WINDOW_S = 60.0
 
 _EMPTY_STYLE = "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='"
 """Plotly creates an empty style element and fills it through the CSS object model."""
+_CHALLENGE = {"WWW-Authenticate": 'Basic realm="Orderwire console", charset="UTF-8"'}
 _HEADERS = {
     "Content-Security-Policy": (
         f"default-src 'none'; script-src 'self'; style-src 'self' {_EMPTY_STYLE}; img-src 'self'; "
@@ -33,8 +34,15 @@ _HEADERS = {
 class Guard:
     """ASGI middleware. It sets `scope["user"]` to the name that logged in, or to None."""
 
-    def __init__(self, app: ASGIApp, hosts: Collection[str], users: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        hosts: Collection[str],
+        users: Mapping[str, str],
+        is_revoked: Callable[[str], Awaitable[bool]] | None = None,
+    ) -> None:
         self._app = app
+        self._is_revoked = is_revoked
         self._hosts = {host.lower() for host in hosts}
         self._users = users
         self._failures: Counter[str] = Counter()
@@ -50,7 +58,13 @@ class Guard:
                     headers.setdefault(name, value)
             await send(message)
 
-        await (self._refusal(scope) or self._app)(scope, receive, send_with_headers)
+        refusal = self._refusal(scope) or await self._revocation(scope["user"])
+        await (refusal or self._app)(scope, receive, send_with_headers)
+
+    async def _revocation(self, user: str | None) -> Response | None:
+        if user is None or self._is_revoked is None or not await self._is_revoked(user):
+            return None
+        return PlainTextResponse("the brokers do not accept this login", 401, _CHALLENGE)
 
     def _refusal(self, scope: Scope) -> Response | None:
         headers = Headers(scope=scope)
@@ -80,8 +94,7 @@ class Guard:
             if scope["user"] is not None:
                 return None
             self._failures[client] += 1
-        challenge = {"WWW-Authenticate": 'Basic realm="Orderwire console", charset="UTF-8"'}
-        return PlainTextResponse("log in as a user of the --users file", 401, challenge)
+        return PlainTextResponse("log in as a user of the --users file", 401, _CHALLENGE)
 
     def _user(self, authorization: str) -> str | None:
         scheme, _, encoded = authorization.partition(" ")

@@ -37,7 +37,7 @@ async def serving(
     """
     console = console or Console(settings)
     config = uvicorn.Config(
-        Guard(console.app, hosts, settings.users),
+        Guard(console.app, hosts, settings.users, console.is_revoked),
         lifespan="off",
         ws="none",
         log_config=None,
