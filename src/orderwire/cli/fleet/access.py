@@ -21,6 +21,11 @@ from orderwire.persistence.status.topics import status_topic
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 _ITERATIONS = 4_096
 _POLL_S = 0.05
+_INTERNAL_BYTES_MAX = 64 << 20
+"""Retention of a source's schemas, and of the clock topic. Its status topic has its own."""
+_SEGMENTS = 8
+"""Within a size limit. Retention deletes only whole segments."""
+_SEGMENT_BYTES_MIN, _SEGMENT_BYTES_MAX = 1 << 20, 1 << 30
 
 
 def append_record(servers: Servers, topic: str, key: str, value: bytes) -> None:
@@ -107,6 +112,25 @@ class Access:
                     raise
                 create_topic(self._client, name, config, partitions)  # Apache Kafka
         append_record(self._servers, ALIASES_TOPIC, alias_of(self._name), samples.encode())
+
+    def limit_topics(self, samples_bytes: int | None, record_bytes_max: int) -> None:
+        """Bound the size of the topics that the source writes, also if they existed before."""
+        samples = samples_topic(self._name)
+        self._limit(schemas_topic(samples), _INTERNAL_BYTES_MAX, "compact,delete")
+        self._limit(CLOCK_TOPIC, _INTERNAL_BYTES_MAX, "delete")
+        if samples_bytes is not None:
+            self._limit(samples, samples_bytes, "delete", record_bytes_max)
+
+    def _limit(self, topic: str, size: int, policy: str, record_bytes_max: int = 0) -> None:
+        segment = min(max(size // _SEGMENTS, _SEGMENT_BYTES_MIN), _SEGMENT_BYTES_MAX)
+        segment = max(segment, record_bytes_max)  # Apache Kafka refuses a larger batch
+        config = {"cleanup.policy": policy, "retention.bytes": size, "segment.bytes": segment}
+        entries = [
+            _admin.ConfigEntry(key, str(value), incremental_operation=_admin.AlterConfigOpType.SET)
+            for key, value in config.items()
+        ]
+        resource = _admin.ConfigResource("topic", topic, incremental_configs=entries)
+        _request(self._client.incremental_alter_configs, [resource])
 
     def allow_recording(self) -> None:
         """Replace the user's ACLs with those of a recorder."""

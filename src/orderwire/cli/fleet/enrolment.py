@@ -46,6 +46,13 @@ def _prefix(_context: click.Context, _argument: click.Parameter, text: str) -> s
 @click.argument("prefix", callback=_prefix)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @spreads_topics
+@click.option(
+    "--retention-mib",
+    type=click.IntRange(1, 1 << 40),
+    metavar="N",
+    help="Delete its oldest samples beyond this size per partition, even if they are not ingested "
+    "yet; ingest with --skip-gaps. Default: the brokers' retention.bytes.",
+)
 @address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
 @CLIENT_CONFIG
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -55,6 +62,7 @@ def enrol(
     partitions: int | None,
     log_mode: str | None,
     record_mib: int | None,
+    retention_mib: int | None,
     bootstrap: str,
     client_config: dict[str, str],
     as_json: bool,
@@ -73,6 +81,8 @@ def enrol(
     with _access("enrol", prefix, Servers(bootstrap, client_config)) as access:
         access.check_new()
         access.create_topics(durability)
+        samples_bytes = None if retention_mib is None else retention_mib << 20
+        access.limit_topics(samples_bytes, durability.record_bytes_max)
         access.allow_recording()
         _write_private(file, login)
         is_sha_512 = login["sasl.mechanism"] == "SCRAM-SHA-512"
