@@ -3,13 +3,16 @@
 import time
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from deltalake import DeltaTable
 from lake_harness.inline_spark import inline_spark
 from msgspec.structs import replace
+from polling import Poller
+from web_harness.console import Api, console
 from web_harness.fleet import status_records
 
 from orderwire import Fifo, LocalProtocolError, Persistent, Topic, sync
@@ -18,7 +21,6 @@ from orderwire.cli.main import main
 from orderwire.persistence.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
 from orderwire.persistence.status.records import Drop, encode_status, status_key
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
-from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.kafka_client import CLIENTS
 from orderwire.pipeline.source.status_follower import StatusFollower
 from orderwire.web.fleet.roster import Roster
@@ -26,6 +28,7 @@ from orderwire.web.fleet.roster import Roster
 pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
 
 WAIT_S = 60
+until = Poller(seconds=WAIT_S, interval_s=0.1).blocking
 ADMIN = {
     "security.protocol": "SASL_PLAINTEXT",
     "sasl.mechanism": "SCRAM-SHA-256",
@@ -50,9 +53,9 @@ class Operator:
         options = f"--bootstrap={self.address}", f"--client-config={self.config}"
         return CliRunner().invoke(main, ["fleet", *map(str, arguments), *options])
 
-    def enrol(self, prefix):
+    def enrol(self, prefix, *options):
         (file := self.folder / "robot.properties").unlink(missing_ok=True)
-        result = self.fleet("enrol", prefix, file)
+        result = self.fleet("enrol", prefix, file, *options)
         assert result.exit_code == 0, result.output
         assert file.stat().st_mode & 0o777 == 0o600
         return dict(line.split("=", 1) for line in file.read_text().splitlines())
@@ -69,7 +72,7 @@ class Operator:
 def operator(tmp_path_factory):
     folder = tmp_path_factory.mktemp("enrolment")
     (users := folder / "users").touch(0o600)
-    users.write_text("admin=word\nlisted=word\n")
+    users.write_text("admin=word\nlisted=word\nviewer=word\n")
     options = f"--users={users}", "--sasl=SCRAM-SHA-256", "--authorize", "--super-user=User:admin"
     with BrokerProcess.start(folder / "data", *options) as broker:
         yield Operator(folder, broker.address)
@@ -124,16 +127,17 @@ def test_a_fleets_ingest_continues_without_a_robot_whose_alias_is_removed(
         finally:
             CLIENTS.sweep(0)
 
-    monkeypatch.setattr("orderwire.pipeline.fleet.destination.TABLES_MAX", 2)
+    monkeypatch.setattr("orderwire.pipeline.fleet.routes.TABLES_MAX", 2)
     logins = {robot: operator.enrol(f"f/{robot}") for robot in ("r1", "r2")}
     log("r1", "pos")
     assert ingest()["pos"] == 1
     log("r1", "a", "b")
     log("r2", "pos", "pos")
-    with pytest.raises(OptionError, match="tables"):
-        ingest()
+    assert ingest() == {"pos": 2, "orderwire_refused_dead_letters": 2}
+    log("r1", "pos", "a")
+    log("r2", "pos", "pos")
     operator.append(ADMIN, "_orderwire_aliases", [("f/r1/** in orderwire_source.f.r1", None, {})])
-    assert ingest()["pos"] == 2
+    assert ingest() == {"pos": 2}
 
 
 def test_a_reader_skips_false_names(operator, caplog):
@@ -192,6 +196,41 @@ def test_an_application_uploads_its_spool_after_it_is_enrolled_again(operator, t
         sample = ana.reader("d/r1/pos", order=Fifo(), start="earliest").take(WAIT_S)
     assert (bytes(sample.data), sample.schema) == (b'{"x":1}', topic.schema)
     assert fleet_page(operator)[0]["d/r1"]["written"] == 1
+
+
+@pytest.mark.extended
+def test_a_revoked_user_loses_the_console(operator, tmp_path):
+    (config := tmp_path / "web.properties").write_text(
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
+    )
+    options = f"--users={operator.folder / 'users'}", f"--client-config={config}"
+    with console(f"--brokers={operator.address}", *options) as page:
+        viewer, admin = Api(page.url, "viewer:word"), Api(page.url, "admin:word")
+        assert viewer.request("api/audit/sources")[0] == 200
+        assert operator.fleet("revoke", "viewer").exit_code == 0
+        until(lambda: viewer.request("api/audit/sources")[0] == 401, "the user is still admitted")
+        assert viewer.request("api/messages/live", topic="**")[0] == 401
+        assert admin.request("api/audit/sources")[0] == 200
+
+
+@pytest.mark.release  # the broker checks retention every 30 s
+def test_retention_bounds_what_a_robot_can_write(operator, monkeypatch):
+    monkeypatch.setattr("orderwire.cli.fleet.access._INTERNAL_BYTES_MAX", 1 << 20)
+    operator.enrol("g/r1")
+    assert operator.fleet("revoke", "g/r1").exit_code == 0
+    login = operator.enrol("g/r1", "--retention-mib=1", "--record-mib=1")
+    config = {"bootstrap.servers": operator.address, "group.id": "test", **ADMIN}
+    with closing(Consumer(config)) as consumer:
+
+        def is_trimmed(topic):
+            low, high = consumer.get_watermark_offsets(TopicPartition(topic, 0), WAIT_S)
+            return high - low == 2
+
+        topics = "orderwire_source.g.r1", "_orderwire_schemas.g.r1", "_orderwire_clock"
+        for topic in topics:
+            operator.append(login, topic, [(key, bytes(600_000), {}) for key in "abcdef"])
+        for topic in topics:
+            until(partial(is_trimmed, topic), topic)
 
 
 def test_mistakes_are_refused(operator, tmp_path):

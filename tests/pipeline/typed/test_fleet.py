@@ -23,7 +23,7 @@ from orderwire.pipeline import (
     ingest_fleet,
     ingest_table,
 )
-from orderwire.pipeline.fleet import destination
+from orderwire.pipeline.fleet import routes
 from orderwire.pipeline.fleet.table import FleetTable
 from orderwire.sync import Participant
 
@@ -151,7 +151,7 @@ def test_fewer_topics_can_be_selected_after_too_many_tables(
     for name in "abc":
         publish("r1", name, "second")
     with monkeypatch.context() as patch:
-        patch.setattr(destination, "TABLES_MAX", 2)
+        patch.setattr(routes, "TABLES_MAX", 2)
         with pytest.raises(OptionError, match="select fewer"):
             ingest()
         fewer = [f"{site}/r1/a", f"{site}/r1/b"]

@@ -222,7 +222,7 @@ class _Erasure:
             }
         if fleet := journal.last.fleet:
             finished = fleet.tables | dict.fromkeys(fleet.staged, journal.last.batch)
-            fleet = FleetBatch(fleet.per, finished, {})
+            fleet = FleetBatch(fleet.per, finished, {}, fleet.creators)
         journal.commit(
             rewrite,
             journal.claim(),

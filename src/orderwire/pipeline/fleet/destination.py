@@ -7,24 +7,27 @@ crash or a takeover, and whatever the brokers have deleted by then.
 
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from orderwire.pipeline.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX, table_of
+from orderwire.persistence.enrolled import owner_of
+from orderwire.pipeline.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX
 from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
 from orderwire.pipeline.fleet import migration
 from orderwire.pipeline.fleet.layout import POSITION, STAGED, home_of
+from orderwire.pipeline.fleet.routes import Routes
+from orderwire.pipeline.fleet.stable_types import StableLanding
 from orderwire.pipeline.fleet.table import FleetTable
-from orderwire.pipeline.fleet.tasks import TABLES_MAX, Divide, Group, Staged, too_many_tables
+from orderwire.pipeline.fleet.tasks import REFUSED, Divide, Divided, Group, Staged
 from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination
-from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.planner import DRIVER_BYTES_MAX, Batch, Planner
 from orderwire.pipeline.ingestion.records import FleetBatch, Records
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
@@ -37,17 +40,17 @@ from orderwire.pipeline.source.offsets import Offsets
 from orderwire.pipeline.storage.upkeep import Upkeep
 from orderwire.pipeline.typed import dead_letters
 from orderwire.pipeline.typed.dead_letters import SUFFIX
-from orderwire.pipeline.typed.encodings.framing import Reference
 from orderwire.pipeline.typed.encodings.sources import SchemaSources
+from orderwire.pipeline.typed.inputs import Input, letters_of
 from orderwire.pipeline.typed.kinds import Kind
-from orderwire.pipeline.typed.landing import Landing
-from orderwire.schemas import Schema
 from orderwire.trace.locations import Location, remove_folder
 
 _LOG = logging.getLogger(__name__)
 FIRST_ROWS = 500
 """Size of the first batch, whose records may be images. Later ones follow the records' size."""
 _NO_ROWS = pa.schema([("batch", pa.int64())])
+_Staged = dict[str, dict[str, int]]
+"""Bytes per table and file."""
 
 
 @dataclass
@@ -77,6 +80,8 @@ class Fleet(Destination):
         """Check that the tables are as they were left, and give them the last batch."""
         self.planner, self._tables = planner, {}
         last = planner.journal.last
+        creators = dict(last.fleet.creators) if last and last.fleet else {}
+        self._routes = Routes(self.lake, self.schemas, self._tables, self._open_table, creators)
         if last and last.fleet:
             self._check_per(last.fleet.per)
             is_staged = self._staging(last.batch).exists()
@@ -93,8 +98,13 @@ class Fleet(Destination):
 
     def add_topics(self, plans: Mapping[str, Resume]) -> None:
         """Retry the dead letters of the first topics, if that was requested."""
-        for table in self._tables.values() if self.retry else ():
-            table.retry(plans, self.planner.shared)
+        if not self.retry:
+            return
+        if REFUSED in self._tables:
+            self._retry_refused(plans)
+        for name, table in self._tables.items():
+            if name != REFUSED:
+                table.retry(plans, self.planner.shared)
         self.retry = False
 
     def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
@@ -109,14 +119,26 @@ class Fleet(Destination):
         """Commit a batch. The tables that are `done` have its records already."""
         number = self.planner.journal.claim()
         staged = {t: files for t, files in self._stage(batch, number).items() if t not in done}
-        if len(new := staged.keys() - self._tables.keys()) + len(self._tables) > TABLES_MAX:
-            raise too_many_tables(min(new))
-        for name in sorted(new):  # a table that refuses must do so before the batch is binding
-            self._open_table(name)
+        self._commit(batch, number, staged)
+
+    def _retry_refused(self, topics: Collection[str]) -> None:
+        """Stage these topics' refused records again, as a batch without new offsets."""
+        if files := dead_letters.files_by_topic(self.lake, REFUSED, topics):
+            batch, number = self.planner.plan({}), self.planner.journal.claim()
+            parts = [Input(each, self.planner.shared) for each in letters_of(files)]
+            staged = self._divide(batch, number, parts)
+            self._commit(batch, number, {**staged, REFUSED: staged.get(REFUSED, {})}, tuple(files))
+
+    def _commit(
+        self, batch: Batch, number: int, staged: _Staged, retried: tuple[str, ...] = ()
+    ) -> None:
+        if REFUSED in staged and REFUSED not in self._tables:
+            self._open_table(REFUSED)
         if self.planner.journal.last is None:
             migration.retire(self._home.root, self.per)
         held = {name: at for name, table in self._tables.items() if (at := table.held) is not None}
-        fleet = FleetBatch(self.per, held, staged)
+        creators = {t: by for t, by in self._routes.creators.items() if t in held or t in staged}
+        fleet = FleetBatch(self.per, held, staged, creators, retried)
         append = partial(self._home.append_files, POSITION, _NO_ROWS, lambda _: ())
         version = self.planner.commit(batch, number, append, fleet=fleet).version
         self._distribute(number, fleet, in_driver=batch.fetched is not None)
@@ -128,35 +150,61 @@ class Fleet(Destination):
     def _staging(self, number: int) -> Location:
         return self._home.root / STAGED / str(number)
 
-    def _stage(self, batch: Batch, number: int) -> dict[str, dict[str, int]]:
-        """Store the records durably, and return the bytes per table and file."""
+    def _stage(self, batch: Batch, number: int) -> _Staged:
         if not batch.ranges:
             return {}
-        cores, folder = self.spark.sparkContext.defaultParallelism, self._staging(number)
-        shares.make_folder(folder)
+        cores = self.spark.sparkContext.defaultParallelism
         client = tuple(self.source.native_settings().items())
         task_rows_min = 1 + min(shares.TASK_ROWS_MIN, self._rows_max // 8) // cores
         parts = shares.divide(client, batch.ranges, batch.fetched, cores, task_rows_min)
-        task = Divide(folder, self.per == "type", self.planner.shared)
-        tables: dict[str, dict[str, int]] = defaultdict(dict)
-        reports = shares.map_tasks(self.spark, task, parts, in_driver=batch.fetched is not None)
-        batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]
-        for report, _ in reports:
-            for group, (file, size) in report.items():
-                tables[self._table_of(group)][file.name] = size
-            sync_files([file for file, _ in report.values() if isinstance(file, Path)])
+        tables = self._divide(batch, number, [Input(each, self.planner.shared) for each in parts])
         size = sum(sum(files.values()) for files in tables.values())
         fitting = 1 + batch.size * ROUND_BYTES_PER_CORE // (size + 1)
         self._rows_max = cores * min(BATCH_ROWS_PER_CORE, fitting)
         return tables
 
+    def _divide(self, batch: Batch, number: int, parts: Sequence[Input]) -> _Staged:
+        """Store the records durably. Those with new names are divided in a second pass."""
+        shares.make_folder(folder := self._staging(number))
+        task = Divide(folder, self.per == "type", self._routes.known)
+        reports = shares.map_tasks(self.spark, task, parts, in_driver=batch.fetched is not None)
+        batch.arrivals = [parcel for report in reports for parcel in report.arrivals]
+        reports += self._divide_unrouted(task, reports)
+        tables: _Staged = {}
+        for report in reports:
+            for name, files in report.files.items():
+                tables.setdefault(name, {}).update(files)
+        if isinstance(folder, Path):
+            sync_files([folder / file for files in tables.values() for file in files])
+        return tables
+
+    def _divide_unrouted(self, task: Divide, reports: Sequence[Divided]) -> list[Divided]:
+        """Take the records without a table out of the reports, and find tables for them."""
+        wanted: dict[str, set[Group]] = defaultdict(set)
+        files: dict[str, int] = {}
+        for report in reports:
+            files |= report.files.pop(REFUSED, {})
+            for source, groups in report.unrouted.items():
+                wanted[source] |= groups
+        if not files:
+            return []
+        in_use = self._routes.add(wanted)
+        task = replace(task, routes=self._routes.known, in_use=in_use)
+        parts = [Staged((task.folder / file,)) for file in files]
+        is_small = sum(files.values()) <= DRIVER_BYTES_MAX
+        return shares.map_tasks(self.spark, task, parts, in_driver=is_small)
+
     def _distribute(self, number: int, fleet: FleetBatch, *, in_driver: bool) -> None:
         folder = self._staging(number)
+        keeps_types = any(map(owner_of, self.planner.journal.topics))
         for name, files in fleet.staged.items():
             paths = tuple(folder / file for file in files)
             is_large = sum(files.values()) > TASK_BYTES_MAX
             parts = [Staged((path,)) for path in paths] if is_large else [Staged(paths)]
-            self._tables[name].append(parts, number, in_driver=in_driver)
+            retried = fleet.retried if name == REFUSED else ()
+            self._tables[name].append(
+                parts, number, in_driver=in_driver, keeps_types=keeps_types, retried=retried
+            )
         remove_folder(folder)
 
     def _remove_abandoned(self) -> None:
@@ -166,14 +214,6 @@ class Fleet(Destination):
             if journal.revoke(int(folder.name)):
                 remove_folder(folder)
 
-    def _table_of(self, group: Group) -> str:
-        if not group.schema:
-            return table_of(group.topic)
-        if not isinstance(self.schemas.known.get(wanted := Reference("log", group.schema)), Schema):
-            self.schemas.look_up([wanted])
-        schema = self.schemas.known[wanted]
-        return table_of((isinstance(schema, Schema) and schema.name) or f"schema-{group.schema}")
-
     def _check_per(self, per: str) -> None:
         if per != self.per:
             raise OptionError(
@@ -182,7 +222,7 @@ class Fleet(Destination):
             )
 
     def _open_table(self, name: str) -> FleetTable:
-        landing, planner = Landing(self.spark, self.lake, name, self.schemas), self.planner
+        landing, planner = StableLanding(self.spark, self.lake, name, self.schemas), self.planner
         self._tables[name] = FleetTable(landing, self.declared, planner.recovery, planner.totals)
         return self._tables[name]
 

@@ -8,6 +8,7 @@ from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.failures import FAILURES
 from orderwire.pipeline.fleet import migration
 from orderwire.pipeline.fleet.layout import held_batch
+from orderwire.pipeline.fleet.stable_types import StableLanding
 from orderwire.pipeline.ingestion.planner import open_journal
 from orderwire.pipeline.ingestion.progress import Totals
 from orderwire.pipeline.ingestion.records import APPLICATION
@@ -15,7 +16,7 @@ from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.typed import dead_letters
 from orderwire.pipeline.typed.inputs import Input, letters_of
 from orderwire.pipeline.typed.kinds import NAME_COLUMNS, Kind
-from orderwire.pipeline.typed.landing import Landing, check_table_name
+from orderwire.pipeline.typed.landing import check_table_name
 from orderwire.pipeline.typed.task import Stored
 
 
@@ -23,7 +24,7 @@ class FleetTable:
     """Decodes staged records, and commits them as a typed ingest does."""
 
     def __init__(
-        self, landing: Landing, declared: Kind, recovery: Recovery, totals: Totals
+        self, landing: StableLanding, declared: Kind, recovery: Recovery, totals: Totals
     ) -> None:
         """Check the table, and finish its last commit. Raises PipelineError."""
         self._landing, self._declared, self._totals = landing, declared, totals
@@ -41,11 +42,22 @@ class FleetTable:
         """The last batch of the fleet that the table holds."""
         return held_batch(self.journal)
 
-    def append(self, parts: Sequence[Stored], fleet_batch: int, *, in_driver: bool) -> None:
-        """Commit the table's records of a batch, unless it has them."""
+    def append(
+        self,
+        parts: Sequence[Stored],
+        fleet_batch: int,
+        *,
+        in_driver: bool,
+        keeps_types: bool,
+        retried: tuple[str, ...],
+    ) -> None:
+        """Commit the table's records of a batch, unless it has them.
+
+        They replace its dead letters of the `retried` topics.
+        """
         if self.held is None or self.held < fleet_batch:
-            self._landing.in_driver = in_driver
-            self._commit(parts, fleet_batch=fleet_batch)
+            self._landing.in_driver, self._landing.keeps_types = in_driver, keeps_types
+            self._commit(parts, fleet_batch=fleet_batch, retried=retried)
 
     def accept_changes(self) -> None:
         """Record that the ingest continues after a deletion or a restore."""
@@ -53,9 +65,9 @@ class FleetTable:
             self._commit([])
 
     def retry(self, topics: Collection[str], shared: frozenset[str]) -> None:
-        """Decode the dead letters of these Kafka topics again."""
+        """Decode the dead letters of these Kafka topics again. They may change types."""
         if files := dead_letters.files_by_topic(self.journal.lake, self.journal.table, topics):
-            self._landing.in_driver = False
+            self._landing.in_driver = self._landing.keeps_types = False
             self._commit([Input(each, shared) for each in letters_of(files)], retried=tuple(files))
 
     def _commit(self, parts: Sequence[Stored], **fields: Any) -> None:

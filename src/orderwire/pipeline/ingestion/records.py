@@ -30,7 +30,7 @@ PLAIN_TOPICS_MAX = 16
 T = TypeVar("T")
 
 
-class FleetBatch(msgspec.Struct, frozen=True):
+class FleetBatch(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a fleet's position records about its tables."""
 
     per: str
@@ -38,6 +38,10 @@ class FleetBatch(msgspec.Struct, frozen=True):
     """The last earlier batch in each table."""
     staged: dict[str, dict[str, int]]
     """The records of this batch for each table: bytes per file."""
+    creators: dict[str, int] = {}
+    """For each table that an enrolled source has added: the CRC-32 of the source's name."""
+    retried: tuple[str, ...] = ()
+    """The topics whose refused records this batch has staged again."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

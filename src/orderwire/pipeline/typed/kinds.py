@@ -1,5 +1,6 @@
 """The type of a topic's records, and how it maps to columns and evolves."""
 
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -266,11 +267,19 @@ def _merge(
         if name not in fields:
             if room is not None and next(room, None) is None:
                 continue
-            candidates = (f"{name}_{number}" if number > 1 else name for number in count(1))
+            stem = _known_characters(name)
+            candidates = (f"{stem}_{number}" if number > 1 else stem for number in count(1))
             fields[name] = next(each for each in candidates if each.lower() not in taken), UNKNOWN
             taken.add(fields[name][0].lower())
         fields[name] = fields[name][0], _merge(fields[name][1], kind, [""], room, evolving)
     return replace(old, fields=fields)
+
+
+def _known_characters(name: str) -> str:
+    """Replace those that Python's Unicode lacks. For Delta they may be another name's capitals."""
+    if name.isascii():
+        return name
+    return "".join("\ufffd" if unicodedata.category(each) == "Cn" else each for each in name)
 
 
 def respelled(written: Kind, stored: Kind, *, text: bool = False) -> Kind:

@@ -237,11 +237,22 @@ class Landing:
         return map_tasks(self.spark, task, groups, in_driver=in_driver)
 
     def decode(self, task: DecodeTask, parts: Sequence[Part]) -> tuple[Kind, list[Decoded]]:
+        """Decode the parts, and report what is unusual about them."""
+        kind, reports = self.infer(task, parts)
+        if not any(report.declared for report in reports):
+            for change in kinds.mixed(task.kind, kind):
+                _LOG.warning("table %s: %s", self.table, change)
+        self._remember(keys=self.sources.key_decoding)
+        self._check_partitions(task.folder, reports)
+        self.advice.report(self.table, [report.notes for report in reports])
+        return kinds.settled(kind), reports
+
+    def infer(self, task: DecodeTask, parts: Sequence[Part]) -> tuple[Kind, list[Decoded]]:
         """Run the tasks, and repeat those that lacked a schema or whose types another has widened.
 
         Each round that repeats a task has added a schema or extended the type, so the rounds end.
         """
-        before = typed = kind = task.kind
+        typed = kind = task.kind
         self.writers = []
         done: dict[Part, Decoded] = {}
         self.sources.forget_failures()
@@ -265,13 +276,7 @@ class Landing:
                 if not report.missing
                 and not any(kinds.conflict(used, kind, columns=True) for used in report.kinds)
             }
-        if not any(report.declared for report in done.values()):
-            for change in kinds.mixed(before, kind):
-                _LOG.warning("table %s: %s", self.table, change)
-        self._remember(keys=self.sources.key_decoding)
-        self._check_partitions(task.folder, done.values())
-        self.advice.report(self.table, [report.notes for report in done.values()])
-        return kinds.settled(kind), list(done.values())
+        return kind, list(done.values())
 
     def _with_writers(self, kind: Kind, reports: Sequence[Decoded], task: DecodeTask) -> Kind:
         for writer in (each for report in reports for each in report.writers):

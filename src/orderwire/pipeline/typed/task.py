@@ -52,6 +52,8 @@ _KEPT = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 RECORD = pa.schema(map(TABLES["raw_messages"].schema.field, (*_KEPT, "value")))
 _READ = RECORD.set(_KEPT.index("timestamp_ms"), pa.field("timestampMs", pa.int64()))
 DEAD_LETTERS = pa.schema([*RECORD, ("reason", pa.string()), ("batch", pa.int64())])
+REFUSAL = "refusal"
+"""Records with this further column become dead letters, with its values as their reasons."""
 
 
 class Retry(NamedTuple):
@@ -174,6 +176,9 @@ class DecodeTask:
         for batch in (part for each in self._read(wanted) for part in sliced(each, bytes_max)):
             if getattr(wanted, "is_new", False):
                 arrivals.add(batch)
+            if REFUSAL in batch.schema.names:
+                dead.write(self._dead_letters(batch, batch[REFUSAL].to_pylist()))
+                continue
             if not len(allowed := self._without_forbidden_names(batch, dead)):
                 continue
             records = self._with_tombstones(allowed)

@@ -55,7 +55,10 @@ class Sale:
 def test_a_row_names_its_type_and_schema(table, registry, monkeypatch):
     paid, taken = (record(f"bank.{name}", amount="long") for name in ("Deposited", "Withdrawn"))
     row, sale = {"amount": 5}, Schema.from_type(Sale)
-    monkeypatch.setattr("orderwire.persistence.schemas.LogSchemas.get", lambda *_: sale)
+    monkeypatch.setattr(
+        "orderwire.persistence.schemas.LogSchemas.load",
+        lambda log, _: log.known.update({sale.id: sale}),
+    )
     values = [framed_avro(registry, each, row) for each in (paid, taken)]
     values += [framed_avro(registry, [paid, taken], (n["name"], row)) for n in (taken, paid)]
     values += [

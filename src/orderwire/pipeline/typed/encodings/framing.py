@@ -20,7 +20,7 @@ from orderwire.pipeline.typed.kinds import EMPTY
 from orderwire.schemas import Schema, SchemaError
 
 SCHEMAS_MAX = 10_000
-"""Most distinct schema ids in the records of one task."""
+"""Most distinct ids of a registry in the records of one task."""
 _ID_BYTES = {0: 4, 1: 16}
 """The length of the schema id or GUID after each magic byte."""
 _INDEX_BYTES_MAX = 10
@@ -81,7 +81,7 @@ class Grouper:
             groups.append(self._group(Reference(place, None), np.flatnonzero(left)))
         elif framing == "confluent":
             groups += self._framed(values, place, np.flatnonzero(left), in_headers)
-        if len(self.missing) > SCHEMAS_MAX:
+        if sum(each.place != "log" for each in self.missing) > SCHEMAS_MAX:
             raise SchemaLookupError(
                 f"the records' {place}s name more than {SCHEMAS_MAX} schemas, so they probably "
                 "lack Confluent's framing; see --unframed"

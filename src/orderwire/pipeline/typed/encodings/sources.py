@@ -137,7 +137,14 @@ class SchemaSources:
 
     def look_up(self, references: Iterable[Reference]) -> None:
         """Add to `known`. Raises SchemaLookupError if a source does not answer."""
-        for reference in sorted(references, key=lambda each: (len(each.text), each.text)):
+        ordered = sorted(references, key=lambda each: (len(each.text), each.text))
+        ids = [each.id for each in ordered if isinstance(each.id, str)]
+        if unknown := list(filter(self._log.needs_request, ids)):
+            try:
+                self._log.load(unknown)
+            except SchemaError as error:
+                raise SchemaLookupError(f"{error}; no record was skipped") from None
+        for reference in ordered:
             try:
                 self.known[reference] = schema = self._find(reference)
             except SchemaError as error:
@@ -150,10 +157,7 @@ class SchemaSources:
     def _find(self, reference: Reference) -> Schema:
         place, key, topic = reference
         if isinstance(key, str):
-            try:
-                found = self._log.get(key)
-            except SchemaError as error:
-                raise SchemaLookupError(f"{error}; no record was skipped") from None
+            found = self._log.known.get(key)
             if found is None:
                 raise SchemaError(f"the log has no definition of schema {key}")
             if found.encoding != "cdr":

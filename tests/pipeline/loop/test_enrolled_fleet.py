@@ -1,0 +1,161 @@
+"""The records of one enrolled robot neither stop a fleet's ingest nor spoil its tables."""
+
+import uuid
+from collections import Counter
+
+import pyarrow as pa
+import pytest
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+from deltalake import write_deltalake
+from lake_harness.inline_spark import inline_spark
+
+from orderwire import Schema
+from orderwire.persistence.enrolled import samples_topic
+from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.persistence.schemas import LogSchemas, reference
+from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
+from orderwire.pipeline.fleet.table import FleetTable
+
+pytestmark = pytest.mark.extended
+LIMIT = "orderwire.pipeline.fleet.routes.TABLES_MAX"
+REFUSED = "orderwire_refused_dead_letters"
+
+
+class Site:
+    def __init__(self, servers, folder):
+        self.name, self.lake = f"s{uuid.uuid4().hex[:8]}", Lake(folder)
+        self.given = inline_spark(), TopicSource(bootstrap=servers), self.lake
+        self.topics = {robot: samples_topic(f"{self.name}/{robot}") for robot in ("bad", "good")}
+        self.config = {"bootstrap.servers": servers, "log_level": 0}
+        admin = AdminClient(self.config)
+        for created in admin.create_topics([NewTopic(t, 1) for t in self.topics.values()]).values():
+            created.result(30)
+
+    def log(self, robot, *names, value='{"x": 1}', headers=None):
+        producer = Producer(self.config)
+        producer.list_topics(self.topics[robot], 30)
+        for name in names:
+            key = f"{self.name}/{robot}/{name}"
+            producer.produce(self.topics[robot], value, key, headers=headers)
+        assert producer.flush(30) == 0
+
+    def ingest(self, **options):
+        return ingest_fleet(*self.given, topics=self.topics.values(), **options).rows
+
+    def gaps(self):
+        counts = Counter()
+        for gap in find_gaps(self.lake).gaps:
+            if not gap.table:
+                assert (gap.state, gap.topic) == ("dead_letter", self.topics["bad"])
+                counts[gap.reason] += gap.count
+        return counts
+
+    def column(self, table, name):
+        return self.lake.read_arrow(table).sort_by("_timestamp_ms")[name].to_pylist()
+
+
+@pytest.fixture
+def site(servers, tmp_path):
+    return Site(servers, tmp_path)
+
+
+@pytest.mark.parametrize("driver_rows", [10_000, pytest.param(0, marks=pytest.mark.release)])
+def test_thousands_of_names_become_dead_letters(site, monkeypatch, driver_rows):
+    monkeypatch.setattr("orderwire.pipeline.ingestion.planner.DRIVER_ROWS_MAX", driver_rows)
+    monkeypatch.setattr("orderwire.pipeline.fleet.destination.FIRST_ROWS", 10_000)
+    site.log("bad", *range(5_000), "pos")
+    site.log("good", "pos")
+    assert site.ingest() == {"pos": 2, REFUSED: 5_000}
+    assert site.gaps() == {"too_many_tables": 5_000}
+
+
+@pytest.mark.parametrize("crash_at", [2, pytest.param(1, marks=pytest.mark.release)])
+def test_each_robot_has_its_own_limit_and_a_retry_survives_a_crash(site, monkeypatch, crash_at):
+    monkeypatch.setattr(LIMIT, 1)
+    site.log("bad", "a")
+    assert site.ingest() == {"a": 1}
+    site.log("bad", "a", "b")
+    assert site.ingest() == {"a": 1, REFUSED: 1}
+    assert site.ingest(retry_dead_letters=True) == {REFUSED: 1}
+    site.log("good", "b")
+    assert site.ingest() == {"b": 1}
+    assert site.gaps() == {"too_many_tables": 1}
+    append, calls = FleetTable.append, []
+
+    def crash(table, *more, **options):
+        calls.append(table)
+        if len(calls) == crash_at:
+            raise KeyboardInterrupt
+        append(table, *more, **options)
+
+    monkeypatch.setattr(FleetTable, "append", crash)
+    with pytest.raises(KeyboardInterrupt):
+        site.ingest(retry_dead_letters=True)
+    site.ingest(retry_dead_letters=True)
+    assert (site.lake.rows("b"), site.lake.rows(REFUSED), site.gaps()) == (2, 0, {})
+
+
+def test_a_robot_cannot_write_to_what_others_keep_in_the_lake(site, monkeypatch):
+    monkeypatch.setattr("orderwire.pipeline.lake.LOCK_SECONDS", 0)
+    lake = site.lake
+    site.log("good", "pos")
+    for table in ("appended", "upserted"):
+        ingest_table(*site.given, topics=site.topics["good"], table=table, upsert=table[0] == "u")
+    write_deltalake(lake.root / "foreign", pa.table({"x": [7]}))
+    (lake.root / "notes.txt").write_text("a file")
+    site.log("bad", "appended", "upserted", "foreign", "notes.txt", "busy", "orderwire_refused")
+    with lake.lock("table.busy", "ingest"):
+        assert site.ingest() == {"pos": 1, REFUSED: 6}
+    assert site.gaps() == {"table_in_use": 6}
+    assert site.ingest(retry_dead_letters=True) == {"busy": 1, REFUSED: 5}
+    assert site.gaps() == {"table_in_use": 5}
+    assert [lake.rows(name) for name in ("appended", "upserted", "foreign")] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("per", ["topic", pytest.param("type", marks=pytest.mark.release)])
+def test_unknown_schemas_are_looked_up_together(site, monkeypatch, per):
+    monkeypatch.setattr("orderwire.pipeline.typed.encodings.framing.SCHEMAS_MAX", 3)
+    load, calls = LogSchemas.load, []
+    monkeypatch.setattr(LogSchemas, "load", lambda *given: calls.append(load(*given)))
+    for number in range(4):
+        site.log("bad", "pos", headers={SCHEMA_HEADER: reference(Schema(f"s{number}", "cdr"))})
+    rows = site.ingest(table_per=per)
+    assert (sum(rows.values()), len(calls)) == (4, 1)
+
+
+def test_field_names_whose_case_only_delta_knows(site):
+    site.log("bad", "pos", value=r'{"\ua7cb": 1, "\u0264": 2}')  # a pair since Unicode 16
+    assert site.ingest() == {"pos": 1}
+    site.log("bad", "pos", value=r'{"\ua7cb": 3}')
+    assert site.ingest() == {"pos": 1}
+    columns = site.lake.schema("pos").names[:2]
+    assert [site.column("pos", name) for name in columns] == [[1, 3], [2, None]]
+
+
+def test_a_stored_column_keeps_its_type_until_the_operator_retries(site):
+    large = 2**60 + 1
+    value = f'{{"x": 1, "y": 1, "at": {large}, "to": {large}, "p": {{"z": [1]}}}}'
+    site.log("good", "pos", value=value)
+    site.ingest()
+    schema = b'{"type": "object", "properties": {"x": {"type": "string"}}}'
+    site.log("bad", "pos", value='{"x": "far"}', headers={SCHEMA_HEADER: schema})
+    for value in (
+        '{"x": {"a": 1}}',
+        '{"at": 0.5}',
+        '{"to": 0.5}',
+        '{"p": {"z": ["a"]}}',
+        '{"p": 1}',
+    ):
+        site.log("bad", "pos", value=value)
+    site.log("good", "pos", value='{"x": 2, "y": 2.5, "p": {"z": [2], "new": true}}')
+    assert site.ingest() == {"pos": 1, "pos_dead_letters": 6}
+    assert [site.column("pos", name) for name in ("x", "y", "at", "p")] == [
+        [1, 2],
+        [1.0, 2.5],
+        [large, None],
+        [{"z": [1], "new": None}, {"z": [2], "new": True}],
+    ]
+    assert site.gaps().total() == 6
+    assert site.ingest(retry_dead_letters=True) == {"pos": 6}
+    assert site.column("pos", "x")[:2] == ["1", '"far"']
