@@ -4,6 +4,7 @@ import asyncio
 import socket
 import struct
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 from certificates import Authority
@@ -14,6 +15,7 @@ from orderwire import LocalProtocolError, TotalGroup
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.frames import (
     HELLO,
+    RELAY_ID,
     Call,
     Welcome,
     decode_refused,
@@ -80,6 +82,35 @@ async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original
             port.flush()
             await until(lambda: port.found.count(b"end") == rounds)  # noqa: B023
             assert port.found == [b"again", b"end"] * rounds
+
+
+@in_a_loop
+async def test_a_member_sends_no_copy_of_what_the_relay_has_returned():
+    async with ports(1, repeat_ns=ms(600_000)) as (relay, port):
+        port._connection.endpoint.is_lossy = lambda: True
+        for pdu in (b"a", b"b"):
+            port.send(pdu)
+            port.flush()
+        await until(lambda: port.found == [b"a", b"b"])
+        assert relay.counters["copies"] == 1
+        port.send(b"c")
+        port.flush()
+        await until(lambda: port.found == [b"a", b"b", b"c"])
+        assert relay.counters["copies"] == 1
+
+
+@in_a_loop
+async def test_only_a_datagram_without_a_copy_is_followed_by_a_probe():
+    async with ports(1, datagram_bytes_max=1_000) as (_, port):
+        endpoint = port._connection.endpoint
+        endpoint.is_lossy = lambda: True
+        lane = endpoint.link(RELAY_ID).lanes[endpoint.pdus.number]
+        lane.repairing_until = endpoint.clock.now() + ms(600_000)
+        lane.link._heartbeat_datagram = probe = Mock(wraps=lane.link._heartbeat_datagram)
+        for size, probes in ((10, 0), (700, 1)):
+            port.send(bytes(size))
+            port.flush()
+            assert probe.call_count == probes
 
 
 @in_a_loop

@@ -7,7 +7,7 @@ import msgspec
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.total import frames
 from orderwire.aio.total.pack import decode_pack, encode_pack
-from orderwire.aio.total.transport import Resequencer
+from orderwire.aio.total.pdus import Resequencer, common_destinations, cut_for, framed_pdus
 
 
 def seeds():
@@ -34,6 +34,10 @@ def parse(data):
         frames.DOWN: (frames.decode_down, frames.DOWN_HEAD_BYTES),
     }.get(frames.kind_of(data), (frames.decode_join, len(data)))
     decode(data)
+    if frames.kind_of(data) == frames.UP:
+        framed_pdus(data, pdus_at, 1)
+        if common_destinations(data, pdus_at) & 1:
+            assert cut_for(data, pdus_at, [0]) == {0: data}
     pdus = Resequencer(Counter())
     pdus.add(1, data, frames.decode_pdus(data, pdus_at))
     for _, _, routed in pdus.ready():

@@ -2,9 +2,10 @@
 
 import random
 
+import msgspec
 import pytest
 
-from orderwire.kernel import Destinations, Instant, ProcessId, RemoteProtocolError
+from orderwire.kernel import Destinations, Instant, ProcessId, RemoteProtocolError, write_varint
 from orderwire.ordering.total.pdu import (
     Data,
     Epoch,
@@ -145,3 +146,14 @@ def test_an_epoch_begins_in_full_and_so_does_an_ids_new_owner() -> None:
     successor = TachikawaSTCodec()
     for data in run_of(3, MANY, epoch=(1, 0), first=3):
         assert plain(receiver.decode(ME, successor.encode(data))) == data
+
+
+def test_numbers_of_every_width_are_varints() -> None:
+    for number in [(1 << bits) - less for bits in range(70) for less in (0, 1)]:
+        pdu = Data((number, 0), number, Destinations(1), (number,), (0, number), 7, False, number)
+        expected = bytearray()
+        for each in (0, number, 0, number, 2, 7, 1, number, 2, 0, number, number, 0):
+            write_varint(expected, each)
+        assert TachikawaSTCodec().encode(pdu) == expected
+        decoded = TachikawaSTCodec().decode(ProcessId(0), bytes(expected))
+        assert decoded == msgspec.structs.replace(pdu, control_bytes=len(expected))

@@ -109,3 +109,12 @@ def test_who_is_not_asked_any_more_owes_nothing() -> None:
     pdus, silent = run_until(core, ms(200))
     assert silent == [TWO]
     assert set(map(type, pdus[1:])) == {Nak}  # the first is its answer to its own poll
+
+
+def test_the_first_poll_is_delayed_unless_messages_wait_for_the_window() -> None:
+    settings = TotalSettings(members=2, window=1, heartbeat_ns=ms(5), first_poll_ns=ms(20))
+    core = TachikawaST(ProcessId(0), settings)
+    core.submit(Multicast(b"a", Destinations(0b10)), Instant(0))
+    assert core.next_deadline() == ms(20)
+    core.await_window(True, Instant(ms(1)))
+    assert core.next_deadline() == ms(6)

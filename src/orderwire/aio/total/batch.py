@@ -42,6 +42,8 @@ class Batch:
         self._bytes = 0
         self.overflowing = False
         """While `send` runs: whether another datagram will follow."""
+        self.repeating = False
+        """While `send` runs: whether this datagram is a copy, or will have one."""
         self._last: list[bytes] = []
         """What the last datagram carried for the first time, if it is to be repeated."""
         self.last_datagram = b""
@@ -88,7 +90,12 @@ class Batch:
             self._last, self.last_datagram = [], b""
         self._pdus = []
         self._bytes = 0
+        self.repeating = bool(self.last_datagram)
         self._send(datagram)
+
+    def forget(self) -> None:
+        """Repeat none of the PDUs sent so far."""
+        self._last, self.last_datagram = [], b""
 
     def repeat(self) -> None:
         """Send the last datagram once more, unless that has been done."""

@@ -25,14 +25,17 @@ import msgspec
 
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.identity import Identity
-from orderwire.kernel import GROUP_SIZE_MAX, ProcessId, RemoteProtocolError, parsed, read_varint
-from orderwire.ordering.wire import decode_set, encode_set, encode_varint
+from orderwire.aio.total.pdus import PDU_HEAD_BYTES as PDU_HEAD_BYTES
+from orderwire.aio.total.pdus import RELAY_ID as RELAY_ID
+from orderwire.aio.total.pdus import decode_pdus as decode_pdus
+from orderwire.aio.total.pdus import encode_pdu as encode_pdu
+from orderwire.aio.total.pdus import read_route as read_route
+from orderwire.aio.total.pdus import with_route as with_route
+from orderwire.kernel import GROUP_SIZE_MAX, RemoteProtocolError, parsed
 
 MAGIC = b"O1"
 HELLO, BYE, WELCOME, REFUSED, UP, DOWN = range(6)
 VERSION = 2
-RELAY_ID = ProcessId(GROUP_SIZE_MAX)
-"""The relay's id on the transport, and the source of its own PDUs. The lower id dials."""
 OLDER_MEMBER = "it runs Orderwire 0.2.0 or older; upgrade it"
 """Short: a response to a bare HELLO must be under three times its size, as in QUIC."""
 
@@ -43,9 +46,7 @@ _WELCOME = struct.Struct("<Q4sHdQ")
 _RELAY = struct.Struct("<Q")
 _UP = struct.Struct("<QHQQ")
 _DOWN = struct.Struct("<QQ")
-_PDU = struct.Struct("<HH")
 
-PDU_HEAD_BYTES = _PDU.size
 PDU_BYTES_MAX = 56_000
 """Largest PDU: one datagram takes it, with all heads."""
 UP_HEAD_BYTES = _HEAD_BYTES + _UP.size
@@ -125,30 +126,6 @@ def decode_join(data: bytes | memoryview) -> tuple[Call, int, int]:
     return decode_call(data), version, port
 
 
-def with_route(pdu: bytes, destinations: int = 0, header_bytes: int = 0) -> bytes:
-    """Prefix a PDU with its route: other members than `destinations` get only its header.
-
-    The route is the header's length, a varint, and unless that is 0 the set of destinations.
-    """
-    if not header_bytes:
-        return b"\0" + pdu
-    return b"".join((encode_varint(header_bytes), encode_set(destinations), pdu))
-
-
-def read_route(data: bytes, at: int, end: int) -> tuple[int, int, int]:
-    """Return the destinations (-1: all), and where the PDU begins and its header ends.
-
-    Raises RemoteProtocolError.
-    """
-    if not data[at]:
-        return -1, at + 1, end
-    header_bytes, at = read_varint(data, at)
-    destinations, at = decode_set(data, at, GROUP_SIZE_MAX)
-    if at + header_bytes > end:
-        raise RemoteProtocolError(f"a header of {header_bytes} bytes with {end - at} bytes left")
-    return destinations, at, at + header_bytes
-
-
 def kind_of(data: bytes | memoryview) -> int:
     """Return the kind of a datagram.  Raises RemoteProtocolError."""
     if len(data) < _HEAD_BYTES or data[0] != MAGIC[0] or data[1] != MAGIC[1]:
@@ -218,32 +195,7 @@ def encode_down(relay: int, first: int) -> bytes:
 
 def decode_down(data: bytes | memoryview) -> tuple[int, int]:
     """Return the relay of a DOWN and the CSN of its first PDU.  Raises RemoteProtocolError."""
-    relay, first = _unpack(_DOWN, data)
-    return int(relay), int(first)
-
-
-def encode_pdu(source: int, pdu: bytes) -> bytes:
-    """Return a PDU as it stands in UP and DOWN."""
-    return _PDU.pack(source, len(pdu)) + pdu
-
-
-def decode_pdus(data: bytes, at: int) -> list[tuple[int, int, int]]:
-    """Return source, offset and end of every PDU of a datagram.  Raises RemoteProtocolError."""
-    end = len(data)
-    found = []
-    unpack = _PDU.unpack_from
-    while at < end:
-        if at + PDU_HEAD_BYTES > end:
-            raise RemoteProtocolError(f"datagram has {end - at} trailing bytes")
-        source, length = unpack(data, at)
-        at += PDU_HEAD_BYTES
-        if at + length > end or source > RELAY_ID or not length:
-            raise RemoteProtocolError(
-                f"a PDU of {length} bytes of process {source} with {end - at} bytes left"
-            )
-        found.append((source, at, at + length))
-        at += length
-    return found
+    return _unpack(_DOWN, data)
 
 
 def _unpack(form: struct.Struct, data: bytes | memoryview) -> tuple[Any, ...]:

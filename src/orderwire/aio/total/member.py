@@ -10,11 +10,12 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, assert_never
 
-import msgspec
-
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.timer import DeadlineTimer
-from orderwire.aio.total.pack import PACK_MESSAGES_MAX, decode_pack, encode_pack
+from orderwire.aio.total.pack import PACK_MESSAGES_MAX, encode_pack
+from orderwire.aio.total.pack import PackLimits as PackLimits
+from orderwire.aio.total.pack import TotalMessage as TotalMessage
+from orderwire.aio.total.pack import unpack as unpack
 from orderwire.aio.total.port import ChannelPort
 from orderwire.kernel import (
     NS_PER_MS,
@@ -58,36 +59,10 @@ EVERYBODY = -1
 """Destinations: all members of the view in which a message goes to the channel."""
 
 
-class PackLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How much waits, and how much travels together."""
-
-    pack_bytes: int = 4_096
-    """A pack is not larger, unless one message is."""
-    queue_messages_max: int = 4_096
-    """Messages that wait here before writers do."""
-    queue_bytes_max: int = 4 << 20
-    message_bytes_max: int = 48_000
-
-
-class TotalMessage(msgspec.Struct, frozen=True, gc=False):
-    """A message delivered by a `TotalGroup`."""
-
-    source: ProcessId
-    """The sender's member id."""
-    number: int
-    """The sender's sequence number, starting at 0."""
-    destinations: Destinations
-    """Bit mask of destination ids. `TotalGroup.write` accepts it for a reply."""
-    payload: bytes
-    """The message's bytes."""
-    stamp: Instant
-    """The sender's timestamp, in nanoseconds, when the message's batch was submitted."""
-
-
 Told = Delivered | Installed | Excluded | Suspected
 
 
-class TotalMember:
+class TotalMemberBase:
     """Runs one core on one port.
 
     `tell` gets what the core indicates; of `Delivered` the payload is a pack (`unpack`).
@@ -305,7 +280,7 @@ class TotalMember:
             effects: Effects = []
             mask = asked
             if asked == EVERYBODY:
-                mask = sum(1 << member.process for member in core.view.members)
+                mask = core.member_mask
             if mask:
                 effects = core.submit(Multicast(encode_pack(first, pack), Destinations(mask)), now)
             if self.trace is not None:
@@ -340,7 +315,7 @@ class TotalMember:
 
     def _broadcast(self, port: ChannelPort, pdu: Pdu) -> None:
         data = self._codec.encode(pdu)
-        if not isinstance(pdu, Data | Rtx):
+        if not isinstance(pdu, (Data, Rtx)):
             port.send(data, key=(type(pdu), pdu.epoch))
         elif not pdu.payload:
             port.send(data)
@@ -360,11 +335,15 @@ class TotalMember:
             )
 
 
-def unpack(delivered: Delivered) -> list[TotalMessage]:
-    """Return the messages of a pack.  Raises RemoteProtocolError."""
-    first, payloads = decode_pack(delivered.payload)
-    source, destinations, stamp = delivered.source, delivered.destinations, delivered.stamp
-    return [
-        TotalMessage(source, number, destinations, payload, stamp)
-        for number, payload in enumerate(payloads, first)
-    ]
+class TotalMember(TotalMemberBase):
+    """Keeps the constructor's signature visible, which a compiled class does not."""
+
+    def __init__(
+        self,
+        core: TachikawaST,
+        codec: TachikawaSTCodec,
+        clock: GroupClock,
+        limits: PackLimits,
+        tell: Callable[[Told], None],
+    ) -> None:
+        super().__init__(core, codec, clock, limits, tell)

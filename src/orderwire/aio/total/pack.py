@@ -6,9 +6,45 @@ and its bytes.
 
 from collections.abc import Sequence
 
-from orderwire.kernel import RemoteProtocolError, read_varint, write_varint
+import msgspec
+
+from orderwire.kernel import (
+    Destinations,
+    Instant,
+    ProcessId,
+    RemoteProtocolError,
+    read_varint,
+    write_varint,
+)
+from orderwire.ordering.pdu import Delivered
 
 PACK_MESSAGES_MAX = 4_096
+
+
+class PackLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """How much waits, and how much travels together."""
+
+    pack_bytes: int = 4_096
+    """A pack is not larger, unless one message is."""
+    queue_messages_max: int = 4_096
+    """Messages that wait here before writers do."""
+    queue_bytes_max: int = 4 << 20
+    message_bytes_max: int = 48_000
+
+
+class TotalMessage(msgspec.Struct, frozen=True, gc=False):
+    """A message delivered by a `TotalGroup`."""
+
+    source: ProcessId
+    """The sender's member id."""
+    number: int
+    """The sender's sequence number, starting at 0."""
+    destinations: Destinations
+    """Bit mask of destination ids. `TotalGroup.write` accepts it for a reply."""
+    payload: bytes
+    """The message's bytes."""
+    stamp: Instant
+    """The sender's timestamp, in nanoseconds, when the message's batch was submitted."""
 
 
 def encode_pack(first: int, messages: Sequence[bytes]) -> bytes:
@@ -41,3 +77,13 @@ def decode_pack(pack: bytes) -> tuple[int, list[bytes]]:
             return first, messages
         if len(messages) == PACK_MESSAGES_MAX:
             raise RemoteProtocolError(f"more than {PACK_MESSAGES_MAX} messages in one pack")
+
+
+def unpack(delivered: Delivered) -> list[TotalMessage]:
+    """Return the messages of a pack.  Raises RemoteProtocolError."""
+    first, payloads = decode_pack(delivered.payload)
+    source, destinations, stamp = delivered.source, delivered.destinations, delivered.stamp
+    return [
+        TotalMessage(source, number, destinations, payload, stamp)
+        for number, payload in enumerate(payloads, first)
+    ]

@@ -41,8 +41,9 @@ from orderwire.aio.total.frames import (
     read_route,
     with_route,
 )
+from orderwire.aio.total.pdus import Resequencer
 from orderwire.aio.total.relay import limit_receive_buffer
-from orderwire.aio.total.transport import RelayEndpoint, Resequencer, batch_bytes
+from orderwire.aio.total.transport import RelayEndpoint, batch_bytes
 from orderwire.kernel import (
     NS_PER_MS,
     NS_PER_S,
@@ -110,7 +111,7 @@ class _Connection:
             repeats=settings.repeats,
             is_lossy=lambda: not self.lossless or endpoint.is_lossy(),
         )
-        self.repeater = Repeater(loop, settings.repeat_ns, self._repeat)
+        self.repeater = Repeater(loop, settings.repeat_ns, self.up.repeat)
         self.chance = stream(welcome.seed, f"channel/down/{port.me}")
         self.lossless = not welcome.loss and not settings.outages
         self.in_flight: deque[Hashable] = deque()
@@ -118,15 +119,9 @@ class _Connection:
         self.keys: set[Hashable] = set()
 
     def _send(self, datagram: bytes) -> None:
-        self.endpoint.pdus.send(RELAY_ID, datagram, at_once=not self.up.overflowing)
+        self.endpoint.send(RELAY_ID, datagram, not self.up.overflowing, self.up.repeating)
         if self.up.last_datagram:
             self.repeater.sent()
-            self.endpoint.skip_tail_probes()
-
-    def _repeat(self) -> None:
-        if self.up.last_datagram:
-            self.up.repeat()
-            self.endpoint.skip_tail_probes()
 
 
 class ChannelPort:
@@ -432,7 +427,8 @@ class ChannelPort:
 
     # ------------------------------------------------------------------ receiving
 
-    def _take(self, _: ProcessId, view: memoryview, __: Instant) -> None:
+    def _take(self, _: ProcessId, view: memoryview, __: Instant) -> bool:
+        """Return whether the datagram was only a copy, which needs no call of `drained`."""
         connection = self._connection
         assert connection is not None
         lost = not connection.lossless and (
@@ -442,13 +438,17 @@ class ChannelPort:
             data = bytes(view)
             pdus = decode_pdus(data, DOWN_HEAD_BYTES)
             lost = lost and all(source != RELAY_ID for source, _begin, _end in pdus)
-            connection.down.add(decode_down(data)[1], data, pdus, lost=lost)
+            first = decode_down(data)[1]
+            connection.down.add(first, data, pdus, lost=lost)
             if lost:
                 self.counters["lost on purpose"] += 1
+            elif first + len(pdus) <= (connection.down.next or 0):
+                return True
             else:
                 self._deliver(connection)
         except RemoteProtocolError as error:
             self._reset(connection, error)
+        return False
 
     def _deliver(self, connection: _Connection) -> None:
         self._heard_s, arrived = self._loop.time(), self._now()
@@ -460,6 +460,9 @@ class ChannelPort:
                 continue
             if source == self.me and connection.in_flight:
                 connection.keys.discard(connection.in_flight.popleft())
+                if not connection.in_flight:  # the relay has everything, so copies are of no use
+                    connection.up.forget()
+                    connection.repeater.stop()
             self._received(ProcessId(source), pdu, csn, arrived)
 
     def _is_deaf(self) -> bool:

@@ -43,7 +43,6 @@ from orderwire.aio.total.frames import (
     Welcome,
     decode_call,
     decode_join,
-    decode_pdus,
     decode_up,
     encode_down,
     encode_pdu,
@@ -53,11 +52,16 @@ from orderwire.aio.total.frames import (
     read_route,
     with_route,
 )
-from orderwire.aio.total.transport import (
+from orderwire.aio.total.pdus import (
     BACKLOG_BYTES_MAX,
+    Resequencer,
+    common_destinations,
+    cut_for,
+    framed_pdus,
+)
+from orderwire.aio.total.transport import (
     LOOPBACK_DATAGRAM_BYTES,
     RelayEndpoint,
-    Resequencer,
     batch_bytes,
 )
 from orderwire.kernel import (
@@ -166,7 +170,7 @@ class ChannelRelay:
         self._loop = asyncio.get_running_loop()
         self._batch = self._new_batch()
         self._acknowledgements = Acknowledgements(lambda: self._batch.flush())
-        self._repeater = Repeater(self._loop, settings.repeat_ns, self._repeat)
+        self._repeater = Repeater(self._loop, settings.repeat_ns, lambda: self._batch.repeat())
         self._listener = listen_on(self.address)
         try:
             transport = EndpointSettings(
@@ -403,14 +407,9 @@ class ChannelRelay:
             return
         try:
             data = bytes(view)
-            pdus = decode_pdus(data, UP_HEAD_BYTES)
-            for source, begin, end in pdus:
-                if source != peer:
-                    raise RemoteProtocolError(f"a PDU with the source id {source}")
-                read_route(data, begin, end)
+            framed = framed_pdus(data, UP_HEAD_BYTES, peer)
             loss = self.settings.loss
             lost = loss > 0 and member.loss.random() < loss
-            framed = [(source, begin - PDU_HEAD_BYTES, end) for source, begin, end in pdus]
             member.pdus.add(decode_up(data).first, data, framed, lost=lost)
         except RemoteProtocolError as error:
             self.counters["malformed"] += 1
@@ -433,41 +432,20 @@ class ChannelRelay:
 
     def _send_all(self, datagram: bytes) -> None:
         self.counters["datagrams"] += 1
-        channel, members = self._endpoint.pdus, self._members
-        pdus = [
-            (source, begin, end, *read_route(datagram, begin, end))
-            for source, begin, end in decode_pdus(datagram, DOWN_HEAD_BYTES)
-        ]
-        whole = -1  # the members that are destinations of every PDU
-        for pdu in pdus:
-            whole &= pdu[3]
-        multicasts = self.settings.multicast is not None and not self.present & ~whole
+        endpoint, members, batch = self._endpoint, self._members, self._batch
+        channel = endpoint.pdus
+        whole = common_destinations(datagram, DOWN_HEAD_BYTES)
+        others = [peer for peer in members if not whole >> peer & 1]
+        multicasts = self.settings.multicast is not None and not others
         if multicasts and channel.peers == sorted(members):  # a broadcast also goes to former peers
             channel.broadcast(datagram)
             channel.flush()
         else:
+            cut = cut_for(datagram, DOWN_HEAD_BYTES, others) if others else {}
             for peer in members:
-                data = datagram if whole >> peer & 1 else _cut(datagram, pdus, peer)
-                channel.send(peer, data, at_once=not self._batch.overflowing)
-        if self.settings.repeats and self._batch.last_datagram:
+                endpoint.send(peer, cut.get(peer, datagram), not batch.overflowing, batch.repeating)
+        if batch.last_datagram:
             self._repeater.sent()
-            self._endpoint.skip_tail_probes()
-
-    def _repeat(self) -> None:
-        if self._batch.last_datagram:
-            self._batch.repeat()
-            self._endpoint.skip_tail_probes()
-
-
-def _cut(datagram: bytes, pdus: list[tuple[int, int, int, int, int, int]], member: int) -> bytes:
-    """Return a DOWN without the payloads that are not for a member."""
-    parts = [datagram[:DOWN_HEAD_BYTES]]
-    for source, begin, end, destinations, header_begin, header_end in pdus:
-        if destinations >> member & 1:
-            parts.append(datagram[begin - PDU_HEAD_BYTES : end])
-        else:
-            parts.append(encode_pdu(source, with_route(datagram[header_begin:header_end])))
-    return b"".join(parts)
 
 
 def limit_receive_buffer(udp: socket.socket, size: int | None) -> None:

@@ -9,7 +9,7 @@ import asyncio
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from orderwire.aio.net.addresses import is_loopback
 from orderwire.aio.net.clock import GroupClock
@@ -18,18 +18,15 @@ from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
 from orderwire.aio.total.frames import MAGIC
-from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
+from orderwire.kernel import Instant, ProcessId
 
 LOOPBACK_DATAGRAM_BYTES = 8_192
 """Largest batch of PDUs on this machine."""
 BATCH_BYTES = 1_200
 """Largest batch of PDUs between hosts, so that it fits one datagram on common paths."""
-BACKLOG_BYTES_MAX = 128 << 20
-"""A connection is reset if more waits to be sent, or for an earlier PDU. Windows allow far less."""
 LOSSY_S = 30.0
 """PDUs are repeated for this long after the transport last had to retransmit."""
 _LOSS_CHECK_S = 0.01
-_HELD_PDU_BYTES = 128
 
 
 def batch_bytes(host: str, datagram_bytes_max: int | None) -> int:
@@ -85,10 +82,17 @@ class RelayEndpoint(Endpoint):
         """Return how much waits to be sent to a peer."""
         return self.link(peer).lanes[self.pdus.number].outbound.backlog
 
-    def skip_tail_probes(self) -> None:
-        """Do not probe for the loss of the datagrams just sent, because they are sent twice."""
-        for link in self._links.values():
-            link.tails.clear()
+    def send(self, peer: ProcessId, datagram: bytes, at_once: bool, is_repeated: bool) -> None:
+        """Send PDUs. If they are repeated, the copy takes the place of a probe for their loss."""
+        if not is_repeated:
+            self.pdus.send(peer, datagram, at_once=at_once)
+            return
+        lane = self._links[peer].lanes[self.pdus.number]
+        probes_until, lane.repairing_until = lane.repairing_until, 0
+        try:
+            self.pdus.send(peer, datagram, at_once=at_once)
+        finally:
+            lane.repairing_until = probes_until
 
     def is_lossy(self) -> bool:
         """Return whether a datagram to any peer was lost recently."""
@@ -114,44 +118,3 @@ class RelayEndpoint(Endpoint):
             super()._received(data, address, arrived)
         elif address != self.address and not self._take_plaintext(data, address, arrived):
             self.on_bare(data, address)
-
-
-class Resequencer:
-    """Returns numbered PDUs once each, in order."""
-
-    def __init__(self, counters: Counter[str], first: int | None = 1) -> None:
-        self.next = first
-        """The number that is awaited; `None` holds everything until it is set."""
-        self._counters = counters
-        self._held: dict[int, tuple[int, bytes] | None] = {}
-        self._held_bytes = 0
-
-    def add(
-        self, first: int, data: bytes, pdus: list[tuple[int, int, int]], *, lost: bool = False
-    ) -> None:
-        """Take the result of `decode_pdus`. Raises RemoteProtocolError.
-
-        If it is `lost`, a simulated fault, `ready` skips those that no later datagram repeats.
-        """
-        held = self._held
-        for number, (source, begin, end) in enumerate(pdus, first):
-            if number < (self.next or 0) or held.get(number) is not None:
-                self._counters["copies"] += 1
-                continue
-            self._held_bytes += 0 if lost else end - begin
-            self._held_bytes += 0 if number in held else _HELD_PDU_BYTES
-            held[number] = None if lost else (source, data[begin:end])
-        if self._held_bytes > BACKLOG_BYTES_MAX:
-            raise RemoteProtocolError(f"{self._held_bytes} bytes of PDUs wait for PDU {self.next}")
-
-    def ready(self) -> Iterator[tuple[int, int, bytes]]:
-        """Yield the number, source and bytes of each PDU whose predecessors have all come."""
-        held = self._held
-        while (number := self.next) is not None and number in held:
-            self.next = number + 1
-            self._held_bytes -= _HELD_PDU_BYTES
-            if (pdu := held.pop(number)) is None:
-                self._counters["missed"] += 1
-            else:
-                self._held_bytes -= len(pdu[1])
-                yield number, *pdu

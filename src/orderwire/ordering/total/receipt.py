@@ -27,7 +27,7 @@ class Place:
         """(k, l, w): l has not yet told that it has w of k's stream."""
 
 
-class Receipt:
+class ReceiptBase:
     """TREQ, PREQ, Q, HELD, HOLES and HACK.  [S003:sec.3.1]
 
     `accepted` are the places that are not pre-acknowledged yet, in order (RRL), `pre_acknowledged`
@@ -88,7 +88,7 @@ class Receipt:
         Acceptance [S003:sec.3.2]: what its PSEQ for me says, whether or not it is for me.
         """
         expected = self.preq[source]
-        pseq = number_at(data.pseq, self._me)
+        pseq = data.pseq[self._me] if self._me < len(data.pseq) else 0
         mine = data.destinations >> self._me & 1
         if pseq == expected:
             self.treq[source] = data.tseq + 1
@@ -185,6 +185,13 @@ class Receipt:
         self.treq[process] = self.preq[process] = self.hack[process] = 0
         self.held[process] = {}
         self.holes[process] = {}
+
+
+class Receipt(ReceiptBase):
+    """Keeps the constructor's signature visible, which a compiled class does not."""
+
+    def __init__(self, me: int, size: int) -> None:
+        super().__init__(me, size)
 
 
 class GapReceipt(Receipt):

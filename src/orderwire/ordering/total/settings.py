@@ -50,6 +50,9 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """T_hb: first interval of the polls while something is not settled, or told and not here."""
     heartbeat_max_ns: int = ms(200)
     """T_hb_max: the interval grows by half each time, up to this."""
+    first_poll_ns: int = 0
+    """Least delay of the first poll, for a channel that repairs losses itself. A member whose
+    messages wait for the window polls after T_hb, because only a poll may reopen it."""
     control_ns: int = ms(10)
     """T_ctl: how often a recovery's control PDU is repeated."""
     nak_ns: int = ms(10)
@@ -74,8 +77,9 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         ):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name}={getattr(self, name)} is not positive")
-        if self.guard_ns < 0:
-            raise ValueError(f"guard_ns={self.guard_ns} is negative")
+        for name in ("guard_ns", "first_poll_ns"):
+            if getattr(self, name) < 0:
+                raise ValueError(f"{name}={getattr(self, name)} is negative")
         if self.heartbeat_max_ns < self.heartbeat_ns:
             raise ValueError(
                 f"heartbeat_max_ns={self.heartbeat_max_ns} is below"

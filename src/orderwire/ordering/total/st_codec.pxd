@@ -1,11 +1,20 @@
 cimport cython
+from libc.stdint cimport int64_t
 
 cdef _write_kind(bytearray out, kind, epoch)
 
-@cython.locals(byte=int, second=int)
-cdef tuple _read(data, Py_ssize_t at)
+@cython.final
+cdef class _Cursor:
+    cdef bytes _data
+    cdef public Py_ssize_t at
+
+    @cython.locals(data=bytes, at=Py_ssize_t, value=int64_t, shift=int64_t, byte=int64_t)
+    cpdef number(self)
+
+    @cython.locals(count=Py_ssize_t)
+    cpdef tuple vector(self)
+
+@cython.locals(value=int64_t)
+cdef _write(bytearray out, number)
 
 cdef _write_vector(bytearray out, numbers)
-
-@cython.locals(numbers=list, _=Py_ssize_t)
-cdef tuple _read_vector(data, Py_ssize_t at)

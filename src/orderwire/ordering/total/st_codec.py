@@ -11,6 +11,7 @@ so every eighth is sent in full.
 """
 
 from collections.abc import Iterable
+from typing import Any
 
 from orderwire.kernel import (
     GROUP_SIZE_MAX,
@@ -104,9 +105,9 @@ class TachikawaSTCodec:
         if not data:
             raise RemoteProtocolError("an empty PDU")
         kind = data[0]
-        view, at = _read(data, 1)
-        recovery, at = _read(data, at)
-        epoch = (view, recovery)
+        cursor = _Cursor(data, 1)
+        epoch = (cursor.number(), cursor.number())
+        at = cursor.at
         form = kind & _KIND
         if form == _DATA:
             return self._decode_data(source, data, kind, epoch, at)
@@ -146,9 +147,9 @@ class TachikawaSTCodec:
         _write_kind(
             out, _DATA | (_POLL if pdu.poll else 0) | (_FOLLOWS if follows else 0), pdu.epoch
         )
-        write_varint(out, pdu.tseq)
+        _write(out, pdu.tseq)
         out += encode_set(pdu.destinations)
-        write_varint(out, pdu.buffers)
+        _write(out, pdu.buffers)
         if follows:
             assert former is not None
             self._own_full_in -= 1
@@ -158,22 +159,23 @@ class TachikawaSTCodec:
             _write_vector(out, pdu.pseq)
             _write_vector(out, pdu.ack)
         if pdu.destinations:
-            write_varint(out, pdu.number)
-            write_varint(out, pdu.stamp)
+            _write(out, pdu.number)
+            _write(out, pdu.stamp)
             out += pdu.payload
         return bytes(out)
 
     def _decode_data(
         self, source: ProcessId, data: bytes, kind: int, epoch: Epoch, at: int
     ) -> Data:
-        tseq, at = _read(data, at)
-        begin = at
-        mask, at = _read(data, at)
+        cursor = _Cursor(data, at)
+        tseq = cursor.number()
+        begin = cursor.at
+        mask = cursor.number()
         if mask & 1:
-            mask, at = decode_set(data, begin, GROUP_SIZE_MAX)
+            mask, cursor.at = decode_set(data, begin, GROUP_SIZE_MAX)
         else:
-            mask = Destinations(mask >> 1)
-        buffers, at = _read(data, at)
+            mask >>= 1
+        buffers = cursor.number()
         if kind & _FOLLOWS:
             former = self._last.get(source)
             if former is None or not _follows(former, epoch, tseq):
@@ -181,15 +183,14 @@ class TachikawaSTCodec:
                     f"PDU {tseq} of {source} depends on a header that was not received"
                 )
             pseq = _next_pseq(former)
-            ack, at = _read_changes(data, at, former.ack)
+            ack, cursor.at = _read_changes(data, cursor.at, former.ack)
         else:
-            pseq, at = _read_vector(data, at)
-            ack, at = _read_vector(data, at)
-        number, stamp = 0, 0
-        if mask:
-            number, at = _read(data, at)
-            stamp, at = read_varint(data, at)
-        elif at != len(data):
+            pseq = cursor.vector()
+            ack = cursor.vector()
+        number = cursor.number() if mask else 0
+        stamp = cursor.number() if mask else 0
+        at = cursor.at
+        if not mask and at != len(data):
             raise RemoteProtocolError(f"NULL PDU has {len(data) - at} trailing bytes")
         pdu = Data(
             epoch,
@@ -225,64 +226,70 @@ def _next_pseq(former: Data) -> Numbers:
 
 def _write_kind(out: bytearray, kind: int, epoch: Epoch) -> None:
     out.append(kind)
-    write_varint(out, epoch[0])
-    write_varint(out, epoch[1])
+    _write(out, epoch[0])
+    _write(out, epoch[1])
 
 
-# Written out for speed, here and below: every PDU has two vectors, of small numbers mostly.
+# Every PDU has two vectors. Compiled, these functions use C integers for numbers below 2⁶³.
 
 
-def _read(data: bytes, at: int) -> tuple[int, int]:
-    """Do what `read_varint` does, sooner where the number is small."""
-    try:
-        byte = data[at]
-        if byte < 0x80:
-            return byte, at + 1
-        second = data[at + 1]
-        if second < 0x80:
-            return byte & 0x7F | second << 7, at + 2
-    except IndexError:
-        pass
-    return read_varint(data, at)
+class _Cursor:
+    """Reads varints from an offset on. Raises RemoteProtocolError."""
+
+    def __init__(self, data: bytes, at: int) -> None:
+        self._data, self.at = bytes(data), at
+
+    def number(self) -> Any:
+        """Do what `read_varint` does."""
+        data, at = self._data, self.at
+        value = shift = 0
+        while at < len(data) and shift < 63:
+            byte = data[at]
+            at += 1
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                self.at = at
+                return value
+            shift += 7
+        large, self.at = read_varint(data, self.at)
+        return large
+
+    def vector(self) -> Numbers:
+        """Read a length, and that many numbers."""
+        length = self.number()
+        if length > GROUP_SIZE_MAX:
+            raise RemoteProtocolError(f"a vector of {length} numbers, at most {GROUP_SIZE_MAX}")
+        count = length
+        if self.at + count > len(self._data):
+            raise RemoteProtocolError(
+                f"a vector of {length} numbers runs past the end ({len(self._data)} bytes)"
+            )
+        return tuple([self.number() for _ in range(count)])
+
+
+def _read_vector(data: bytes, at: int) -> tuple[Numbers, int]:
+    cursor = _Cursor(data, at)
+    numbers = cursor.vector()
+    return numbers, cursor.at
+
+
+def _write(out: bytearray, number: int) -> None:
+    """Do what `write_varint` does."""
+    if number >> 63:
+        write_varint(out, number)
+        return
+    value = number
+    while value > 0x7F:
+        out.append(value & 0x7F | 0x80)
+        value >>= 7
+    out.append(value)
 
 
 def _write_vector(out: bytearray, numbers: Iterable[int]) -> None:
     numbers = tuple(numbers)
-    write_varint(out, len(numbers))
-    append = out.append
+    _write(out, len(numbers))
     for number in numbers:
-        if number < 0x80:
-            append(number)
-        elif number < 0x4000:
-            append(number & 0x7F | 0x80)
-            append(number >> 7)
-        else:
-            write_varint(out, number)
-
-
-def _read_vector(data: bytes, at: int) -> tuple[Numbers, int]:
-    length, at = _read(data, at)
-    if length > GROUP_SIZE_MAX:
-        raise RemoteProtocolError(f"a vector of {length} numbers, at most {GROUP_SIZE_MAX}")
-    numbers = []
-    try:
-        for _ in range(length):
-            byte = data[at]
-            if byte > 0x7F:
-                second = data[at + 1]
-                if second > 0x7F:
-                    byte, at = read_varint(data, at)
-                    at -= 1
-                else:
-                    byte = byte & 0x7F | second << 7
-                    at += 1
-            at += 1
-            numbers.append(byte)
-    except IndexError:
-        raise RemoteProtocolError(
-            f"a vector of {length} numbers runs past the end ({len(data)} bytes)"
-        ) from None
-    return tuple(numbers), at
+        _write(out, number)
 
 
 def _write_ascending(out: bytearray, numbers: Numbers) -> None:

@@ -1,11 +1,30 @@
+cimport cython
+
+from orderwire.ordering.total.receipt cimport ReceiptBase
 from orderwire.ordering.total.streams cimport StreamsBase
 
 cdef class DataTransferBase:
     cdef public StreamsBase _streams
-    cdef public object me, epoch, unread, _settings, _receipt, _asked, _pending, _view, _last_null
+    cdef public ReceiptBase _receipt
+    cdef public object me, epoch, unread, _settings, _asked, _pending, _view, _last_null
     cdef public object _tseq, _number, _told, _told_unread, _suspected, _heard
-    cdef public object _ack_at, _hb_at, _nak_at, _hb_ns, _told_again_at
+    cdef public object _ack_at, _hb_at, _nak_at, _hb_ns, _told_again_at, _ctl_at, _collection, _untold
     cdef public list _pseq, _to, _buffers
     cdef public dict _sent, _awaited, _repeated_at
     cdef public bint _two_phases, _acknowledges_all, _confirmed, _stopped, _joining
-    cdef public bint _turn_wanted, _poll_due
+    cdef public bint _turn_wanted, _poll_due, _is_awaited
+
+    cpdef _receive_data(self, effects, source, pdu, now)
+    cpdef _ack_due(self, now)
+    cpdef _want_turn(self, effects)
+    cpdef bint _is_unsettled(self) except -1
+    cpdef bint _is_recovering(self) except -1
+    cpdef _rearm(self, now)
+
+    @cython.locals(source=object, moved=bint, advanced=bint)
+    cpdef _progress(self, effects, raised, now)
+
+    cpdef _purge_sent(self)
+    cpdef _told_by_one(self, tseq)
+    cpdef _pre_acknowledge(self, effects, now)
+    cpdef _deliver(self, effects, message, source, now)

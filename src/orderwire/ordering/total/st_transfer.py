@@ -29,6 +29,7 @@ from orderwire.ordering.total.pdu import (
     ChangeView,
     Data,
     Epoch,
+    Installed,
     Member,
     Nak,
     Pdu,
@@ -37,6 +38,7 @@ from orderwire.ordering.total.pdu import (
     number_at,
 )
 from orderwire.ordering.total.receipt import Place, Receipt
+from orderwire.ordering.total.recovery import Collection
 from orderwire.ordering.total.settings import Delivery, Stability, TotalSettings
 from orderwire.ordering.total.streams import Streams
 
@@ -100,6 +102,14 @@ class DataTransferBase:
         self._last_null: Data | None = None
         """My last PDU, as long as that is a NULL."""
         self._told_again_at = Instant(-NEVER)
+        # The state of `tachikawa_st` that every PDU depends on.
+        self._collection: Collection | None = None
+        """Of phase R."""
+        self._untold: deque[Installed] = deque()
+        """Views installed, before whose place something is left to hand out."""
+        self._is_awaited = False
+        """Whether messages of the application wait outside for the window."""
+        self._ctl_at = NEVER
 
     # ------------------------------------------------------------------ contract
 
@@ -141,6 +151,8 @@ class DataTransferBase:
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
         effects: Effects = []
+        if self._ctl_at <= now:
+            effects += self.repeat_control(now)
         if self._stopped:
             return effects
         if self._nak_at <= now:
@@ -165,7 +177,7 @@ class DataTransferBase:
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
         silent_at = self._asked.due_at()
-        earliest = min(self._ack_at, self._hb_at, self._nak_at, silent_at or NEVER)
+        earliest = min(self._ack_at, self._hb_at, self._nak_at, self._ctl_at, silent_at or NEVER)
         return None if earliest >= NEVER else earliest
 
     def queued(self) -> list[Place]:
@@ -177,6 +189,14 @@ class DataTransferBase:
         for place in self.queued():
             if place.message is not None:
                 yield place.source, place.message.number
+
+    @property
+    def member_mask(self) -> int:
+        """Internal: the members of the installed view, as a bit mask."""
+        mask = 0
+        for member in self._view.members:
+            mask |= 1 << member.process
+        return mask
 
     @property
     def pending(self) -> int:
@@ -256,7 +276,7 @@ class DataTransferBase:
             return False
         settings = self._settings
         ids = self._streams.ids
-        fewest = min([self._buffers[k] for k in ids], default=0)
+        fewest = min([self._buffers[k] for k in ids]) if ids else 0
         return len(self._sent) < min(settings.window, fewest // (settings.headroom * len(ids)))
 
     def _build(
@@ -418,7 +438,9 @@ class DataTransferBase:
     def _is_unsettled(self) -> bool:
         """Whether something waits for what the others have to tell; an empty place is in RRL."""
         receipt = self._receipt
-        return bool(self._sent or self._pending or receipt.accepted or receipt.pre_acknowledged)
+        return self._is_awaited or bool(
+            self._sent or self._pending or receipt.accepted or receipt.pre_acknowledged
+        )
 
     def _inquire(self, effects: Effects, now: Instant) -> None:
         """Ask those of whom others have told more for their last PDU, and nobody else.
@@ -452,9 +474,11 @@ class DataTransferBase:
         if self._is_recovering():
             self._ack_at = self._hb_at = self._nak_at = NEVER
             return
-        if self._suspected or self._is_unsettled():
+        if self._is_awaited or self._pending:
+            self._hb_at = min(self._hb_at, Instant(now + self._hb_ns))
+        elif self._suspected or self._is_unsettled():
             if self._hb_at == NEVER:
-                self._hb_at = Instant(now + self._hb_ns)
+                self._hb_at = Instant(now + max(self._hb_ns, self._settings.first_poll_ns))
         else:
             self._hb_at = NEVER
             self._hb_ns = self._settings.heartbeat_ns
@@ -471,16 +495,15 @@ class DataTransferBase:
         streams = self._streams
         moved = self._purge_sent() if raised >> self.me & 1 else False
         advanced = False
-        mask = raised
-        while mask:
-            bit = mask & -mask
-            mask ^= bit
-            advanced |= streams.advance(bit.bit_length() - 1)
+        for source in range(raised.bit_length()):
+            if raised >> source & 1:
+                advanced |= streams.advance(source)
         if advanced and self._receipt.accepted:
             self._pre_acknowledge(effects, now)
         if self._receipt.pre_acknowledged:
             self._acknowledge(effects, now)
-        self._tell_views(effects)
+        if self._untold:
+            self._tell_views(effects)
         if moved or advanced:
             self._hb_ns = self._settings.heartbeat_ns
             self._hb_at = NEVER
@@ -531,7 +554,8 @@ class DataTransferBase:
                 receipt.pre_acknowledged.append(place)
                 self._ack_due(now)
             else:
-                self._tell_views(effects, place.view)
+                if self._untold:
+                    self._tell_views(effects, place.view)
                 self._deliver(effects, message, place.source, now)
 
     def _witnesses(self, place: Place, message: Data | Rtx) -> list[tuple[int, int, int]]:
@@ -585,6 +609,10 @@ class DataTransferBase:
 
     def _is_recovering(self) -> bool:
         """Whether nothing may be sent now."""
+        return self._collection is not None or self._joining or self._stopped
+
+    def repeat_control(self, now: Instant) -> Effects:
+        """Send this member's control PDU again."""
         raise NotImplementedError
 
     def _lost(self, effects: Effects, now: Instant) -> None:

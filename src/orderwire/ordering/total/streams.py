@@ -91,11 +91,12 @@ class StreamsBase:
         row = self.al[source]
         headers = self.header[source]
         start = at = self.stable[source]
-        low = min([row[k] for k in self.ids]) if self.ids else 0
-        if low > at:
-            for tseq in range(at, low):
-                headers.pop(tseq, None)
-            at = low
+        low = row[self.ids[0]] if self.ids else 0
+        for k in self.ids:
+            low = min(low, row[k])
+        while at < low:
+            headers.pop(at, None)
+            at += 1
         if not self._to_all:
             # Below `low` all have it; above, only a PDU whose destinations are known can be stable.
             while (mask := headers.get(at)) is not None:

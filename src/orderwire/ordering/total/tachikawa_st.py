@@ -69,22 +69,15 @@ class TachikawaST(DataTransfer):
         super().__init__(me, settings, joining=joining)
         self._views: dict[int, ChangeView] = {}
         """Views told and not installed yet."""
-        self._collection: Collection | None = None
-        """Of phase R."""
         self._current: Control | None = None
         """CUR."""
         self._last: RstAck | None = None
         """LAST: my RST_ACK of the epoch that I am in."""
-        self._untold: deque[Installed] = deque()
-        """Views installed, before whose place something is left to hand out."""
-        self._is_awaited = False
-        """Whether messages of the application wait outside for the window."""
         self._record = None if joining else Record((0, 0), (), (), (), ())
         """REC; a newcomer has none."""
         self._future: deque[tuple[ProcessId, Data | Rtx]] = deque()
         self._early: dict[ProcessId, Control] = {}
         """Control PDUs of a view that was not told here yet."""
-        self._ctl_at = NEVER
         self._control_sent_at = self._last_sent_at = Instant(-NEVER)
 
     @property
@@ -102,24 +95,7 @@ class TachikawaST(DataTransfer):
         """Whether the group has stopped, as far as this member knows."""
         return self._collection is not None
 
-    def wake(self, now: Instant) -> Effects:
-        """Act on every deadline at or before `now`."""
-        effects: Effects = []
-        if self._ctl_at <= now:
-            effects += self.repeat_control(now)
-        return effects + super().wake(now)
-
-    def next_deadline(self) -> Instant | None:
-        """When `wake` is next due."""
-        earliest = super().next_deadline()
-        if self._ctl_at == NEVER:
-            return earliest
-        return self._ctl_at if earliest is None else min(earliest, self._ctl_at)
-
     # ------------------------------------------------------------------ starting
-
-    def _is_recovering(self) -> bool:
-        return self._collection is not None or self._joining or self._stopped
 
     def _lost(self, effects: Effects, now: Instant) -> None:
         if not self._is_recovering():
@@ -344,9 +320,6 @@ class TachikawaST(DataTransfer):
             self._is_awaited = is_awaited
             if not self._stopped:
                 self._rearm(now)
-
-    def _is_unsettled(self) -> bool:
-        return self._is_awaited or super()._is_unsettled()
 
     def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
         """Indicate the views that nothing is left before, or that are due before `next_view`."""

@@ -315,6 +315,7 @@ class TotalGroup:
                 buffers=max(settings.buffers, members),
                 ack_delay_ns=100 * NS_PER_US,
                 heartbeat_ns=5 * NS_PER_MS,
+                first_poll_ns=20 * NS_PER_MS,
                 heartbeat_max_ns=HEARTBEAT_MAX_NS,
                 control_ns=4 * NS_PER_MS,
                 nak_ns=4 * NS_PER_MS,

@@ -5,8 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from orderwire.aio.total import transport
-from orderwire.aio.total.transport import Resequencer
+from orderwire.aio.total.pdus import Resequencer
 from orderwire.kernel import RemoteProtocolError
 
 
@@ -31,6 +30,6 @@ def test_a_simulated_loss_is_skipped_unless_the_next_datagram_repeats_it():
 
 
 def test_what_waits_for_a_gap_is_bounded(monkeypatch):
-    monkeypatch.setattr(transport, "BACKLOG_BYTES_MAX", 1_000)
+    monkeypatch.setattr("orderwire.aio.total.pdus.BACKLOG_BYTES_MAX", 1_000)
     with pytest.raises(RemoteProtocolError, match="wait for PDU 1"):
         take(Resequencer(Counter()), 2, "x" * 100)
