@@ -8,13 +8,16 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from orderwire._compiled import why_interpreted
+
 T = TypeVar("T")
 
+_COMPILED = why_interpreted() is None
 _signal = importlib.import_module("_signal")  # the functions of `signal` take ten times as long
 _get_handler, _set_handler = _signal.getsignal, _signal.signal
 _sigaction = ctypes.PyDLL(None).sigaction
-_Action = ctypes.c_char * 256
-"""Holds a `struct sigaction`. Libraries such as rclpy install theirs in front of Python's."""
+_ACTION_BYTES = 256
+"""More than any `struct sigaction`."""
 _SIGNALS = tuple(map(int, signal.valid_signals()))
 _main_thread = threading.main_thread().ident
 _get_ident = threading.get_ident
@@ -26,6 +29,22 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+def _get_action(number: int) -> Any:
+    """Return a signal's C handler. Libraries such as rclpy install theirs in front of Python's."""
+    if _COMPILED:
+        return c_get_action(number)  # type: ignore[name-defined]  # noqa: F821 - in the .pxd
+    action = ctypes.create_string_buffer(_ACTION_BYTES)
+    _sigaction(number, None, action)
+    return action
+
+
+def _set_action(number: int, action: Any) -> None:
+    if _COMPILED:
+        c_set_action(number, action)  # type: ignore[name-defined]  # noqa: F821 - in the .pxd
+    else:
+        _sigaction(number, action, None)
 
 
 class _StandIn:
@@ -49,9 +68,7 @@ class _StandIn:
         for number in _SIGNALS:
             handler = _get_handler(number)
             if callable(handler):
-                action = _Action()
-                _sigaction(number, None, action)
-                self._handlers[number] = handler, action
+                self._handlers[number] = handler, _get_action(number)
                 _set_handler(number, self)
 
     def restore(self) -> None:
@@ -61,7 +78,7 @@ class _StandIn:
                 try:
                     _set_handler(number, handler)
                 finally:
-                    _sigaction(number, action, None)
+                    _set_action(number, action)
         while self._caught:
             number, frame = self._caught.pop(0)
             try:
