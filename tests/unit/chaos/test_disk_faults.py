@@ -15,6 +15,7 @@ from crc32c import crc32c
 
 from orderwire.chaos.disks import checker, files, syscalls
 from orderwire.chaos.disks.checker import NO_OFFSET, Observed, ObservedGroup, check, check_group
+from orderwire.chaos.disks.clients import Clients
 from orderwire.chaos.evidence import lost_offsets
 from orderwire.chaos.status import ClusterStatus
 from orderwire.verify.replicated.kafka_batches import HEADER
@@ -242,3 +243,17 @@ def test_a_process_sees_a_full_and_hung_disk_only_during_the_fault(tmp_path):
         assert child.stdout.readline() == "2\n"
         assert call(free) > 0
         assert call(write) == 1
+
+
+def test_records_that_are_acknowledged_without_offsets_precede_the_next_one(monkeypatch):
+    callbacks = []
+    producer = SimpleNamespace(produce=lambda *arguments: callbacks.append(arguments[-1]))
+    monkeypatch.setattr(Clients, "producer", lambda *_: producer)
+    clients = Clients("", "topic", 1, keyed=True)
+    values = [clients.send(producer, 0) for _ in range(5)]
+    message = SimpleNamespace(offset=lambda: offsets[0])
+    offsets = [3, None, None, 9, 10]
+    for callback in callbacks:
+        callback(None, message)
+        del offsets[0]
+    assert clients.acknowledged == [list(zip([3, 7, 8, 9, 10], values, strict=True))]

@@ -57,6 +57,7 @@ class Clients:
         self.keys: dict[bytes, bytes] = {}
         self.acknowledged: list[list[Record]] = [[] for _ in range(partitions)]
         self.value_bytes = _VALUE_BYTES
+        self._without_offset: list[list[bytes]] = [[] for _ in range(partitions)]
         self._topic = topic
         self._keyed = keyed
         self._config = {"bootstrap.servers": bootstrap, "client.id": topic, **CLIENT_SETTINGS}
@@ -79,9 +80,26 @@ class Clients:
         if self._keyed:
             key = f"unique-{number}" if number % 2 else f"reused-{number % _REUSED_KEYS}"
             self.keys[value] = key.encode()
-        done = partial(_note, self.acknowledged[partition], value)
+        done = partial(self._on_delivery, partition, value)
         producer.produce(self._topic, value, self.keys.get(value), partition, done)
         return value
+
+    def _on_delivery(
+        self, partition: int, value: bytes, error: KafkaError | None, message: Any
+    ) -> None:
+        """Record an acknowledgement.
+
+        An idempotent producer takes a batch's success as that of the batches before it, and reports
+        those without offsets. One producer writes at a time, so they directly precede that batch.
+        """
+        if error is not None:
+            return
+        values = self._without_offset[partition]
+        values.append(value)
+        if message.offset() is not None:
+            first_offset = message.offset() + 1 - len(values)
+            self.acknowledged[partition].extend(enumerate(values, first_offset))
+            values.clear()
 
     def write(self, count: int) -> list[int]:
         """Send `count` records to each partition. Return those that did not acknowledge them."""
@@ -153,8 +171,3 @@ def discard(producer: Producer) -> None:
     producer.purge()
     with suppress(*FATAL_ERRORS):
         producer.flush(1)
-
-
-def _note(acknowledged: list[Record], value: bytes, error: KafkaError | None, message: Any) -> None:
-    if error is None:
-        acknowledged.append((message.offset(), value))
