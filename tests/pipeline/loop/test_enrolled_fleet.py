@@ -1,19 +1,23 @@
 """The records of one enrolled robot neither stop a fleet's ingest nor spoil its tables."""
 
+import json
 import uuid
 from collections import Counter
 
 import pyarrow as pa
 import pytest
+from click.testing import CliRunner
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from deltalake import write_deltalake
 from lake_harness.inline_spark import inline_spark
 
 from orderwire import Schema
+from orderwire.cli.main import main
 from orderwire.persistence.enrolled import samples_topic
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import LogSchemas, reference
+from orderwire.persistence.status import records as status
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
 from orderwire.pipeline.fleet.table import FleetTable
 
@@ -131,6 +135,36 @@ def test_field_names_whose_case_only_delta_knows(site):
     assert site.ingest() == {"pos": 1}
     columns = site.lake.schema("pos").names[:2]
     assert [site.column("pos", name) for name in columns] == [[1, 3], [2, None]]
+
+
+def test_extreme_status_records_stop_neither_the_ingest_nor_its_report(site):
+    most, least = 2**63 - 1, -(2**63)
+    source, log, producer = f"{site.name}/bad", site.topics["bad"], Producer(site.config)
+    topic, admin = f"_orderwire_status.{site.name}.bad", AdminClient(site.config)
+    admin.create_topics([NewTopic(topic, 1)])[topic].result(30)
+    runs = ("running", least, most), ("stopped", most, least), ("killed", most, most)
+    for run, (state, *times) in enumerate(runs, 1):
+        streams = (
+            status.StreamStatus(run, f"{source}/** in {log}", log, most, most, most, *times),
+            status.StreamStatus(9 + run, f"{source}/(*[", log, most, 0, 1, *times),
+        )
+        drops = (status.Drop("", "x", *times, most, most),)
+        identity = status.Identity("p", "ros2", (f"{source}/(", f"{source}/**/#/**"), log)
+        for record in (
+            status.Page(run, 1, 0, streams, drops, identity),
+            status.Heartbeat(run, 1, state, *times, 1, most, most, most, clock_offset_ms=times[0]),
+        ):
+            producer.produce(topic, status.encode_status(record), status.status_key(record))
+    assert producer.flush(30) == 0
+    site.log("good", "pos")
+    try:
+        assert site.ingest() == {"pos": 1}
+    finally:
+        admin.delete_topics([topic])[topic].result(30)
+    command = ["lake", "gaps", "--lake", str(site.lake.root)]
+    assert source in CliRunner().invoke(main, command, catch_exceptions=False).stdout
+    printed = CliRunner().invoke(main, [*command, "--json"], catch_exceptions=False).stdout
+    assert {gap["source"] for gap in json.loads(printed)["gaps"]} == {source}
 
 
 def test_a_stored_column_keeps_its_type_until_the_operator_retries(site):

@@ -57,7 +57,8 @@ class Run(msgspec.Struct):
     def confirm(self) -> None:
         """Advance `covered_ns` after a record has been added."""
         if self.is_whole:
-            self.confirmed_ns = self.heartbeat.time_ns - self.heartbeat.unstored_ms * NS_PER_MS
+            stored_ns = self.heartbeat.time_ns - self.heartbeat.unstored_ms * NS_PER_MS
+            self.confirmed_ns = _clamped(stored_ns)
 
     def is_online(self, now_ms: int) -> bool:
         """Return whether its heartbeats still arrive, at this time of the brokers' clock."""
@@ -169,9 +170,14 @@ def _downtime(run: Run, successor: Run) -> tuple[int, int]:
     start_ns, end_ns = run.covered_ns, successor.heartbeat.started_ns
     before_ms, after_ms = _clock_offset_ms(run), _clock_offset_ms(successor)
     if abs(before_ms - after_ms) > _CLOCK_STEP_MS:
-        start_ns -= before_ms * NS_PER_MS
-        end_ns -= after_ms * NS_PER_MS
+        start_ns = _clamped(start_ns - before_ms * NS_PER_MS)
+        end_ns = _clamped(end_ns - after_ms * NS_PER_MS)
     return min(start_ns, end_ns), max(start_ns, end_ns)
+
+
+def _clamped(time_ns: int) -> int:
+    """Keep a time within 64 bits, so that it can be stored and shown whatever a run claims."""
+    return min(max(time_ns, -(2**63)), 2**63 - 1)
 
 
 def _clock_offset_ms(run: Run) -> int:
