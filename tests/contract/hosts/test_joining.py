@@ -2,14 +2,15 @@
 
 import asyncio
 import shutil
+import socket
 from pathlib import Path
 
 import msgspec
 import pytest
 from click.testing import CliRunner
-from process_harness.exchanging_hosts import logged, runner
+from process_harness.exchanging_hosts import Hosts, logged, runner
 
-from orderwire.aio.launch.host_exchange import EXCHANGE_OFFSET, REQUEST
+from orderwire.aio.launch.host_exchange import EXCHANGE_OFFSET, REQUEST, HostExchange
 from orderwire.aio.launch.host_list import find_own_host
 from orderwire.aio.launch.host_record import read_host_record
 from orderwire.aio.net.addresses import split_address
@@ -140,6 +141,22 @@ def test_hosts_on_loopback_can_each_have_their_own_certificate(run):
         assert len({hosts.record(name).secrets for name in "abc"} - {None}) == 1
 
     run(scenario)
+
+
+def test_a_host_that_stops_during_a_request_logs_no_error(tmp_path, caplog):
+    hosts = Hosts(tmp_path, tls=False).hosts
+    name, port = split_address(hosts[0])
+
+    async def stop_while_connected(peer):
+        server = await HostExchange(tmp_path, hosts, hosts[0], None).listen(name)
+        peer.connect((name, port + EXCHANGE_OFFSET))
+        peer.sendall(REQUEST)
+        assert await asyncio.to_thread(peer.recv, 1) == b"{"
+        server.close()
+
+    with socket.socket() as peer:
+        asyncio.run(stop_while_connected(peer))
+    assert caplog.text == ""
 
 
 def test_the_list_has_one_spelling():

@@ -134,6 +134,7 @@ class HostExchange:
         self._problems: dict[str, str] = {}
         self._subjects: dict[str, object] = {}
         """The subject of the certificate that each host on loopback has presented as a server."""
+        self._responses: set[asyncio.Task[None]] = set()
         self._check_not_replaced()
 
     async def listen(self, interface: str) -> asyncio.Server:
@@ -141,7 +142,7 @@ class HostExchange:
         port = split_address(self.record.host)[1] + EXCHANGE_OFFSET
         tls = self._credentials.server if self._credentials else None
         return await asyncio.start_server(
-            self._respond,
+            self._accept,
             interface,
             port,
             ssl=tls,
@@ -319,6 +320,12 @@ class HostExchange:
             _, writer = await asyncio.open_connection(name, port + EXCHANGE_OFFSET, ssl=tls)
             self._subjects[host] = writer.get_extra_info("peercert")["subject"]
             writer.transport.abort()
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """A task that `start_server` creates logs a traceback if it is cancelled at shutdown."""
+        task = asyncio.create_task(self._respond(reader, writer))
+        self._responses.add(task)
+        task.add_done_callback(self._responses.discard)
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
