@@ -63,8 +63,14 @@ class Site(LocalHosts):
         self.stop(servers)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("kind", ["standalone", "replicas", "hosts"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param("standalone", marks=pytest.mark.extended),
+        pytest.param("replicas", marks=pytest.mark.release),
+        pytest.param("hosts", marks=pytest.mark.release),
+    ],
+)
 def test_a_restore_brings_back_a_deleted_topic(tmp_path, kind):
     with network(1) as [machine]:
         site = Site(machine, tmp_path, kind)
