@@ -5,7 +5,8 @@ import subprocess
 import sys
 
 import pytest
-from order_harness.prediction import ALGORITHMS, ORDERS, PATHS, compare_cores, compare_participants
+from order_harness.predicted_group import ORDERS, PATHS, compare_participants
+from order_harness.prediction import ALGORITHMS, compare_cores
 
 
 @pytest.mark.parametrize("seeds", [25, pytest.param(1_000, marks=pytest.mark.release)])
@@ -20,11 +21,15 @@ def test_a_predictor_gives_the_bytes_and_the_state_of_its_core(name, seeds):
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("path", PATHS)
 def test_participants_observe_the_same_with_and_without_prediction(path, order, seeds):
-    assert sum(compare_participants(path, order, seed) for seed in range(seeds)) > 100 * seeds
+    runs = [compare_participants(path, order, seed) for seed in range(seeds)]
+    by_incarnation = [sum(each) for each in zip(*runs, strict=True)]
+    assert len(by_incarnation) == 6  # three founders, a join and two restarts
+    assert min(by_incarnation) > 0
+    assert sum(by_incarnation) > 100 * seeds
 
 
 def test_traces_have_the_same_events():
-    assert compare_participants("network", "causal", 1, traced=True) > 100
+    assert sum(compare_participants("network", "causal", 1, traced=True)) > 100
 
 
 @pytest.mark.extended

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections import deque
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -202,6 +203,17 @@ class _Loop(VirtualLoop):
 
 def simulate(scenario, links, **options):
     """Run `scenario(*participants)`, with a participant for each name and `Link` in `links`."""
+
+    async def with_all(create):
+        async with contextlib.AsyncExitStack() as stack:
+            group = [create(name, **options) for name in links]
+            return await scenario(*[await stack.enter_async_context(each) for each in group])
+
+    return simulate_hosts(with_all, links)
+
+
+def simulate_hosts(scenario, links):
+    """Run `scenario(create)`, where `create(name, **options)` returns an unopened participant."""
     hosts = {name: f"127.0.1.{index}" for index, name in enumerate(links, 1)}
     members = {name: f"{host}:{PORT}" for name, host in hosts.items()}
     failures = []
@@ -210,9 +222,8 @@ def simulate(scenario, links, **options):
         clock = GroupClock(
             monotonic_ns=lambda: loop.now_ns, wall_ns=lambda: 17 * 10**17 + loop.now_ns
         )
-        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(600):
-            group = [Participant(name, members=members, clock=clock, **options) for name in links]
-            return await scenario(*[await stack.enter_async_context(each) for each in group])
+        async with asyncio.timeout(600):
+            return await scenario(partial(Participant, members=members, clock=clock))
 
     with asyncio.Runner(loop_factory=_Loop) as runner:
         loop = runner.get_loop()

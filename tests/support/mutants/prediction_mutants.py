@@ -6,7 +6,8 @@ import textwrap
 from functools import partial
 from unittest.mock import patch
 
-from order_harness.prediction import compare_cores, compare_participants
+from order_harness.predicted_group import compare_participants
+from order_harness.prediction import compare_cores
 
 from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
 from orderwire.aio.pubsub.prediction.sending import SendPredictor
@@ -38,6 +39,18 @@ MUTANTS = [
     (HOLDING, LoneReceiver._deliver, "if self._holders", "if False"),
     (NETWORK, SendPredictor._keep, "samples > 1", "False"),
     (NETWORK, ReceivePredictor.receive, "number != inbound.expected", "number < inbound.expected"),
+    # A join or a new reader changes the destinations.
+    (NETWORK, Predictor._read_header, "startswith(last.encoded,", "startswith(b'',"),
+    (HOLDING, FifoPredictor.send, "varint(sent[peer])", "varint(max(sent))"),
+    # Restarts.
+    (FIFO, FifoPredictor._accept, " or incarnation != incoming.incarnation", ""),
+    (NETWORK, ReceivePredictor.receive, " or session != link.peer_session", ""),
+    (NETWORK, ReceivePredictor.receive, " or target != link.session", ""),
+    # A full queue, a closed reader, a persistent sample's causes, and the loss report of `flush`.
+    (HOLDING, ReceivePredictor.receive, " or lane.paused", ""),
+    (NETWORK, LoneReceiver._deliver, "[1]:\n        return False", "[1]:\n        return True"),
+    (NETWORK, LoneReceiver._deliver, "self._observe([sample])", "pass"),
+    (NETWORK, ReceivePredictor.receive, "if not deadline or", "if True or"),
 ]
 
 
