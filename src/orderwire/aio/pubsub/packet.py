@@ -41,6 +41,24 @@ class Packet:
     One datagram, the segments of one PDU, or one message for the stream.
     """
 
+    __slots__ = (
+        "body",
+        "cost",
+        "data",
+        "deadline",
+        "expires",
+        "first",
+        "large",
+        "last",
+        "position",
+        "samples",
+        "segments",
+        "sends",
+        "sent_at",
+        "size",
+        "streamed",
+    )
+
     def __init__(
         self,
         first: int,

@@ -36,6 +36,8 @@ BACKLOG_SAMPLES, BACKLOG_BYTES = 1_024, 16 << 20
 class ReaderBase:
     """The per-message part of `Reader`. The event loop fills the queue; any thread may take."""
 
+    __slots__ = ("__dict__", "counters")  # as when compiled, the class itself has `counters`
+
     _persistent = False
     closed = False
 
