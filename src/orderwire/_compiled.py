@@ -20,6 +20,7 @@ MODULES = (
     "orderwire.aio.pubsub.packet",
     "orderwire.aio.pubsub.prediction.receiving",
     "orderwire.aio.pubsub.prediction.sending",
+    "orderwire.aio.pubsub.prediction.state",
     "orderwire.aio.pubsub.segments",
     "orderwire.aio.total.member",
     "orderwire.aio.total.pdus",

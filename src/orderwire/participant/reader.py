@@ -665,15 +665,16 @@ class Reader(ReaderBase):
                 self._tell_idle()
 
     def _schedule_sweep(self) -> None:
-        self._needs_sweep = False
-        self._loop.call_later(SWEEP_INTERVAL_S, self._sweep, weakref.ref(self))
+        self._needs_sweep, delivered = False, self.counters.delivered
+        self._loop.call_later(SWEEP_INTERVAL_S, self._sweep, weakref.ref(self), delivered)
 
     @staticmethod
-    def _sweep(reference: "weakref.ref[Reader]") -> None:
+    def _sweep(reference: "weakref.ref[Reader]", delivered: int) -> None:
+        """Continue while samples arrive, so that none of them has to arm the timer."""
         if (reader := reference()) is not None:
             reader.expire()
             reader._needs_sweep = True
-            if reader._queue:
+            if reader._queue or reader.counters.delivered != delivered:
                 reader._schedule_sweep()
 
     def _drop(self, by_count: bool) -> None:

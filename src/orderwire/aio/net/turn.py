@@ -65,13 +65,13 @@ class Turn:
         self._collects, self.left_ns = True, budget_ns
         try:
             result = read()
-            self._collects, self.called_back = False, bool(callbacks)
-            while callbacks:
+            self._collects, self.called_back = False, len(callbacks) > 0
+            while len(callbacks):
                 copy_context().run(callbacks.popleft())
             return result
         finally:
             self._collects = False
-            while callbacks:
+            while len(callbacks):
                 self._loop.call_soon(callbacks.popleft())
 
     def after_reader(self, work: Callable[[], None]) -> None:

@@ -16,6 +16,7 @@ cross traffic, and the flow then queues as much as that traffic does.
 from collections import deque
 from dataclasses import dataclass
 
+from orderwire.aio.pubsub.prediction.state import FlowState
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 WINDOW_START_BYTES = 64 << 10
@@ -71,7 +72,7 @@ class _Drain:
     """Of the latest send."""
 
 
-class Flow:
+class Flow(FlowState):
     """The datagrams, or the streamed messages, of one lane. Sizes are in bytes."""
 
     def __init__(self, lifetime_ns: int | None) -> None:

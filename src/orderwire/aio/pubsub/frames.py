@@ -156,6 +156,11 @@ def single_header(
     return _SINGLE.pack(DATA, 0, source, channel, 1, session, target, first, deadline, size)
 
 
+def encode_way(way: Way) -> bytes:
+    """Return a header's fields between the flags and the number, for a datagram of one PDU."""
+    return struct.pack("<HHHQQ", way.source, way.channel, 1, way.session, way.target)
+
+
 def data_head(
     way: Way,
     first: int,

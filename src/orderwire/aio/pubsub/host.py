@@ -11,6 +11,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.packet import Gathered
+from orderwire.aio.pubsub.prediction.state import HostState
 from orderwire.kernel import (
     NS_PER_US,
     Broadcast,
@@ -47,7 +48,7 @@ def _with_payload(pdu: Any, shared: bytes | memoryview) -> Any:
     return replace(pdu, payload=shared)
 
 
-class Host(Generic[CommandT, PduT, IndicationT]):
+class Host(HostState, Generic[CommandT, PduT, IndicationT]):
     """Runs one core on one channel.
 
     `tell` gets the core's indications. It may call `submit`, whose effects then follow those being

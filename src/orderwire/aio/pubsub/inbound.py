@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from orderwire.aio.pubsub.frames import Range
 from orderwire.aio.pubsub.packet import alias_slots
+from orderwire.aio.pubsub.prediction.state import InboundState
 from orderwire.aio.pubsub.segments import Assembly, Run
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
@@ -92,7 +93,7 @@ class Gap:
 
 
 @dataclass(slots=True, eq=False, repr=False, kw_only=True)
-class Inbound:
+class Inbound(InboundState):
     """A lane's receive state. For PDUs in sequence, the link advances `expected` directly."""
 
     expected: int = 0

@@ -21,6 +21,7 @@ from orderwire.aio.pubsub.inbound import Inbound
 from orderwire.aio.pubsub.local_link import LocalLink
 from orderwire.aio.pubsub.outbound import HEARTBEAT_PAUSE_MAX_NS, LOSSY_NS, Outbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, Packet
+from orderwire.aio.pubsub.prediction.state import LaneState, LinkState
 from orderwire.aio.pubsub.roundtrip import RoundTrip
 from orderwire.aio.pubsub.segments import Run
 from orderwire.aio.pubsub.streaming import QUEUED_MAX, Reassembly
@@ -115,14 +116,16 @@ class Wire(Protocol):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Lane:
+class Lane(LaneState):
     """One channel to and from one peer."""
 
-    link: "Link"
+    link: "Link" = field()  # otherwise the base's descriptor would be its default
     way: Way
     lifetime_ns: InitVar[int | None]
-    receiver: Receiver
+    receiver: Receiver = field()
     _: KW_ONLY
+    encoded_way: bytes = field(init=False)
+    """`frames.encode_way` of `way`."""
     outbound: Outbound = field(init=False)
     inbound: Inbound = field(default_factory=Inbound)
     reassembly: Reassembly = field(default_factory=Reassembly)
@@ -156,6 +159,11 @@ class Lane:
 
     def __post_init__(self, lifetime_ns: int | None) -> None:
         self.outbound = Outbound(lifetime_ns)
+        self._set_target(self.way.target)
+
+    def _set_target(self, session: int) -> None:
+        self.way = self.way._replace(target=session)
+        self.encoded_way = frames.encode_way(self.way)
 
     @property
     def channel(self) -> int:
@@ -172,7 +180,7 @@ class Lane:
 
     def readdress(self, session: int) -> None:
         """Address the lane and its queued packets to the peer's first known incarnation."""
-        self.way = self.way._replace(target=session)
+        self._set_target(session)
         self.outbound.readdress(session)
 
     def restart(self, session: int) -> list[Range]:
@@ -184,7 +192,7 @@ class Lane:
         self.peer_flags = 0
         self.sent_before += self.outbound.next_number
         self.outbound = self.outbound.for_new_incarnation()
-        self.way = self.way._replace(target=session)
+        self._set_target(session)
         return missing
 
     def count(self) -> None:
@@ -197,7 +205,7 @@ class Lane:
     meet, meet_again = readdress, restart  # released names
 
 
-class Link:
+class Link(LinkState):
     """One peer. The `now` of successive calls never decreases."""
 
     def __init__(

@@ -1,20 +1,25 @@
 cimport cython
 
+from orderwire.aio.net.turn cimport Turn
 from orderwire.ordering.prediction.base cimport Encoder
 
 cdef object _ANCILLARY_BYTES, _NO_SIGNAL, _CLOSE_ON_EXEC, _unpack_header
 cdef Py_ssize_t _HEADER_BYTES, _LARGE_BYTES, _JOINED_BYTES_MAX
 cdef int _TRUNCATED
 
+@cython.locals(length=cython.longlong)
+cdef bint _is_one_datagram(space, Py_ssize_t size) except -1
+
 @cython.final
 cdef class LocalSocket:
     cdef readonly object unsent, descriptors, _socket
-    cdef object _owner, _turn, _buffer, _empty, _loop, _take_data
+    cdef object _owner, _buffer, _empty, _loop, _take_data, _send, _receive_into, _read_once
+    cdef Turn _turn
     cdef Encoder _encoder
     cdef bint _open, _reading, _watched, _is_done
 
     @cython.locals(size=Py_ssize_t, sent=Py_ssize_t)
-    cpdef bint write(self, kind, head, body) except -1
+    cpdef bint write(self, int kind, head, body) except -1
 
     cdef _write(self, list parts)
 

@@ -42,6 +42,16 @@ _CLOSE_ON_EXEC = int(getattr(socket, "MSG_CMSG_CLOEXEC", 0))
 _TRUNCATED = int(socket.MSG_CTRUNC)
 
 
+def _is_one_datagram(space: memoryview, size: int) -> bool:
+    """Whether a read of `size` bytes has returned exactly one small DATA frame."""
+    if not _HEADER_BYTES <= size <= _LARGE_BYTES:
+        return False
+    length: int
+    kind: int
+    length, kind = _unpack_header(space)
+    return length == size - 4 and kind == DATA
+
+
 class SocketOwner(Protocol):
     """What a socket reports to."""
 
@@ -81,6 +91,8 @@ class LocalSocket:
         self._open = True
         self._encoder = Encoder()
         self._take_data = owner.take_data
+        self._send, self._receive_into = connected.send, connected.recvmsg_into
+        self._read_once = self._read
         self._reading = self._watched = self._is_done = False
         self.resume_reading()
 
@@ -99,7 +111,7 @@ class LocalSocket:
         self._encoder.fixed(size + 1, 4)
         self._encoder.fixed(kind, 1)
         head = self._encoder.take() + head
-        if self.unsent:
+        if len(self.unsent):
             self.unsent.extend((head, body))
             return False
         sent = self._write([head + body] if size <= _JOINED_BYTES_MAX else [head, body])
@@ -133,7 +145,7 @@ class LocalSocket:
     def _write(self, parts: list[bytes | memoryview]) -> int:
         try:
             if len(parts) == 1:
-                return self._socket.send(parts[0], _NO_SIGNAL)
+                return self._send(parts[0], _NO_SIGNAL)
             return self._socket.sendmsg(parts, (), _NO_SIGNAL)
         except BlockingIOError:
             return 0
@@ -173,7 +185,7 @@ class LocalSocket:
     def _on_readable(self) -> bool:
         turn = self._turn
         self._is_done = False
-        more = turn.receive(self._read)
+        more = turn.receive(self._read_once)
         if not self._is_done:
             self._owner.end_read()
         if turn.left_ns < 0:
@@ -186,9 +198,7 @@ class LocalSocket:
             space = self._buffer.free_space()
             self._empty = None if self._buffer.held_bytes else space
         try:
-            size, rights, flags, _ = self._socket.recvmsg_into(
-                (space,), _ANCILLARY_BYTES, _CLOSE_ON_EXEC
-            )
+            size, rights, flags, _ = self._receive_into((space,), _ANCILLARY_BYTES, _CLOSE_ON_EXEC)
         except BlockingIOError:
             return False
         except OSError:
@@ -197,11 +207,7 @@ class LocalSocket:
         try:
             if rights or flags & _TRUNCATED:
                 self._keep_descriptors(rights, flags)
-            elif (
-                space is self._empty
-                and _HEADER_BYTES <= size <= _LARGE_BYTES
-                and _unpack_header(space) == (size - 4, DATA)
-            ):  # one small datagram
+            elif space is self._empty and _is_one_datagram(space, size):
                 self._is_done = self._take_data(space[_HEADER_BYTES:size]) is True
                 return False
             self._empty = None

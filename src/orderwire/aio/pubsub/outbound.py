@@ -21,6 +21,7 @@ from orderwire.aio.pubsub.frames import (
     readdressed,
 )
 from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet, alias_slots
+from orderwire.aio.pubsub.prediction.state import OutboundState
 from orderwire.aio.pubsub.segments import HEADER_BYTES as SEGMENT_HEADER_BYTES
 from orderwire.aio.pubsub.streaming import StreamSender
 from orderwire.kernel import NS_PER_MS, Instant
@@ -51,7 +52,7 @@ HEARTBEATS_AWAITED = 10
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Outbound:
+class Outbound(OutboundState):
     """A lane's send state. Invariant: `settled <= next_to_send <= next_number`."""
 
     lifetime_ns: int | None = None

@@ -8,6 +8,8 @@ OVERHEAD_BYTES = 768
 LARGE_BYTES = 64 << 10
 """Larger PDUs use the stream. A single sample of this size may be overtaken by smaller ones."""
 
+_LARGE_BYTES, _OVERHEAD_BYTES = LARGE_BYTES, OVERHEAD_BYTES
+
 
 def alias_slots(cls: type, **renamed: str) -> None:
     """Keep each released attribute (`old="new"`) as a second name for the same slot."""
@@ -91,8 +93,8 @@ class Packet:
         self.body = body
         """A sole PDU, kept apart from the header in `data` so that all destinations share it."""
         self.size = len(data) + len(body)
-        self.large = len(body) > LARGE_BYTES
-        self.cost = 0 if streamed else self.size + OVERHEAD_BYTES
+        self.large = len(body) > _LARGE_BYTES
+        self.cost = 0 if streamed else self.size + _OVERHEAD_BYTES
         """The bytes that it occupies in the peer's socket buffer; 0 if it is streamed."""
         self.segments = 1
         """The datagrams that carry it. Acknowledged ones are deducted from `size` and `cost`."""

@@ -3,6 +3,7 @@
 from collections import deque
 from dataclasses import KW_ONLY, dataclass, field
 
+from orderwire.aio.pubsub.prediction.state import RoundTripState
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Instant
 
 PING_PAUSE_NS = 1 * NS_PER_S
@@ -25,7 +26,7 @@ RTT_SAMPLES = 8
 
 
 @dataclass(slots=True, eq=False)
-class RoundTrip:
+class RoundTrip(RoundTripState):
     """One peer's estimator. The caller passes the time."""
 
     silence_ns: int

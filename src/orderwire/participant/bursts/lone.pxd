@@ -2,6 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from orderwire.aio.pubsub.prediction.sending cimport SendPredictor
+from orderwire.aio.pubsub.prediction.state cimport HostState
 from orderwire.ordering.bursts cimport BurstCursor
 from orderwire.ordering.prediction.base cimport Addressees, Encoder, Predictor
 
@@ -17,10 +18,11 @@ cdef class LoneSender:
     cdef readonly SendPredictor lanes
     cdef dict _full_readers
     cdef Encoder _table
-    cdef object _host, _counters, _channel
+    cdef HostState _host
+    cdef object _counters, _channel
 
     @cython.locals(control_bytes=Py_ssize_t)
-    cdef Addressees direct_addressees(self, destinations, Py_ssize_t size, int64_t now, elapsed)
+    cdef Addressees direct_addressees(self, destinations, Py_ssize_t size, int64_t now, int64_t elapsed)
 
     @cython.locals(parts=list, index=Py_ssize_t, flags=int, flag=int, sizes=bytes)
     cdef send_directly(self, tuple fields, Addressees to, int64_t now)
@@ -37,7 +39,8 @@ cdef class LoneReceiver:
     cdef Predictor _predictor
     cdef dict _routes
     cdef set _holders
-    cdef object _host, _clock, _names, _counters, _before_input, _postponed, _holding
+    cdef HostState _host
+    cdef object _clock, _names, _counters, _before_input, _postponed, _holding
     cdef object _by_name, _observe
 
     @cython.locals(size=Py_ssize_t, at=Py_ssize_t, front=bytes, stamp=int64_t, payload=object)

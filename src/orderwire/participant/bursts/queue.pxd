@@ -1,6 +1,8 @@
 cimport cython
 from libc.stdint cimport int64_t
 
+from orderwire.participant.process.guest_input cimport Sleeper
+
 cdef bint _COMPILED
 
 cdef class ReaderBase:
@@ -18,6 +20,18 @@ cdef class ReaderBase:
     cdef _take(self, int64_t elapsed)
 
     cdef bint _is_crowded(self) except -1
+
+    @cython.locals(queued_bytes=int64_t)
+    cdef bint _exceeds_backlog(self) except -1
+
+    @cython.locals(bytes_in=int64_t)
+    cdef _enqueue(self, samples)
+
+    @cython.locals(_=Py_ssize_t, sleeper=Sleeper)
+    cdef _wake_sleepers(self)
+
+    @cython.locals(looked=int64_t, now=int64_t, run=Py_ssize_t, _=Py_ssize_t)
+    cdef _call_until(self, callback, int64_t until, bint in_thread)
 
     cdef _take_locked(self)
 

@@ -96,6 +96,9 @@ class ReaderBase:
         raise NotImplementedError
 
     def _is_large(self) -> bool:
+        return self._exceeds_backlog()
+
+    def _exceeds_backlog(self) -> bool:
         queued_bytes = self._bytes_in - self._bytes_out
         return len(self._queue) > BACKLOG_SAMPLES or queued_bytes > BACKLOG_BYTES
 
@@ -115,6 +118,9 @@ class ReaderBase:
     def put(self, samples: Sequence[Sample]) -> None:
         """Internal: queue samples that the ordering protocol has delivered."""
         self.counters.delivered += len(samples)
+        self._enqueue(samples)
+
+    def _enqueue(self, samples: Sequence[Sample]) -> None:
         bytes_in = self._bytes_in
         for sample in samples:
             bytes_in += len(sample.data)
@@ -126,17 +132,21 @@ class ReaderBase:
             self._queue.extend(samples)
         else:
             self._put_tightly(samples)
-        if len(self._sleepers) and not self._needs_sweep and not self._is_large():
-            self._wake_threads()  # `_notify` would do no more for a consumer that sleeps
+        if len(self._sleepers) and not self._needs_sweep and not self._exceeds_backlog():
+            self._wake_sleepers()  # `_notify` would do no more for a consumer that sleeps
         else:
             self._notify()
 
     def _wake_threads(self) -> None:
+        self._wake_sleepers()
+
+    def _wake_sleepers(self) -> None:
         for _ in range(len(self._sleepers)):  # a woken thread may sleep again before this ends
             try:
-                self._sleepers.popleft().wake()
+                sleeper = self._sleepers.popleft()
             except IndexError:  # its thread has just timed out
                 break
+            sleeper.wake()
 
     def _sleep(self, deadline: float | None) -> bool:
         """Block this thread until the queue may have changed; return False at the deadline."""
@@ -146,7 +156,7 @@ class ReaderBase:
             self._owner.post(self._tell_idle)
         sleeper = Sleeper(self._shared)
         self._sleepers.append(sleeper)
-        if self._queue or self.closed:
+        if len(self._queue) or self.closed:
             return True
         if sleeper.wait(deadline):
             return True
@@ -283,6 +293,11 @@ class ReaderBase:
 
         Stops at a call that raises or returns a coroutine; returns its sample, result and error.
         """
+        return self._call_until(callback, until, in_thread)
+
+    def _call_until(
+        self, callback: Callable[[Sample], Any], until: int, in_thread: bool
+    ) -> tuple[Sample, Any, BaseException | None] | None:
         looked = 0 if in_thread else self._monotonic_ns()  # a thread does not block the loop
         run = 1
         while looked <= until:
@@ -296,6 +311,8 @@ class ReaderBase:
                     return sample, None, error
                 if result is not None and isinstance(result, CoroutineType):
                     return sample, result, None
+            if not len(self._queue):
+                break
             now = self._monotonic_ns()
             run = min(2 * run, RUN_SAMPLES_MAX) if now - looked < RUN_NS else 1
             looked = now

@@ -26,7 +26,7 @@ cdef class Coalescer:
     @cython.locals(now=int64_t)
     cpdef append(self, OutletState outlet, data, bytes key, bytes headers, bytes meta)
 
-    @cython.locals(now=int64_t, size=int64_t, pause_ns=int64_t)
+    @cython.locals(now=int64_t, elapsed=int64_t, origin_ns=int64_t, size=int64_t, pause_ns=int64_t)
     cpdef send_directly(self, OutletState outlet, data, bytes key, bytes headers, bytes meta)
 
     cpdef bint is_blocked(self) except -1

@@ -166,7 +166,8 @@ class Coalescer:
         elapsed = self._monotonic_ns()
         if not self._answering and elapsed < self._lone_at:
             return None
-        now, size = self._clock.origin_ns + elapsed, _size(outlet.prefix, data, key, headers, meta)
+        origin_ns = self._clock.origin_ns
+        now, size = origin_ns + elapsed, _size(outlet.prefix, data, key, headers, meta)
         to = sender.direct_addressees(outlet.destinations, size, now, elapsed)
         if to is None:
             return None

@@ -12,6 +12,10 @@ cdef class Sleeper:
     cdef object _lock, _loop
     cdef bint _woken
 
+    cpdef wake(self)
+    cpdef bint wait(self, deadline) except -1
+
+    @cython.locals(events=list)
     cdef _read_until(self, GuestInput watched, deadline)
 
 cdef _left_s(deadline)

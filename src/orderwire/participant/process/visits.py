@@ -25,6 +25,8 @@ class Visits:
         self._inside: set[int] = set()
         """The loop's thread, and guests from before they take the lock until after its release."""
         self._must_wake = False
+        self._acquire, self._release = self.lock.acquire, self.lock.release
+        self._is_locked, self._read_sockets = self.lock.locked, self._read
 
     def _wait_for_lock(self) -> None:
         """Take the lock, or raise `LoopBlockedError`."""
@@ -47,9 +49,9 @@ class Visits:
 
     def read_as_guest(self, descriptors: list[int]) -> bool:
         """Read these sockets in this thread, or return False and let the loop do it."""
-        if not (self.lock.locked() or self._waiting.pausing or self._waiting.pauses):
+        if not (self._is_locked() or self._waiting.pausing or self._waiting.pauses):
             try:
-                self._enter(self._read, (descriptors,))
+                self._enter(self._read_sockets, (descriptors,))
                 return True
             except LoopBlockedError:
                 pass
@@ -86,7 +88,7 @@ class Visits:
     def _enter(self, function: Callable[..., T], arguments: tuple[object, ...]) -> T:
         if not handles_signals():
             return self._visit(function, arguments)
-        result: T = without_signals(self._visit, function, arguments)
+        result: T = without_signals(_visit_loop, self, function, arguments)
         return result
 
     def _visit(self, function: Callable[..., T], arguments: tuple[object, ...]) -> T:
@@ -95,7 +97,7 @@ class Visits:
             raise LoopBlockedError("a blocking call on the participant's event loop would deadlock")
         self._inside.add(me)
         try:
-            if not self.lock.acquire(False):
+            if not self._acquire(False):
                 self._wait_for_lock()
             clock = self.clock
             try:
@@ -109,6 +111,11 @@ class Visits:
                     if self._must_wake:
                         self._wake()
                 finally:
-                    self.lock.release()
+                    self._release()
         finally:
             self._inside.discard(me)
+
+
+def _visit_loop(loop: Visits, function: Callable[..., T], arguments: tuple[object, ...]) -> T:
+    """Compiled, `_visit` is a C function, which cannot be passed as an argument."""
+    return loop._visit(function, arguments)

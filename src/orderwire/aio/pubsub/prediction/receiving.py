@@ -42,7 +42,8 @@ class ReceivePredictor:
 
     def receive_local(self, link: Link, data: memoryview) -> bool:
         """Process any datagram of a local link; return whether it leaves no batch to end."""
-        now: Any = self._clock.origin_ns + self._monotonic_ns()
+        origin_ns, elapsed = self._clock.origin_ns, self._monotonic_ns()
+        now: Any = origin_ns + elapsed
         link.last_received_at = now
         if not self.receive(link, data, now, True):
             self._dispatch(link, data)

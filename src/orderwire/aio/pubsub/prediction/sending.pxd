@@ -3,38 +3,59 @@ from libc.stdint cimport int64_t
 
 from orderwire.aio.pubsub.local_socket cimport LocalSocket
 from orderwire.aio.pubsub.packet cimport Packet
+from orderwire.aio.pubsub.prediction.state cimport LaneState, OutboundState
 from orderwire.ordering.prediction.base cimport Encoder
 
-cdef object _NEVER
+cdef int64_t _NEVER, _WINDOW_BYTES, _POLL_COST, _LOCAL_PAUSE_NS
 cdef int _DATA, _LONG, _COUNTED, _POLL
-cdef Py_ssize_t _LARGE_BYTES, _LENGTH_BYTES, _HEADER_BYTES_MAX
+cdef Py_ssize_t _LARGE_BYTES, _LENGTH_BYTES, _HEADER_BYTES_MAX, _OVERHEAD_BYTES
 
 @cython.final
 cdef class SendPredictor:
     cdef readonly list blocked
-    cdef object _endpoint, _lifetime_ns, _clock, _monotonic_ns, _now, _deadline
+    cdef object _endpoint, _lifetime_ns, _clock, _monotonic_ns, _deadline
+    cdef int64_t _now
     cdef dict _lanes
     cdef Encoder _encoder
 
+    @cython.locals(lane=LaneState)
     cpdef bint send(self, to, pdu, int64_t samples) except -1
-    cdef bint can_send_directly(self, tuple peers, Py_ssize_t size, elapsed) except -1
+
+    @cython.locals(lane=LaneState)
+    cdef bint can_send_directly(self, tuple peers, Py_ssize_t size, int64_t elapsed) except -1
+
+    @cython.locals(lane=LaneState)
     cdef send_directly(self, to, bytes pdu)
+
     cpdef watch_blocked(self)
-    cdef _set_time(self, elapsed)
 
-    @cython.locals(socket=LocalSocket)
-    cdef bint _is_clear(self, lane, Py_ssize_t size) except -1
+    @cython.locals(origin_ns=int64_t)
+    cdef _set_time(self, int64_t elapsed)
 
-    cdef bint _is_bare(self, lane, size) except -1
-    cdef bytes _header(self, lane, int flags, int64_t samples, Py_ssize_t size)
+    cdef bint _is_timer_early_enough(self, LaneState lane) except -1
+    cdef _heartbeat_at(self, LaneState lane, steady_pause_ns)
+
+    @cython.locals(socket=LocalSocket, now=int64_t)
+    cdef bint _is_clear(self, LaneState lane, Py_ssize_t size) except -1
+
+    cdef bint _is_bare(self, LaneState lane, Py_ssize_t size) except -1
+
+    @cython.locals(before=int64_t)
+    cdef bytes _header(self, LaneState lane, int flags, int64_t samples, Py_ssize_t size)
 
     @cython.locals(socket=LocalSocket, poll=bint)
-    cdef _send_local(self, lane, pdu, int64_t samples)
+    cdef _send_local(self, LaneState lane, pdu, int64_t samples)
 
-    cdef _send_datagram(self, lane, pdu, int64_t samples, bint direct)
+    @cython.locals(size=Py_ssize_t)
+    cdef _send_datagram(self, LaneState lane, pdu, int64_t samples, bint is_bare)
 
-    @cython.locals(packet=Packet)
-    cdef _keep(self, lane, header, pdu, int64_t samples)
+    @cython.locals(packet=Packet, number=int64_t)
+    cdef _keep(self, LaneState lane, header, pdu, int64_t samples)
 
-    @cython.locals(longest=int64_t, latest=int64_t, interval=int64_t)
-    cdef _measure_interval(self, out)
+    cdef _measure_interval(self, OutboundState out)
+    cdef bint _ends_interval(self, OutboundState out) except -1
+
+    @cython.locals(latest=int64_t)
+    cdef int64_t _smoothed_interval_ns(self, OutboundState out) except? -1
+
+cdef int64_t _steady_pause_ns(OutboundState out, int64_t interval_ns) except? -1

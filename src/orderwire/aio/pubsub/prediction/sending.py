@@ -7,12 +7,15 @@ from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.link import _SMALL_BYTES, NOTICE_BYTES_MAX, Lane
 from orderwire.aio.pubsub.local_link import HEARTBEAT_PAUSE_NS, POLL_COST, WINDOW_BYTES
 from orderwire.aio.pubsub.local_socket import DATA, LocalSocket
+from orderwire.aio.pubsub.outbound import Outbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Packet
 from orderwire.kernel import NS_PER_MS, ProcessId
 from orderwire.ordering.prediction.base import Encoder
 
 _DATA, _LONG, _COUNTED, _POLL = frames.DATA, frames.LONG, frames.COUNTED, frames.POLL
 _LARGE_BYTES, _LENGTH_BYTES, _NEVER = LARGE_BYTES, frames.LENGTH_BYTES, NEVER
+_WINDOW_BYTES, _POLL_COST, _LOCAL_PAUSE_NS = WINDOW_BYTES, POLL_COST, HEARTBEAT_PAUSE_NS
+_OVERHEAD_BYTES = OVERHEAD_BYTES
 _HEADER_BYTES_MAX = frames.HEAD_BYTES + frames.COUNTS.size + frames.LENGTH_BYTES
 
 
@@ -39,15 +42,13 @@ class SendPredictor:
         self._set_time(self._monotonic_ns())
         if lane is None or not self._is_clear(lane, len(pdu)):
             return False
-        link, out = lane.link, lane.outbound
+        link = lane.link
         if link.local is not None:
             self._send_local(lane, pdu, samples)
             self.watch_blocked()
         else:
-            self._send_datagram(lane, pdu, samples, False)
-        if link.wake_at == _NEVER:
-            pause_ns = max(out.steady_pause_ns, out.heartbeat_pause_ns, 2 * link.trip.rtt_ns)
-            link.wake_at = self._now + pause_ns
+            is_bare = self._is_bare(lane, len(pdu) + _HEADER_BYTES_MAX)
+            self._send_datagram(lane, pdu, samples, is_bare)
         self._endpoint.watch(link, self._now)
         return True
 
@@ -59,7 +60,7 @@ class SendPredictor:
             if lane is None or not self._is_clear(lane, size):
                 return False
             link = lane.link
-            if link.wake_at == _NEVER:  # its timer may have to be armed
+            if link.wake_at == _NEVER and not self._is_timer_early_enough(lane):
                 return False
             if link.local is None and not self._is_bare(lane, size + _HEADER_BYTES_MAX):
                 return False
@@ -79,17 +80,33 @@ class SendPredictor:
             self.blocked.pop().watch()
 
     def _set_time(self, elapsed: int) -> None:
-        self._now = self._clock.origin_ns + elapsed
+        origin_ns = self._clock.origin_ns
+        self._now = origin_ns + elapsed
         self._deadline = 0 if self._lifetime_ns is None else self._now + self._lifetime_ns
+
+    def _is_timer_early_enough(self, lane: Any) -> bool:
+        """Whether `Endpoint.watch` would leave the link's timer as it is after a send."""
+        armed, out = self._endpoint._timers.get(lane.link.peer), lane.outbound
+        if lane.link.local is not None:
+            steady_pause_ns = _LOCAL_PAUSE_NS
+        elif self._ends_interval(out):
+            steady_pause_ns = _steady_pause_ns(out, self._smoothed_interval_ns(out))
+        else:
+            steady_pause_ns = out.steady_pause_ns
+        return armed is not None and armed[0] <= self._heartbeat_at(lane, steady_pause_ns)
+
+    def _heartbeat_at(self, lane: Lane, steady_pause_ns: int) -> int:
+        rtt_ns = lane.link.trip.rtt_ns
+        return self._now + max(steady_pause_ns, lane.outbound.heartbeat_pause_ns, 2 * rtt_ns)
 
     def _is_clear(self, lane: Any, size: int) -> bool:
         """Whether `Link.pump` would send this PDU now, whole and without a loss notice."""
         out, link = lane.outbound, lane.link
-        if size > _LARGE_BYTES or out.open or out.queue or lane.awaited:
+        if size > _LARGE_BYTES or out.open or len(out.queue) or lane.awaited:
             return False
         if link.local is not None:
             socket: LocalSocket = link.local.socket
-            return not socket.unsent and out.flight_cost < WINDOW_BYTES
+            return not len(socket.unsent) and out.flight_cost < _WINDOW_BYTES
         flow, now = out.flow, self._now
         return not (
             size + _LENGTH_BYTES > out.payload_bytes_max
@@ -122,18 +139,13 @@ class SendPredictor:
 
     def _header(self, lane: Any, flags: int, samples: int, size: int) -> bytes:
         """Return the bytes before a DATA datagram's only PDU, as `frames` defines them."""
-        out, way, encoder = lane.outbound, lane.way, self._encoder
-        source, session, target, channel = way[0], way[1], way[2], way[3]
+        out, encoder = lane.outbound, self._encoder
         before = out.packed_extra_samples
         if before or samples > 1:
             flags |= _COUNTED
         encoder.fixed(_DATA, 1)
         encoder.fixed(flags, 1)
-        encoder.fixed(source, 2)
-        encoder.fixed(channel, 2)
-        encoder.fixed(1, 2)
-        encoder.fixed(session, 8)
-        encoder.fixed(target, 8)
+        encoder.raw(lane.encoded_way)
         encoder.fixed(out.next_to_send, 8)
         encoder.fixed(self._deadline, 8)
         if flags & _COUNTED:
@@ -146,23 +158,23 @@ class SendPredictor:
     def _send_local(self, lane: Any, pdu: bytes, samples: int) -> None:
         out = lane.outbound
         socket: LocalSocket = lane.link.local.socket
-        poll = out.unpolled_cost > POLL_COST or self._now > out.poll_at
+        poll = out.unpolled_cost > _POLL_COST or self._now > out.poll_at
         header = self._header(lane, _LONG | _COUNTED | (_POLL if poll else 0), samples, len(pdu))
         if not socket.write(DATA, header, pdu):
             self.blocked.append(socket)
+        out.steady_pause_ns = _LOCAL_PAUSE_NS
         self._keep(lane, header, pdu, samples)
-        out.steady_pause_ns = HEARTBEAT_PAUSE_NS
         if poll:
-            out.unpolled_cost, out.poll_at = 0, self._now + HEARTBEAT_PAUSE_NS
+            out.unpolled_cost, out.poll_at = 0, self._now + _LOCAL_PAUSE_NS
         else:
-            out.unpolled_cost += len(pdu) + OVERHEAD_BYTES
+            out.unpolled_cost += len(pdu) + _OVERHEAD_BYTES
 
-    def _send_datagram(self, lane: Any, pdu: bytes, samples: int, direct: bool) -> None:
+    def _send_datagram(self, lane: Any, pdu: bytes, samples: int, is_bare: bool) -> None:
         link, out, endpoint = lane.link, lane.outbound, self._endpoint
         header, flow = self._header(lane, 0, samples, len(pdu)), out.flow
         size = len(header) + len(pdu)
         self._measure_interval(out)
-        if direct:
+        if is_bare:
             endpoint._udp.send_one(header + pdu, endpoint._addresses[link.peer])
             self._keep(lane, header, pdu, samples)
             flow._unpolled += size
@@ -197,6 +209,8 @@ class SendPredictor:
         out.bytes_in_flight += packet.size
         out.flight_cost += packet.cost
         lane.link.flight_cost += packet.cost
+        if lane.link.wake_at == _NEVER:
+            lane.link.wake_at = self._heartbeat_at(lane, out.steady_pause_ns)
         if samples > 1:
             packet.samples = samples
             out.packed_extra_samples += samples - 1
@@ -204,9 +218,18 @@ class SendPredictor:
 
     def _measure_interval(self, out: Any) -> None:
         """Delay the first heartbeat of steady traffic, as `Outbound.on_packet_sent` does."""
-        longest, latest = out._steady_max_ns, self._now - out._last_data_at
-        if longest and latest > NS_PER_MS:
-            latest, interval = min(latest, longest), out._interval_ns
-            out._interval_ns = interval = max(latest, (3 * interval + latest) >> 2)
-            out.steady_pause_ns = 3 * interval if 3 * interval <= longest else 0
+        if self._ends_interval(out):
+            out._interval_ns = self._smoothed_interval_ns(out)
+            out.steady_pause_ns = _steady_pause_ns(out, out._interval_ns)
             out._last_data_at = self._now
+
+    def _ends_interval(self, out: Outbound) -> bool:
+        return out._steady_max_ns > 0 and self._now - out._last_data_at > NS_PER_MS
+
+    def _smoothed_interval_ns(self, out: Outbound) -> int:
+        latest = min(self._now - out._last_data_at, out._steady_max_ns)
+        return max(latest, (3 * out._interval_ns + latest) >> 2)
+
+
+def _steady_pause_ns(out: Outbound, interval_ns: int) -> int:
+    return 3 * interval_ns if 3 * interval_ns <= out._steady_max_ns else 0
