@@ -17,6 +17,12 @@ def test_a_predictor_gives_the_bytes_and_the_state_of_its_core(name, seeds):
     assert sum(misses) > 5 * seeds
 
 
+@pytest.mark.parametrize("seeds", [2, pytest.param(100, marks=pytest.mark.release)])
+def test_long_tags_are_predicted_too(seeds):
+    runs = [compare_cores("bounded-jang", seed, 1_000, crowded=True) for seed in range(seeds)]
+    assert sum(hits for hits, _ in runs) > 100 * seeds
+
+
 @pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.release)])
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("path", PATHS)

@@ -12,11 +12,14 @@ from order_harness.prediction import compare_cores
 from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
 from orderwire.aio.pubsub.prediction.sending import SendPredictor
 from orderwire.ordering.prediction.base import Predictor
-from orderwire.ordering.prediction.cores import CausalPredictor, FifoPredictor, UnorderedPredictor
+from orderwire.ordering.prediction.causal import CausalPredictor
+from orderwire.ordering.prediction.cores import FifoPredictor, UnorderedPredictor
+from orderwire.ordering.prediction.entries import EntryTable
 from orderwire.participant.bursts.lone import LoneReceiver, LoneSender
 
 SEEDS = 12
 CAUSAL, FIFO = partial(compare_cores, "bounded-jang"), partial(compare_cores, "fifo")
+CROWDED = partial(compare_cores, "bounded-jang", steps=1_000, crowded=True)
 UNORDERED = partial(compare_cores, "unordered")
 NETWORK = partial(compare_participants, "network", "causal")
 HOLDING = partial(compare_participants, "network", "fifo")
@@ -26,10 +29,16 @@ MUTANTS = [
     (CAUSAL, CausalPredictor._are_settled, "return False", "pass"),
     (CAUSAL, CausalPredictor._accept, "self._held or ", ""),
     (CAUSAL, CausalPredictor._accept, "self.stamp <= delivered", "self.stamp < delivered"),
-    (CAUSAL, CausalPredictor._accept, "pdu.is_notice or ", ""),
-    (CAUSAL, CausalPredictor._merge_plain, "known.sole = None", "pass"),
-    (CAUSAL, CausalPredictor._plain_causes, " and sole[1] == remote", ""),
-    (CAUSAL, CausalPredictor._plain_causes, "causes.append((sender, stamp))", "pass"),
+    (CAUSAL, CausalPredictor._read_listed, "count & 1 or ", ""),
+    (CAUSAL, CausalPredictor._read_marks, "return waits", "return []"),
+    (CAUSAL, CausalPredictor._merge, "known.sole = None", "pass"),
+    (CAUSAL, CausalPredictor._merge, "self._table.drop_own_empty()", "pass"),
+    (CAUSAL, CausalPredictor._sole_stamp, " and sole[1] == to.remote", ""),
+    (CAUSAL, CausalPredictor._write_waits, "if waits:", "if False:"),
+    (CAUSAL, CausalPredictor._write_waits, "sender == peer", "False"),
+    (CROWDED, CausalPredictor._write_marks, "sorted(marks)", "marks"),
+    (CAUSAL, EntryTable.extract, "stamp < dead", "False"),
+    (CAUSAL, EntryTable.merge, "destinations & mine[at][1]", "destinations"),
     (CAUSAL, CausalPredictor.send, "highest + 1", "highest"),
     (FIFO, FifoPredictor._accept, "sequence != incoming.next", "sequence < incoming.next"),
     (FIFO, FifoPredictor._accept, " or incoming.waiting", ""),

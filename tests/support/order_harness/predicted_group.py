@@ -194,10 +194,16 @@ def _on_network(scenario, **options):
 
 
 class _OrderedLoop(VirtualLoop):
-    """The kernel's order of ready sockets depends on the timing of earlier acknowledgements."""
+    """Serves one socket at a time, and only when idle.
+
+    With prediction a local link sends its pings at other times. A ping makes a socket ready
+    earlier, which would reorder concurrent messages.
+    """
 
     def _process_events(self, events):
-        super()._process_events(sorted(events, key=lambda event: event[0].fd))
+        timer_due = self._scheduled and self._scheduled[0].when() <= self.time()
+        if events and not self._ready and not timer_due:
+            super()._process_events([min(events, key=lambda event: event[0].fd)])
 
 
 def _on_one_host(scenario, **options):

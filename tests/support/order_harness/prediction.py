@@ -48,7 +48,9 @@ class Pair:
         effects = self.plain.submit(command, now) if predicts else self.both("submit", command, now)
         copies = [(e.to, self.codec.encode(e.pdu)) for e in effects if isinstance(e, Send)]
         if predicts:
+            bound = predictor.plain_bytes(to, now)
             controls = predictor.send(to, now)
+            assert not bound or max(map(len, controls)) <= bound
             assert [(p, c + b"x") for p, c in zip(to.peers, controls, strict=True)] == copies
             stamp, size = predictor.stamp * predictor.tick_ns, sum(map(len, controls))
             assert Indicate(Sent(predictor.number, stamp, destinations, size)) in effects
@@ -74,18 +76,19 @@ class Pair:
         assert state_of(self.fast) == state_of(self.plain)
 
 
-def compare_cores(name, seed, steps=300):
+def compare_cores(name, seed, steps=300, crowded=False):
     """Lose, repeat, reorder and delay PDUs, and restart members.
 
-    Returns how many PDUs were predicted and how many not.
+    A `crowded` group has long tags. Returns how many PDUs were predicted and how many not.
     """
     random = Random(seed)
-    ids = random.sample(range(size := random.choice([4, 4, 200])), random.randint(2, 4))
-    settings = OrderingSettings(members=size, lifetime_ns=ms(5), tick_ns=1_000)
+    size = random.choice([12 if crowded else 4] * 2 + [200])
+    ids = random.sample(range(size), 12 if crowded else random.randint(2, 4))
+    settings = OrderingSettings(members=size, lifetime_ns=ms(100 if crowded else 5), tick_ns=1_000)
     members = {me: Pair(name, me, settings) for me in ids}
 
     def some():
-        return sum(1 << each for each in random.sample(ids, random.randint(1, len(ids))))
+        return sum(1 << each for each in random.sample(ids, random.randint(1, min(4, len(ids)))))
 
     usual, now, flying = {me: some() for me in ids}, 17 * 10**17, []
     ended = []
@@ -102,7 +105,7 @@ def compare_cores(name, seed, steps=300):
         elif chance < 0.05:
             members[me].both("wake", now)
         elif chance < 0.25 or not flying:
-            to = usual[me] if random.random() < 0.8 else some()
+            to = usual[me] if random.random() < (0.2 if crowded else 0.8) else some()
             copies = members[me].send(to, now - random.choice([0, 9_000]), random.random() < 0.9)
             flying += [(me, *each) for each in copies]
         else:

@@ -1,18 +1,15 @@
-"""The predictors of the three common orders. Each works directly on the state of its core."""
+"""Chooses a core's predictor, and has those of `Unordered` and `Fifo`."""
 
 from typing import Any
 
 from orderwire.kernel import ProcessId
 from orderwire.ordering.bounded_jang import BoundedJang
-from orderwire.ordering.bounded_jang_codec import NO_FLOOR, BoundedJangCodec
-from orderwire.ordering.causal_node import Wait
 from orderwire.ordering.fifo import Fifo, incarnation_of
 from orderwire.ordering.prediction.base import Addressees, Predictor
+from orderwire.ordering.prediction.causal import CausalPredictor
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.stamps import StampClock
 from orderwire.ordering.unordered import Unordered
-
-_CAUSE_BYTES_MAX = 12
 
 
 def predictor_for(core: object, me: ProcessId, settings: OrderingSettings) -> Predictor | None:
@@ -111,134 +108,3 @@ class FifoPredictor(ClockedPredictor):
         incoming.newest_stamp = max(incoming.newest_stamp, self.stamp)
         self._stamp_delivery(now)
         return True
-
-
-class CausalPredictor(Predictor):
-    """Expects a message whose causes have all been delivered, while no other message waits.
-
-    It encodes and parses *plain* tags, which only name causes that every destination waits for:
-    the sender's previous message, and messages that it has read since. The core makes and merges
-    the other tags.
-    """
-
-    def __init__(self, core: BoundedJang, me: ProcessId, settings: OrderingSettings) -> None:
-        Predictor.__init__(self, me, settings)
-        self._core: Any = core
-        self._known, self._held, self._blocked = core._known, core._held, core._blocked
-        self._entries, self._floors = core._known._entries, core._known.floors
-        self._dead_after = min(core._dead_after, 1 << 62)
-        self._decode = BoundedJangCodec(me, settings).decode
-        self._me_bit = 1 << me
-
-    def plain_bytes(self, to: Addressees, now: int) -> int:
-        """Add the causes of a plain tag."""
-        before = self._core._now
-        causes = self._plain_causes(to.remote, max(now, before))
-        if causes is None:
-            return 0
-        return Predictor.plain_bytes(self, to, now) + _CAUSE_BYTES_MAX * len(causes)
-
-    def send(self, to: Addressees, now: int) -> list[bytes]:
-        """Return the header and the tag for each peer."""
-        core = self._core
-        before, highest = core._now, core._highest
-        now = max(now, before)
-        self.number, self.stamp = core._number, max(now // self.tick_ns, highest + 1)
-        core._now, core._highest, core._number = now, self.stamp, self.number + 1
-        causes = self._plain_causes(to.remote, now)
-        if causes is None:
-            sends: list[Any] = []
-            core._send_copies(sends, self.number, self.stamp, to.destinations, to.remote, b"")
-            return [each.pdu.control for each in sends]
-        self._write_header(to)
-        self._control.varint(0)
-        self._control.varint(len(causes) << 1)
-        for sender, stamp in causes:
-            self._control.varint(sender)
-            self._control.varint(self.stamp - stamp)
-            if sender != self._me:
-                self._entries[sender] = ((stamp, 0),)  # this message covers it
-        if self._known.sole is None:
-            self._entries.pop(self._me, None)  # as in the core, the new entry comes last
-        self._known.sole = sole = self.stamp, to.remote
-        self._entries[self._me] = (sole,)
-        return [self._control.take()] * len(to.peers)
-
-    def _plain_causes(self, remote: int, now: int) -> list[Wait] | None:
-        """Return the causes of the next message, if its tag is plain."""
-        dead = (now + self.tick_ns - 1) // self.tick_ns - self._dead_after
-        sole = self._known.sole
-        if sole is not None and sole[1] == remote and sole[0] >= dead:
-            return [(self._me, sole[0])]
-        if self._floors or self._known._own_is_empty:
-            return None
-        causes = []
-        for sender, group in self._entries.items():
-            stamp, undelivered = group[0]
-            if len(group) > 1 or stamp < dead:
-                return None
-            if undelivered:
-                if undelivered != remote and undelivered != remote & ~(1 << sender):
-                    return None
-                causes.append((sender, stamp))
-        return causes
-
-    def _accept(self, source: ProcessId, now: int) -> bool:
-        core = self._core
-        delivered = core._delivered
-        if self._held or self.stamp <= delivered[source]:
-            return False
-        causes = self._read_plain_causes()
-        if causes is not None:
-            if not self._are_settled(causes, delivered, now):
-                return False
-            self._merge_plain(source, causes)
-        else:
-            pdu = self._decode(self._front)
-            if pdu.is_notice or pdu.floor != NO_FLOOR:
-                return False
-            if not self._are_settled(list(core._waits(pdu)), delivered, now):
-                return False
-            self.control_bytes = len(pdu.control)
-            self._known.merge_tag(source, pdu)
-        highest = core._highest
-        delivered[source] = self.stamp
-        core._now, core._highest = now, max(highest, self.stamp)
-        blocked = self._blocked[source]
-        if blocked:
-            blocked.clear()  # nothing waits, so these were released by their deadlines
-        return True
-
-    def _read_plain_causes(self) -> list[Wait] | None:
-        if self._read_varint():
-            return None
-        count = self._read_varint()
-        if count & 1:
-            return None
-        causes = []
-        for _ in range(count >> 1):
-            sender = self._read_varint()
-            age = self._read_varint()
-            if sender >= self._members or not 0 < age <= self.stamp:
-                return None
-            causes.append((sender, self.stamp - age))
-        repeats = len(causes) > 1 and len(dict(causes)) < len(causes)
-        return None if repeats else causes
-
-    def _are_settled(self, causes: list[Wait], delivered: list[int], now: int) -> bool:
-        for sender, stamp in causes:
-            if stamp > delivered[sender] and not self._has_expired(stamp, now):
-                return False
-        return True
-
-    def _merge_plain(self, source: ProcessId, causes: list[Wait]) -> None:
-        known = self._known
-        known.sole = None
-        mine = self._entries.get(source)
-        continues = len(causes) == 1 and causes[0][0] == source and not known._own_is_empty
-        if continues and mine is not None and mine[0][0] < self.stamp:
-            others = self.destinations ^ self._me_bit
-            self._entries[source] = ((self.stamp, others and others & ~(1 << source)),)
-        else:
-            covered = {sender: ((stamp, 0),) for sender, stamp in causes}
-            known.merge(source, self.stamp, self.destinations, covered)
