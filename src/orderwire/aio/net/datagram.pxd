@@ -3,7 +3,6 @@ from libc.stdint cimport int64_t
 
 from orderwire.aio.net.turn cimport Turn
 
-@cython.final
 cdef class DatagramSocket:
     cdef public object _socket, receive_bytes
     cdef public bint offload

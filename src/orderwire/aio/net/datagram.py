@@ -184,7 +184,8 @@ def as_received(own: str, address: Address) -> Address | None:
 
 
 class DatagramSocket:
-    """One UDP socket on the loop.
+    """DatagramSocket(udp, *, offload, received, drained, now, merged=None, turn=None)\n--\n
+    One UDP socket on the loop.
 
     `received(data, address, arrived)` gets every datagram, valid until it returns; `drained()`
     follows each drain.  The arrival instant is read once per receive call.  `merged`, if given,

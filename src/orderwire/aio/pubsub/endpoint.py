@@ -783,7 +783,9 @@ class Endpoint:
         """Send the reports that members on this host have requested."""
         for link in self._links.values():
             if link.local is not None:
-                link.acknowledge(self.clock.now())
+                for lane in link.lanes.values():
+                    if lane.report_now:
+                        link.after_batch(lane, self.clock.now())
 
     def _touch(self, lane: Lane) -> None:
         self._touched[lane] = None

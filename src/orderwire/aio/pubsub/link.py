@@ -37,7 +37,7 @@ LANE_BYTES_MIN = 64 << 10
 
 REPORT_BYTES = 512 << 10
 REPORT_DATAGRAMS = 16
-"""A receiver reports unprompted after this many bytes or datagrams."""
+"""On a network, a receiver reports unprompted after this many bytes or datagrams."""
 _SMALL_BYTES = LANE_BYTES_MIN // (2 * REPORT_DATAGRAMS)
 
 NOTICE_BYTES_MAX = 16 << 10
@@ -776,15 +776,17 @@ class Link(LinkState):
     def after_batch(self, lane: Lane, now: Instant) -> None:
         """Send a report and a ping if they are due, after a batch of this lane's input."""
         inbound = lane.inbound
-        if (
-            lane.report_now
-            or inbound.unreported_bytes >= REPORT_BYTES
-            or (inbound.unreported_datagrams >= REPORT_DATAGRAMS and self.local is None)
-        ):
+        unprompted = self.local is None and (
+            inbound.unreported_bytes >= REPORT_BYTES
+            or inbound.unreported_datagrams >= REPORT_DATAGRAMS
+        )
+        if lane.report_now or unprompted:
             if lane.paused:
                 self._report(lane, now, inbound.unrequested(), 0)
             else:
                 self._report_missing(lane, now)
+        elif self.local is not None:
+            return  # its pings go with its reports
         self._ping_when_due(now)
 
     def resumed(self, lane: Lane, now: Instant) -> None:

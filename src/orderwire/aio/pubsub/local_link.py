@@ -86,7 +86,8 @@ class LocalLink:
         out.on_packet_sent(packet, now)
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
         if not self._send_shared(packet.data, packet.body):  # those are acknowledged unprompted
-            out.unpolled_cost += cost
+            # Without a sole PDU's header, whose form differs if it is predicted.
+            out.unpolled_cost += cost - len(packet.data) if packet.body else cost
             if poll := packet.large or out.unpolled_cost > POLL_COST or now > out.poll_at:
                 out.unpolled_cost, out.poll_at = 0, now + HEARTBEAT_PAUSE_NS
             self.socket.send(

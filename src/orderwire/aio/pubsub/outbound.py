@@ -20,7 +20,7 @@ from orderwire.aio.pubsub.frames import (
     pdus_of,
     readdressed,
 )
-from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet, alias_slots
+from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet, alias_slots, discard_below
 from orderwire.aio.pubsub.prediction.state import OutboundState
 from orderwire.aio.pubsub.segments import HEADER_BYTES as SEGMENT_HEADER_BYTES
 from orderwire.aio.pubsub.streaming import StreamSender
@@ -364,7 +364,8 @@ class Outbound(OutboundState):
         # A retransmission needs as long as other datagrams to pass the bottleneck's queue.
         pause_ns = self.flow.rtt_ns if self.flow.blocked else 0
         flight = self.sent_packets
-        freed = 0
+        size, freed = discard_below(flight, min(seen, missing[0].first) if missing else seen)
+        self.bytes_in_flight -= size
         kept: list[Packet] = []
         retransmit: list[tuple[Packet, int]] = []
         at = 0

@@ -10,3 +10,6 @@ cdef class Packet:
     cdef public bint large, streamed
 
     cdef fill(self, int64_t first, int64_t last, deadline, data, bint streamed, body)
+
+@cython.locals(packet=Packet, size=int64_t, cost=int64_t)
+cpdef tuple discard_below(packets, int64_t number)

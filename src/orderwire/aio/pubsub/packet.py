@@ -1,5 +1,7 @@
 """The unit that a link sends, keeps and retransmits."""
 
+from collections import deque
+
 from orderwire.aio.pubsub.frames import polling
 
 OVERHEAD_BYTES = 768
@@ -117,3 +119,17 @@ class Packet:
     def datagram(self, poll: bool = False) -> bytes:
         """Return the whole datagram; with `poll`, it requests an acknowledgement."""
         return (polling(self.data) if poll else self.data) + self.body
+
+
+def discard_below(packets: deque[Packet], number: int) -> tuple[int, int]:
+    """Remove the packets that end before a number; return the size and cost of their datagrams."""
+    size = cost = 0
+    while len(packets):
+        packet = packets[0]
+        if packet.last >= number:
+            break
+        packets.popleft()
+        if not packet.streamed:
+            size += packet.size
+            cost += packet.cost
+    return size, cost

@@ -27,7 +27,7 @@ cdef class ReaderBase:
     @cython.locals(bytes_in=int64_t)
     cdef _enqueue(self, samples)
 
-    @cython.locals(_=Py_ssize_t, sleeper=Sleeper)
+    @cython.locals(_=Py_ssize_t)
     cdef _wake_sleepers(self)
 
     @cython.locals(looked=int64_t, now=int64_t, run=Py_ssize_t, _=Py_ssize_t)

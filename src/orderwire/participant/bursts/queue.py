@@ -143,10 +143,9 @@ class ReaderBase:
     def _wake_sleepers(self) -> None:
         for _ in range(len(self._sleepers)):  # a woken thread may sleep again before this ends
             try:
-                sleeper = self._sleepers.popleft()
+                self._sleepers.popleft().wake()
             except IndexError:  # its thread has just timed out
                 break
-            sleeper.wake()
 
     def _sleep(self, deadline: float | None) -> bool:
         """Block this thread until the queue may have changed; return False at the deadline."""

@@ -88,13 +88,13 @@ class ReceivePredictor:
             self._is_done = on_pdu(source, data[at:end], arrived) is True
         except Exception as error:
             self._failed(error)
+        inbound.unreported_bytes += size
+        if flags & _POLL:
+            lane.report_now = True
         if is_local and self._is_done:
             if flags & _POLL:
                 self._polled()
             return True
-        inbound.unreported_bytes += 0 if is_local else size
-        if flags & _POLL:
-            lane.report_now = True
         if not self._is_done or _owes_response(link, lane, arrived):
             self._touched(lane)
         return True

@@ -6,7 +6,7 @@ from orderwire.aio.pubsub.packet cimport Packet
 from orderwire.aio.pubsub.prediction.state cimport LaneState, OutboundState
 from orderwire.ordering.prediction.base cimport Encoder
 
-cdef int64_t _NEVER, _WINDOW_BYTES, _POLL_COST, _LOCAL_PAUSE_NS
+cdef int64_t _NEVER, _WINDOW_BYTES, _POLL_COST
 cdef int _DATA, _LONG, _COUNTED, _POLL
 cdef Py_ssize_t _LARGE_BYTES, _LENGTH_BYTES, _HEADER_BYTES_MAX, _OVERHEAD_BYTES
 
@@ -14,7 +14,7 @@ cdef Py_ssize_t _LARGE_BYTES, _LENGTH_BYTES, _HEADER_BYTES_MAX, _OVERHEAD_BYTES
 cdef class SendPredictor:
     cdef readonly list blocked
     cdef object _endpoint, _lifetime_ns, _clock, _monotonic_ns, _deadline
-    cdef int64_t _now
+    cdef int64_t _now, _local_pause_ns
     cdef dict _lanes
     cdef Encoder _encoder
 

@@ -2,10 +2,9 @@
 
 from typing import Any
 
-from orderwire.aio.pubsub import frames
+from orderwire.aio.pubsub import frames, local_link
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.link import _SMALL_BYTES, NOTICE_BYTES_MAX, Lane
-from orderwire.aio.pubsub.local_link import HEARTBEAT_PAUSE_NS, POLL_COST, WINDOW_BYTES
 from orderwire.aio.pubsub.local_socket import DATA, LocalSocket
 from orderwire.aio.pubsub.outbound import Outbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Packet
@@ -14,7 +13,7 @@ from orderwire.ordering.prediction.base import Encoder
 
 _DATA, _LONG, _COUNTED, _POLL = frames.DATA, frames.LONG, frames.COUNTED, frames.POLL
 _LARGE_BYTES, _LENGTH_BYTES, _NEVER = LARGE_BYTES, frames.LENGTH_BYTES, NEVER
-_WINDOW_BYTES, _POLL_COST, _LOCAL_PAUSE_NS = WINDOW_BYTES, POLL_COST, HEARTBEAT_PAUSE_NS
+_WINDOW_BYTES, _POLL_COST = local_link.WINDOW_BYTES, local_link.POLL_COST
 _OVERHEAD_BYTES = OVERHEAD_BYTES
 _HEADER_BYTES_MAX = frames.HEAD_BYTES + frames.COUNTS.size + frames.LENGTH_BYTES
 
@@ -34,6 +33,7 @@ class SendPredictor:
         self._endpoint, self._lanes, self._lifetime_ns = endpoint, lanes, lifetime_ns
         self._clock, self._monotonic_ns = endpoint.clock, endpoint.clock.monotonic_ns
         self._now = self._deadline = 0
+        self._local_pause_ns = local_link.HEARTBEAT_PAUSE_NS
         self._encoder = Encoder()
 
     def send(self, to: ProcessId, pdu: bytes, samples: int) -> bool:
@@ -88,7 +88,7 @@ class SendPredictor:
         """Whether `Endpoint.watch` would leave the link's timer as it is after a send."""
         armed, out = self._endpoint._timers.get(lane.link.peer), lane.outbound
         if lane.link.local is not None:
-            steady_pause_ns = _LOCAL_PAUSE_NS
+            steady_pause_ns = self._local_pause_ns
         elif self._ends_interval(out):
             steady_pause_ns = _steady_pause_ns(out, self._smoothed_interval_ns(out))
         else:
@@ -158,16 +158,15 @@ class SendPredictor:
     def _send_local(self, lane: Any, pdu: bytes, samples: int) -> None:
         out = lane.outbound
         socket: LocalSocket = lane.link.local.socket
+        out.unpolled_cost += len(pdu) + _OVERHEAD_BYTES
         poll = out.unpolled_cost > _POLL_COST or self._now > out.poll_at
         header = self._header(lane, _LONG | _COUNTED | (_POLL if poll else 0), samples, len(pdu))
         if not socket.write(DATA, header, pdu):
             self.blocked.append(socket)
-        out.steady_pause_ns = _LOCAL_PAUSE_NS
+        out.steady_pause_ns = self._local_pause_ns
         self._keep(lane, header, pdu, samples)
         if poll:
-            out.unpolled_cost, out.poll_at = 0, self._now + _LOCAL_PAUSE_NS
-        else:
-            out.unpolled_cost += len(pdu) + _OVERHEAD_BYTES
+            out.unpolled_cost, out.poll_at = 0, self._now + self._local_pause_ns
 
     def _send_datagram(self, lane: Any, pdu: bytes, samples: int, is_bare: bool) -> None:
         link, out, endpoint = lane.link, lane.outbound, self._endpoint
