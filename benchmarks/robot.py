@@ -69,7 +69,7 @@ def measure(system: str, name: str, options: argparse.Namespace) -> dict[str, fl
     return {
         "p50_us": latencies_ns[len(latencies_ns) // 2] / 1e3,
         "p99_us": latencies_ns[len(latencies_ns) * 99 // 100] / 1e3,
-        "cpu_us": cpu_s * 1e6 / (count * (case.subscribers + case.hops)),
+        "cpu_us": cpu_s * 1e6 / (case.deliveries(count) * (case.subscribers + case.hops)),
         "reader_mib": memory / 2**20,
     }
 

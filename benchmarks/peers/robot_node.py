@@ -28,12 +28,22 @@ class Case:
     subscribers: int = 1
     hops: int = 0
     """Nodes between the publisher and the subscriber. Each reads one topic and writes the next."""
+    apart: bool = False
+    """Whether each subscriber reads only the topic with its own number."""
+
+    def deliveries(self, count):
+        """Return how many of `count` messages each subscriber gets."""
+        return count // self.topics if self.apart else count
+
+    def pattern(self, role):
+        return role[3:] if self.apart else "*"
 
 
 CASES = {
     "imu": Case("320 B at 1 kHz", 320, 1000),
     "imu-4-readers": Case("320 B at 500 Hz, four readers", 320, 500, subscribers=4),
     "joints-20-topics": Case("600 B at 2 kHz on 20 topics, two readers", 600, 2000, 20, 2),
+    "apart": Case("600 B at 1 kHz on two topics, one reader each", 600, 1000, 2, 2, apart=True),
     "scan": Case("30 kB at 200 Hz, two readers", 30_000, 200, subscribers=2),
     "chain": Case("320 B at 500 Hz through a chain of three nodes", 320, 500, hops=3),
     "camera": Case("6 MB at 15 Hz", 6_000_000, 15),
@@ -93,7 +103,9 @@ def ours(case, role, count, folder, **reading):
     with ow.sync.Participant(role) as p:
 
         def read(callback):
-            p.reader(f"t{stage - 1}/*", order=order, callback=callback, **reading)
+            p.reader(
+                f"t{stage - 1}/{case.pattern(role)}", order=order, callback=callback, **reading
+            )
 
         if role.startswith("sub"):
             latencies = Latencies(count)
@@ -102,7 +114,7 @@ def ours(case, role, count, folder, **reading):
             return
         writers = [p.writer(ow.Topic(f"t{stage}/{i}", order)) for i in range(case.topics)]
         for w in writers:
-            w.wait_matched(case.subscribers, timeout_s=30)
+            w.wait_matched(1 if case.apart else case.subscribers, timeout_s=30)
         if role == "pub":
             publish([w.write for w in writers], case, count)
         else:
@@ -124,7 +136,7 @@ def zenoh(case, role, count, folder):
     if not role.startswith("sub"):
         config.insert_json5("listen/endpoints", json.dumps([f"tcp/127.0.0.1:{7447 + stage}"]))
     with z.open(config) as s:
-        read = partial(s.declare_subscriber, f"t{stage - 1}/*")
+        read = partial(s.declare_subscriber, f"t{stage - 1}/{case.pattern(role)}")
         if role.startswith("sub"):
             latencies = Latencies(count)
             with read(lambda sample: latencies(sample.payload.to_bytes())):
@@ -144,7 +156,7 @@ def zenoh(case, role, count, folder):
 
 
 def iceoryx2(case, role, count, folder):
-    """Use a service per topic, and per stage an event service whose ids are topic numbers."""
+    """Use a service per topic, and per set of readers an event service with topic numbers."""
     import iceoryx2 as iox
 
     iox.set_log_level(iox.LogLevel.Error)
@@ -155,7 +167,10 @@ def iceoryx2(case, role, count, folder):
         return node.service_builder(iox.ServiceName.new(f"{os.path.basename(folder)}/{name}"))
 
     def services(stage):
-        events = service(f"{stage}/events").event().open_or_create()
+        events = [
+            service(f"{stage}/events{i}").event().open_or_create()
+            for i in range(case.topics if case.apart else 1)
+        ]
         return events, [
             service(f"{stage}/{i}")
             .publish_subscribe(iox.Slice[ctypes.c_uint8])
@@ -166,7 +181,7 @@ def iceoryx2(case, role, count, folder):
 
     def writer(i):
         publisher = outputs[i].publisher_builder().initial_max_slice_len(case.size).create()
-        event = iox.EventId.new(i)
+        event, notifier = iox.EventId.new(i), notifiers[i % len(notifiers)]
 
         def write(frame):
             sample = publisher.loan_slice_uninit(case.size)
@@ -188,14 +203,15 @@ def iceoryx2(case, role, count, folder):
     stage = stage_of(case, role)
     if not role.startswith("sub"):
         written, outputs = services(stage)
-        notifier = written.notifier_builder().create()
+        notifiers = [events.notifier_builder().create() for events in written]
         writes = [writer(i) for i in range(case.topics)]
     if role == "pub":
         publish(writes, case, count)
         return
     arrived, inputs = services(stage - 1)
-    readers = [topic.subscriber_builder().create() for topic in inputs]
-    listener, latencies = arrived.listener_builder().create(), Latencies(count)
+    wanted = [int(role[3:])] if case.apart else range(case.topics)
+    readers = {i: inputs[i].subscriber_builder().create() for i in wanted}
+    listener, latencies = arrived[wanted[0]].listener_builder().create(), Latencies(count)
     if role.startswith("sub"):
         latencies.report(partial(receive, latencies))
         return
@@ -208,7 +224,9 @@ def iceoryx2(case, role, count, folder):
 def main():
     system, role, name, count, folder = sys.argv[1:]
     systems = {"ours": ours, "zero-copy": zero_copy, "zenoh": zenoh, "iceoryx2": iceoryx2}
-    systems[system](CASES[name], role, int(count), folder)
+    case = CASES[name]
+    count = case.deliveries(int(count)) if role.startswith("sub") else int(count)
+    systems[system](case, role, count, folder)
 
 
 if __name__ == "__main__":
