@@ -22,14 +22,13 @@ def every_write_is_lone(monkeypatch):
     monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 0)
 
 
-def pair(**settings):
+def group(*more, **settings):
     """Each reading advances their clock, so a busy machine does not look like a long path."""
     tick = itertools.count(10**9, 2_000).__next__
     clock = GroupClock(monotonic_ns=tick, wall_ns=lambda: 17 * 10**17 + tick())
-    options = {"members": free_members("ana", "ben"), "settings": EndpointSettings(**settings)}
-    return [
-        sync.Participant(name, clock=clock, restarted=False, **options) for name in ("ana", "ben")
-    ]
+    names = "ana", "ben", *more
+    options = {"members": free_members(*names), "settings": EndpointSettings(**settings)}
+    return [sync.Participant(name, clock=clock, restarted=False, **options) for name in names]
 
 
 def predicted(participant):
@@ -40,7 +39,7 @@ def predicted(participant):
 @pytest.mark.parametrize("local", [True, False])
 @pytest.mark.parametrize("order", [CAUSAL, Fifo(), Unordered()], ids=lambda order: order.label)
 def test_a_direct_send_runs_no_bytecode_in_which_a_signal_handler_could_run(order, local):
-    ana, ben = pair(local=local)
+    ana, ben = group(local=local)
     with ana, ben:
         topic, direct, exposed, calls = Topic("t", order), 0, [], []
         writer, reader = ana.writer(topic), ben.reader(topic)
@@ -69,8 +68,40 @@ def test_a_direct_send_runs_no_bytecode_in_which_a_signal_handler_could_run(orde
         assert direct == DIRECT_WRITES
 
 
+def interpreted_calls(function, *arguments):
+    calls = []
+
+    def profile(frame, event, _):
+        if event == "call" and "orderwire" in frame.f_globals["__name__"]:
+            calls.append(frame.f_code.co_qualname)
+
+    sys.setprofile(profile)
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+@pytest.mark.skipif(bool(why_interpreted()), reason="interpreted writes always postpone signals")
+def test_topics_with_different_readers_are_sent_directly():
+    ana, ben, cai = group("cai")
+    with ana, ben, cai:
+        topics, direct = [Topic(name, CAUSAL) for name in ("left", "right")], 0
+        writers = [ana.writer(topic) for topic in topics]
+        readers = ben.reader(topics[0]), cai.reader(topics[1])
+        for writer in writers:
+            writer.wait_matched(1, 30)
+        for number in range(WRITES_MAX):
+            direct += interpreted_calls(writers[number % 2].write, b"x") == ["Writer.write"]
+            assert readers[number % 2].take(30).number == number
+            if direct == DIRECT_WRITES:
+                break
+        assert direct == DIRECT_WRITES
+
+
 def test_a_direct_send_that_fills_the_socket_is_completed():
-    ana, ben = pair()
+    ana, ben = group()
     with ana, ben:
         topic, stopped, resume = Topic("t", Fifo()), threading.Event(), threading.Event()
         writer, reader = ana.writer(topic), ben.reader(topic)
@@ -96,7 +127,7 @@ def test_a_direct_send_that_fills_the_socket_is_completed():
 )
 def test_it_can_be_turned_off(setting, variable, is_on, monkeypatch):
     monkeypatch.setenv("ORDERWIRE_PREDICTION", variable)
-    ana, ben = pair(prediction=setting)
+    ana, ben = group(prediction=setting)
     with ana, ben:
         writer, reader = ana.writer(Topic("t", CAUSAL)), ben.reader(Topic("t", CAUSAL))
         writer.wait_matched(1, 30)

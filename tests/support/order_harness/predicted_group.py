@@ -196,8 +196,7 @@ def _on_network(scenario, **options):
 class _OrderedLoop(VirtualLoop):
     """Serves one socket at a time, and only when idle.
 
-    With prediction a local link sends its pings at other times. A ping makes a socket ready
-    earlier, which would reorder concurrent messages.
+    A restarted member's handshake may then overtake its last acknowledgement, as after a crash.
     """
 
     def _process_events(self, events):

@@ -148,11 +148,12 @@ class Endpoint:
             watch=self.watch,
             end_backlogs=self._pausing.end,
         )
+        acknowledge = partial(self._turn.after_reader, self._acknowledge_local)
         self._predictor = ReceivePredictor(
             clock,
             dispatch=self._dispatch_local,
             touched=self._touch,
-            polled=lambda: self._turn.after_reader(self._acknowledge_local),
+            polled=partial(self._turn.call_soon, acknowledge),
             failed=self.callback_failed,
         )
         self._local = LocalLinks(

@@ -8,7 +8,6 @@ cdef Py_ssize_t _ENTRY_BYTES_MAX
 
 # Sets of members, and the operands of their shifts, are objects: a group may exceed 64 members.
 
-@cython.final
 cdef class CausalPredictor(Predictor):
     cdef object _core, _known, _me_bit
     cdef dict _held, _entries, _floors
