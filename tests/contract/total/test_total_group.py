@@ -275,6 +275,7 @@ async def test_the_relay_repeats_pdus_after_a_real_loss(monkeypatch: pytest.Monk
                 send(*arguments)
 
         monkeypatch.setattr(endpoint, "datagrams", lose_some)
+        monkeypatch.setattr(endpoint, "is_impaired", True)  # so that no send bypasses it
         told = Told(3)
         await run_to_rest(groups, told, 150, seed=2)
         _check(told)
