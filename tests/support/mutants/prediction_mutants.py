@@ -30,7 +30,7 @@ MUTANTS = [
     (CAUSAL, CausalPredictor._accept, "self._held or ", ""),
     (CAUSAL, CausalPredictor._accept, "self.stamp <= delivered", "self.stamp < delivered"),
     (CAUSAL, CausalPredictor._read_listed, "count & 1 or ", ""),
-    (CAUSAL, CausalPredictor._read_marks, "return waits", "return []"),
+    (CROWDED, CausalPredictor._read_marks, "return waits", "return []"),
     (CAUSAL, CausalPredictor._merge, "known.sole = None", "pass"),
     (CAUSAL, CausalPredictor._merge, "self._table.drop_own_empty()", "pass"),
     (CAUSAL, CausalPredictor._sole_stamp, " and sole[1] == to.remote", ""),

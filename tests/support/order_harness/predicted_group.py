@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from functools import partial
+from functools import lru_cache, partial
 from random import Random
 from unittest.mock import patch
 
@@ -218,22 +218,26 @@ def _on_one_host(scenario, **options):
 PATHS = {"network": _on_network, "local": _on_one_host}
 
 
-def compare_participants(path, order, seed, steps=300, traced=False):
-    """Run a schedule twice; return the number of PDUs that each incarnation has predicted."""
-
+def _run(path, order, seed, steps, traced, prediction):
     def scenario(create, network):
         return Schedule(ORDERS[order], seed, create, network).run(steps)
 
-    def run(prediction):
-        sink, settings = MemorySink(), EndpointSettings(prediction=prediction)
-        trace = ow.Trace(run="r", sink=sink) if traced else None
-        seen, predicted = PATHS[path](scenario, settings=settings, trace=trace)
-        events = [event for batch in sink.batches for event in batch.to_pylist()]
-        assert (len(events) > steps) == traced
-        return seen + events, predicted
+    sink, settings = MemorySink(), EndpointSettings(prediction=prediction)
+    trace = ow.Trace(run="r", sink=sink) if traced else None
+    seen, predicted = PATHS[path](scenario, settings=settings, trace=trace)
+    events = [event for batch in sink.batches for event in batch.to_pylist()]
+    assert (len(events) > steps) == traced
+    return seen + events, predicted
 
-    expected, unpredicted = run(False)
-    seen, predicted = run(True)
+
+_run_unpredicted = lru_cache(maxsize=4)(partial(_run, prediction=False))
+"""The deliberate bugs are compared with the same runs."""
+
+
+def compare_participants(path, order, seed, steps=300, traced=False):
+    """Run a schedule twice; return the number of PDUs that each incarnation has predicted."""
+    expected, unpredicted = _run_unpredicted(path, order, seed, steps, traced)
+    seen, predicted = _run(path, order, seed, steps, traced, prediction=True)
     assert not any(unpredicted)
     for index, (ours, theirs) in enumerate(zip(seen, expected, strict=False)):
         assert ours == theirs, f"observation {index}: {ours!r:.900} instead of {theirs!r:.900}"

@@ -102,6 +102,10 @@ def compare_cores(name, seed, steps=300, crowded=False):
             for other in ids:
                 if other != me and random.random() < 0.5:  # the others only see its new PDUs
                     members[other].both("submit", Restarted(me), now)
+                elif other != me and name == "fifo":  # lose PDUs up to the number that it expects
+                    for _ in range(ended[-1].plain._sent[other]):
+                        members[me].send(1 << other, now)
+                        now += settings.tick_ns
         elif chance < 0.05:
             members[me].both("wake", now)
         elif chance < 0.25 or not flying:
