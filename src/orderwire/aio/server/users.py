@@ -17,16 +17,9 @@ _NAMES_SHOWN = 10
 async def apply_users(guard: Guard, passwords: Mapping[str, str]) -> list[str]:
     """Create or update these users, and return warnings. Raises BrokerFailed."""
     accounts, revoked = guard.accounts, []
-    salt = partial(secrets.token_bytes, SALT_BYTES)
     for name, password in passwords.items():
-        stored = accounts.stored.get(name, {})
-        if await asyncio.to_thread(is_revoked, stored, password):
+        if not await _apply_user(guard, name, password):
             revoked.append(name)
-            continue
-        known = accounts.users.get(name, {})
-        texts = await asyncio.to_thread(with_listed_password, stored, known, password, salt)
-        if texts != stored:
-            await _save(guard, name, texts)
     unlisted = [
         name for name in accounts.users if LISTED in accounts.stored[name] and name not in passwords
     ]
@@ -42,6 +35,23 @@ async def apply_users(guard: Guard, passwords: Mapping[str, str]) -> list[str]:
             "`orderwire fleet revoke NAME` for each"
         )
     return warnings
+
+
+async def _apply_user(guard: Guard, name: str, password: str) -> bool:
+    """Return False if the password was revoked."""
+    accounts = guard.accounts
+    salt = partial(secrets.token_bytes, SALT_BYTES)
+    while True:
+        stored, known = accounts.stored.get(name, {}), accounts.users.get(name, {})
+        if await asyncio.to_thread(is_revoked, stored, password):
+            return False
+        texts = await asyncio.to_thread(with_listed_password, stored, known, password, salt)
+        # Another broker may have changed the user meanwhile.
+        if accounts.stored.get(name, {}) == stored:
+            break
+    if texts != stored:
+        await _save(guard, name, texts)
+    return True
 
 
 async def _save(guard: Guard, name: str, texts: Mapping[str, str]) -> None:
