@@ -1,7 +1,7 @@
-"""Numbered PDUs on their way: batched into datagrams, with what the former one carried if wanted.
+"""Batches numbered PDUs into datagrams, optionally repeating the previous datagram's PDUs.
 
-A receiver takes each number once, so copies cost only bytes. When a datagram is lost and the next
-one carries its PDUs again, the receiver need not wait for the transport's repair.
+A receiver drops duplicates by number, so they cost only bandwidth. When a datagram is lost and the
+next one repeats its PDUs, the receiver need not wait for the transport's repair.
 """
 
 import asyncio
@@ -15,9 +15,9 @@ BATCH_PDUS_MAX = 4_096
 class Batch:
     """Collects PDUs and makes datagrams of them.
 
-    `head(first)` returns the head of a datagram whose first PDU has that number; `send(data)` sends
-    one.  Each is at most `bytes_max` long, unless one PDU alone is longer. With `repeats`, PDUs
-    are repeated while `is_lossy()`.
+    `head(first)` returns the header of a datagram whose first PDU has that number; `send(data)`
+    sends one. Each is at most `bytes_max` long, unless one PDU alone is longer. With `repeats`,
+    PDUs are repeated while `is_lossy()`.
     """
 
     def __init__(
@@ -45,9 +45,9 @@ class Batch:
         self.repeating = False
         """While `send` runs: whether this datagram is a copy, or will have one."""
         self._last: list[bytes] = []
-        """What the last datagram carried for the first time, if it is to be repeated."""
+        """The last datagram's new PDUs, if they are to be repeated."""
         self.last_datagram = b""
-        """To be sent once more when none follows it; empty when it has been."""
+        """The datagram to resend if no other follows it; empty once resent."""
 
     def __len__(self) -> int:
         return len(self._pdus)
@@ -58,7 +58,7 @@ class Batch:
         return self._next
 
     def add(self, pdu: bytes) -> None:
-        """Put a PDU behind the others; what does not fit with it is sent."""
+        """Append a PDU, first sending the batch if the PDU does not fit."""
         size = len(pdu)
         if self._pdus and (self._bytes + size > self._limit or len(self._pdus) >= BATCH_PDUS_MAX):
             self.overflowing = True
@@ -117,20 +117,20 @@ class Repeater:
         self._timer: asyncio.TimerHandle | None = None
 
     def sent(self) -> None:
-        """Note that a datagram has left."""
+        """Restart the delay, because a datagram was sent."""
         self._due_s = self._loop.time() + self._after_s
         if self._timer is None:
             self._timer = self._loop.call_at(self._due_s, self._look)
 
     def stop(self) -> None:
-        """Repeat nothing until another has left."""
+        """Cancel the repetition until another datagram is sent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _look(self) -> None:
         self._timer = None
-        if self._loop.time() < self._due_s:  # Others have left since.
+        if self._loop.time() < self._due_s:  # More datagrams were sent meanwhile.
             self._timer = self._loop.call_at(self._due_s, self._look)
         else:
             self._repeat()

@@ -3,8 +3,8 @@
 All begin with the magic and the kind, one byte.  Then:
 
     HELLO    relay (8) · member (2) · incarnation (8) · version (1) · UDP port (2)
-    WELCOME  relay (8) · group (4) · port (2) · loss (8) · seed (8) · bit mask of who is here
-    REFUSED  relay (8) · why, in UTF-8
+    WELCOME  relay (8) · group (4) · port (2) · loss (8) · seed (8) · bit mask of connected members
+    REFUSED  relay (8) · reason, in UTF-8
     UP       relay (8) · member (2) · incarnation (8) · number of the first PDU (8) · PDUs
     DOWN     relay (8) · CSN of the first PDU (8) · PDUs
 
@@ -13,8 +13,8 @@ travel on the transport. Releases up to 0.2.0 send HELLO and BYE as bare datagra
 two fields; those are used only to recognise them.
 
 All integers are little endian; a PDU is its source (2), its length (2), its route (`with_route`)
-and its bytes.  `relay` is the relay's incarnation, 0 from who does not know it yet.  The PDUs of a
-datagram are numbered one after the other: by their sender in UP, by the channel (CSN) in DOWN.
+and its bytes. `relay` is the relay's incarnation, 0 if the sender does not know it yet. The PDUs of
+a datagram are numbered consecutively: by their sender in UP, by the channel (CSN) in DOWN.
 """
 
 import socket
@@ -48,7 +48,7 @@ _UP = struct.Struct("<QHQQ")
 _DOWN = struct.Struct("<QQ")
 
 PDU_BYTES_MAX = 56_000
-"""Largest PDU: one datagram takes it, with all heads."""
+"""The largest PDU that fits one datagram with all headers."""
 UP_HEAD_BYTES = _HEAD_BYTES + _UP.size
 DOWN_HEAD_BYTES = _HEAD_BYTES + _DOWN.size
 NUMBER_MAX = (1 << 64) - 1
@@ -57,7 +57,7 @@ _KINDS = [MAGIC + bytes((kind,)) for kind in range(6)]
 
 
 class Call(msgspec.Struct, frozen=True):
-    """HELLO, or BYE."""
+    """The fields of a HELLO or a BYE."""
 
     relay: int
     member: int
@@ -65,27 +65,27 @@ class Call(msgspec.Struct, frozen=True):
 
 
 class Welcome(msgspec.Struct, frozen=True):
-    """What a relay answers."""
+    """A relay's response to an accepted HELLO."""
 
     relay: int
     multicast: Address | None
-    """The group in which it sends; None: to each member by itself."""
+    """The multicast group and port to which the relay sends; None for unicast."""
     loss: float
-    """Share of its datagrams that each receiver is to lose."""
+    """The fraction of the relay's datagrams that each receiver drops, to simulate loss."""
     seed: int
     present: int
-    """Bit mask of the members that are here."""
+    """Bit mask of the connected members."""
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """Why a relay does not take a member."""
+    """A relay's reason for rejecting a member."""
 
     relay: int
     why: str
 
 
 class Up(msgspec.Struct, frozen=True, gc=False):
-    """A member's PDUs: `body` from `PDUs` on."""
+    """The header of a datagram with a member's PDUs."""
 
     relay: int
     member: int
@@ -177,19 +177,19 @@ def decode_refused(data: bytes | memoryview) -> Refused:
 
 
 def encode_up(up: Up) -> bytes:
-    """Return the head of an UP; its PDUs follow."""
+    """Return the header of an UP; its PDUs follow."""
     return _KINDS[UP] + _UP.pack(up.relay, up.member, up.incarnation, up.first)
 
 
 def decode_up(data: bytes | memoryview) -> Up:
-    """Parse the head of an UP.  Raises RemoteProtocolError."""
+    """Parse the header of an UP. Raises RemoteProtocolError."""
     up = Up(*_unpack(_UP, data))
     _check_member(up.member)
     return up
 
 
 def encode_down(relay: int, first: int) -> bytes:
-    """Return the head of a DOWN; its PDUs follow."""
+    """Return the header of a DOWN; its PDUs follow."""
     return _KINDS[DOWN] + _DOWN.pack(relay, first)
 
 

@@ -1,7 +1,7 @@
 """One member of a totally ordered group, on a 1C channel.  [S003:sec.3.2]
 
-It runs the core: feeds it what the channel brings, applies its effects in order, keeps one timer.
-What the application writes while the window is closed, or in one turn of the loop, goes into packs:
+It passes the channel's PDUs to the core, applies the effects in order, and keeps one timer.
+Messages written while the window is closed, or in one event-loop iteration, are batched into packs:
 one PDU carries many messages to the same destinations.
 """
 
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from orderwire.aio.total.trace import TotalTrace
 
 _EARLY_NS = 200 * NS_PER_US
-"""What is due this soon is done when the sockets have been read: loops know no shorter waits."""
+"""Deadlines this near are handled right after reading: event loops cannot wait so briefly."""
 _REQUEST_GAP_MAX_NS = 250 * NS_PER_MS
 """Of a longer gap between this member's requests, only this much counts as others' silence."""
 EVERYBODY = -1
@@ -65,7 +65,7 @@ Told = Delivered | Installed | Excluded | Suspected
 class TotalMemberBase:
     """Runs one core on one port.
 
-    `tell` gets what the core indicates; of `Delivered` the payload is a pack (`unpack`).
+    `tell` receives the core's indications. The payload of a `Delivered` is a pack (`unpack`).
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class TotalMemberBase:
         self._tell = tell
         self._port: ChannelPort | None = None
         self.trace: TotalTrace | None = None
-        """Where it is recorded what this member does."""
+        """Records this member's events, if tracing is enabled."""
         self._loop = asyncio.get_running_loop()
         self._timer = DeadlineTimer(core.next_deadline, self.now, self._settle)
         self._queue: deque[tuple[int, bytes, int]] = deque()
@@ -109,7 +109,7 @@ class TotalMemberBase:
         self._port = port
 
     def close(self) -> None:
-        """Feed the core no more."""
+        """Stop running the core, and wake blocked writers."""
         self._closed = True
         self._timer.close()
         self._room.set()
@@ -123,11 +123,11 @@ class TotalMemberBase:
 
     @property
     def is_full(self) -> bool:
-        """Whether writers are to wait."""
+        """Whether writers must wait for buffer space."""
         return not self._room.is_set()
 
     def can_spare(self, size: int) -> bool:
-        """Whether a message of this size would leave room for another."""
+        """Whether a message of this size would leave buffer space for another."""
         limits = self.limits
         return (
             not (self._closed or self.is_full)
@@ -136,17 +136,17 @@ class TotalMemberBase:
         )
 
     async def room(self) -> None:
-        """Wait until there is room for another message."""
+        """Wait until there is buffer space for another message."""
         await self._room.wait()
 
     def write(
         self, payload: bytes, destinations: int, *, begun: bool = False, numbers: int = 1
     ) -> int:
-        """Take a message to these, or EVERYBODY; return its number.  Raises LocalProtocolError.
+        """Queue a message to a bit mask of members, or to EVERYBODY; return its number.
 
-        Without destinations, as all have departed, it has a number and goes nowhere.
-        A part of a write that has `begun` is taken even if the queue is full. A payload that holds
-        several messages of the layer above takes as many `numbers`.
+        A message whose destinations have all departed gets a number but is not sent. A part of a
+        write that has `begun` is accepted even if the queue is full. A payload that holds several
+        messages of the layer above takes as many `numbers`. Raises LocalProtocolError.
         """
         if self._closed:
             raise ClosedError("this member has left its group")
@@ -176,13 +176,13 @@ class TotalMemberBase:
         return number
 
     def change_view(self, view: ChangeView) -> None:
-        """Tell the core a view."""
+        """Pass a new membership view to the core."""
         now = self.now()
         self._apply(self.core.submit(view, now))
         self._settle()
 
     def unread(self, packs: int) -> None:
-        """Say how many packs the application has not taken yet: they hold buffers."""
+        """Set the number of packs that the application has not yet read. They occupy buffers."""
         core = self.core
         core.unread = packs
         if not packs and core.wants_room_told:
@@ -192,7 +192,7 @@ class TotalMemberBase:
     # ------------------------------------------------------------------ the channel
 
     def on_pdu(self, source: ProcessId, data: bytes, csn: int, arrived: Instant) -> None:
-        """Take a PDU of the channel."""
+        """Handle a PDU from the channel."""
         try:
             pdu = self._codec.decode(source, data)
         except HeaderLost:
@@ -227,7 +227,7 @@ class TotalMemberBase:
                 self.on_silent(process, silent_ns)
 
     def on_drained(self) -> None:
-        """Act on what has come."""
+        """Run the core after a batch of received PDUs."""
         self._settle()
 
     def _settle_soon(self) -> None:
@@ -235,7 +235,7 @@ class TotalMemberBase:
         self._settle()
 
     def _settle(self) -> None:
-        """Give the core what it can take, do what is due, and send it all."""
+        """Submit queued messages, handle due deadlines, and flush the port."""
         if self._closed:
             return
         if self._port is not None and self._port.is_stalled:
@@ -257,7 +257,7 @@ class TotalMemberBase:
         self._timer.rearm()
 
     def _feed(self) -> None:
-        """Make packs of what waits, as long as the window takes them."""
+        """Submit queued messages as packs while the window is open."""
         core, limits = self.core, self.limits
         queue = self._queue  # No view is installed while the core takes a message.
         while queue and core.may_send():
@@ -326,7 +326,7 @@ class TotalMemberBase:
             port.send(data, pdu.destinations, header_bytes, key)
 
     def _strip(self, installed: Installed) -> None:
-        """Take who has departed off the destinations of what waits: its id may be given again."""
+        """Remove departed members from the queued destinations, because their ids may be reused."""
         departed = sum(1 << process for process in installed.departed)
         if departed:
             self._queue = deque(

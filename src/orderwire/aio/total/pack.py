@@ -1,4 +1,4 @@
-"""Messages that one PDU carries: what an application writes meanwhile, to the same destinations.
+"""Packs: consecutive messages to the same destinations, carried by one PDU.
 
 A pack begins with the number of its first message (varint); each message is its length (varint)
 and its bytes.
@@ -22,12 +22,12 @@ PACK_MESSAGES_MAX = 4_096
 
 
 class PackLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How much waits, and how much travels together."""
+    """Size limits of the send queue, packs and messages."""
 
     pack_bytes: int = 4_096
-    """A pack is not larger, unless one message is."""
+    """Most payload bytes in a pack, unless a single message is larger."""
     queue_messages_max: int = 4_096
-    """Messages that wait here before writers do."""
+    """The queue length at which writers must wait."""
     queue_bytes_max: int = 4 << 20
     message_bytes_max: int = 48_000
 
@@ -48,7 +48,7 @@ class TotalMessage(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode_pack(first: int, messages: Sequence[bytes]) -> bytes:
-    """Return a pack of messages that are numbered one after the other."""
+    """Return a pack of consecutively numbered messages."""
     assert 0 < len(messages) <= PACK_MESSAGES_MAX
     out = bytearray()
     write_varint(out, first)

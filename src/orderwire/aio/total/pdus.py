@@ -44,7 +44,7 @@ def read_route(data: bytes, at: int, end: int) -> tuple[int, int, int]:
 
 
 def encode_pdu(source: int, pdu: bytes) -> bytes:
-    """Return a PDU as it stands in UP and DOWN."""
+    """Return a PDU framed for UP and DOWN."""
     return _PDU.pack(source, len(pdu)) + pdu
 
 
@@ -71,7 +71,7 @@ def _uint16(data: bytes, at: int) -> int:
 
 
 def framed_pdus(data: bytes, at: int, member: int) -> list[tuple[int, int, int]]:
-    """Like `decode_pdus`, with each PDU's head. Also validates the sources and the routes."""
+    """Like `decode_pdus`, with each PDU's header. Also validates the sources and the routes."""
     found = []
     for source, begin, end in decode_pdus(data, at):
         if source != member:
@@ -114,7 +114,7 @@ class Resequencer:
     def add(
         self, first: int, data: bytes, pdus: list[tuple[int, int, int]], *, lost: bool = False
     ) -> None:
-        """Take the result of `decode_pdus`. Raises RemoteProtocolError.
+        """Add the result of `decode_pdus`. Raises RemoteProtocolError.
 
         If it is `lost`, a simulated fault, `ready` skips those that no later datagram repeats.
         """

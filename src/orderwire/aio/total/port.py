@@ -63,7 +63,8 @@ _INCARNATIONS_MAX = 16
 
 
 class Deaf(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An outage: a member hears nothing between these seconds after it was opened."""
+    """A simulated outage: the port receives nothing in this interval, in seconds since it
+    opened."""
 
     from_s: float
     until_s: float
@@ -73,20 +74,20 @@ class PortSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """How a member uses the channel."""
 
     datagram_bytes_max: int | None = None
-    """None: what the path takes unfragmented."""
+    """None: the largest size that the path carries unfragmented."""
     multicast_interface: str = "127.0.0.1"
     repeats: bool = True
     """Whether, after a loss, each datagram also carries the PDUs of the previous one."""
     repeat_ns: int = 2 * NS_PER_MS
-    """After this the last datagram is sent once more, when none has followed."""
+    """The last datagram is resent after this delay, unless another has followed."""
     hello_ns: int = 1 * NS_PER_S
     """The longest pause between attempts to connect."""
     hello_first_ns: int = 50 * NS_PER_MS
     """The first such pause."""
     silence_ns: int = 5 * NS_PER_S
-    """A relay that has not answered for so long is told of in the log."""
+    """A warning is logged if the relay does not respond for this long."""
     receive_bytes: int | None = None
-    """SO_RCVBUF; None: as much as the kernel gives."""
+    """SO_RCVBUF; None: the kernel's maximum."""
     outages: tuple[Deaf, ...] = ()
     credentials: Credentials | None = None
     insecure: bool = False
@@ -127,8 +128,9 @@ class _Connection:
 class ChannelPort:
     """One member's sockets.
 
-    `received(source, pdu, csn, arrived)` gets every PDU of the channel that is not missed, in its
-    order; `drained()` follows each run of them; `told()` follows what the relay has said.
+    `received(source, pdu, csn, arrived)` is called for each received PDU, in channel order, and
+    `drained()` after each batch of them. `told()` is called after a roster, a refusal or a relay
+    restart.
     """
 
     def __init__(
@@ -153,11 +155,11 @@ class ChannelPort:
         self.present = 0
         """Bit mask of the members that the relay has seen."""
         self.refused: str | None = None
-        """Why there is no way onto the channel."""
+        """The reason why this member cannot use the relay, if any."""
         self.replaced: str | None = None
-        """Why a fixed group can go on no more: another relay is where its own was."""
+        """The error message if a fixed group cannot continue because its relay restarted."""
         self.relay: tuple[Address, int] | None = None
-        """The relay and its incarnation, once it has answered."""
+        """The relay and its incarnation, once it has responded."""
         self.last_csn = 0
         self._udp = udp
         self._offload = offload
@@ -169,7 +171,7 @@ class ChannelPort:
         self._began_s = self._heard_s = self._loop.time()
         self._address: Address | None = None
         self._wanted: int | None = None
-        """The only incarnation that is listened to; None: that which answers first."""
+        """The only relay incarnation to accept; None: the first that responds."""
         self._is_fixed = False
         """Whether no view will ever name another relay."""
         self._connection: _Connection | None = None
@@ -198,7 +200,7 @@ class ChannelPort:
         told: Callable[[], None],
         now: Callable[[], Instant],
     ) -> Self:
-        """Bind a socket of this member; port 0 is a free one."""
+        """Bind this member's socket. Port 0 selects a free port."""
         settings = settings or PortSettings()
         udp, offload = open_socket(bind)
         with contextlib.ExitStack() as stack:
@@ -219,9 +221,9 @@ class ChannelPort:
         return port
 
     def use(self, relay: Address, incarnation: int | None = None) -> None:
-        """Turn to this relay; only to this incarnation of it, if given.
+        """Switch to this relay, and accept only this incarnation of it, if given.
 
-        What was not sent yet is lost.
+        Unsent PDUs are lost.
         """
         if (self._address, self._wanted) == (relay, incarnation):
             return
@@ -248,7 +250,7 @@ class ChannelPort:
     def send(
         self, pdu: bytes, destinations: int = 0, header_bytes: int = 0, key: Hashable = None
     ) -> None:
-        """Put a PDU on the channel; it leaves with `flush` at the latest.
+        """Queue a PDU for the channel; it is sent by the next `flush` at the latest.
 
         With `header_bytes`, members other than `destinations` get only that part. A PDU is dropped
         while another with its `key` is in flight, so that repetitions do not fill a slow link.
@@ -271,12 +273,12 @@ class ChannelPort:
         connection.up.add(encode_pdu(self.me, with_route(pdu, destinations, header_bytes)))
 
     def flush(self) -> None:
-        """Send what waits."""
+        """Send the queued PDUs."""
         if (connection := self._connection) is not None:
             connection.up.flush()
 
     def close(self) -> None:
-        """Send what waits and close the sockets; `closed` waits for that."""
+        """Send the queued PDUs and close the sockets; `closed` waits for that."""
         self.flush()
         self._stop()
         self._udp.close()
@@ -349,7 +351,8 @@ class ChannelPort:
         return *joined, None
 
     async def _connect(self, relay: Address) -> bool:
-        """Be admitted, and use one connection until it ends; return whether it was established."""
+        """Join the relay and use one connection until it ends; return whether it was
+        established."""
         welcome, identity, credentials = await self._join(relay)
         self._plaintext = credentials is None
         if self._wanted not in (None, welcome.relay):
@@ -395,7 +398,7 @@ class ChannelPort:
     def _start(
         self, connection: _Connection, relay: Address, identity: Identity, data: memoryview
     ) -> None:
-        """Take the roster with which the relay begins a connection."""
+        """Handle the roster with which the relay begins a connection."""
         if connection is not self._connection or connection.started.is_set():
             return
         try:
@@ -470,7 +473,7 @@ class ChannelPort:
         return any(outage.from_s <= at_s < outage.until_s for outage in self.settings.outages)
 
     def _watch(self, relay: Address) -> None:
-        """Tell when the relay has fallen silent: nothing moves then, and nobody else says so."""
+        """Log when the relay stops responding, which blocks the group without any other error."""
         connection, now_s = self._connection, self._loop.time()
         if connection is not None and connection.started.is_set() and not connection.in_flight:
             self._heard_s = now_s

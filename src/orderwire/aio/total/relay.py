@@ -1,4 +1,4 @@
-"""The relay of a 1C channel: it puts the PDUs of all members in one order.  [S003:sec.2]
+"""The relay of a 1C channel, which totally orders the PDUs of all members. [S003:sec.2]
 
 It gives every PDU the next channel number, CSN, and sends it to all members, its sender too: whole
 to its destinations, and only the header to the others. A member misses PDUs only while it is not
@@ -88,29 +88,29 @@ _OLDER_REFUSED = FrameKind.DATA
 
 
 class RelaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How a relay works.  Raises LocalProtocolError."""
+    """A relay's settings. Raises LocalProtocolError."""
 
     multicast: Address | None = None
-    """Group and port to which it sends; None: to each member by itself."""
+    """The multicast group and port to which the relay sends; None for unicast."""
     multicast_interface: str = "127.0.0.1"
     datagram_bytes_max: int | None = None
-    """None: what the path takes unfragmented."""
+    """None: the largest size that the path carries unfragmented."""
     repeats: bool = True
     """Whether, after a loss, each datagram also carries the PDUs of the previous one."""
     repeat_ns: int = 2 * NS_PER_MS
-    """After this the last datagram is sent once more, when none has followed."""
+    """The last datagram is resent after this delay, unless another has followed."""
     loss: float = 0.0
     """Share of all datagrams, up and down, that is dropped above the transport, for tests."""
     seed: int = 0
-    """Of what is lost: each member has its own streams."""
+    """Random seed for the simulated loss. Each member has its own random streams."""
     receive_bytes: int | None = None
-    """SO_RCVBUF; None: as much as the kernel gives."""
+    """SO_RCVBUF; None: the kernel's maximum."""
     members_max: int = 256
     silence_ns: int = 10 * NS_PER_S
     """A member that does not respond for this long is disconnected."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot be."""
+        """Validate the settings."""
         if not 0.0 <= self.loss < 1.0:
             raise LocalProtocolError(f"loss={self.loss!r}, expected 0 to less than 1")
         refuse_datagram_bytes(self.datagram_bytes_max)
@@ -141,7 +141,7 @@ class _Member:
 
 
 class ChannelRelay:
-    """One relay.  `counters` says what it has done, and what it has dropped by reason."""
+    """One relay. `counters` counts its activity, and its drops by reason."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class ChannelRelay:
         self.address: Address = (host, port)
         self.counters: Counter[str] = Counter()
         self.reuses_ids = False
-        """Whether a newer incarnation may follow: only where views say who is a member."""
+        """Whether a newer incarnation may reuse an id. This requires membership views."""
         self.datagram_bytes = batch_bytes(host, settings.datagram_bytes_max)
         self._members: dict[ProcessId, _Member] = {}
         """The connected members."""
@@ -207,7 +207,7 @@ class ChannelRelay:
         )
 
     def renew(self, incarnation: int) -> None:
-        """Begin again as another relay, that nobody has come to yet."""
+        """Restart as a new incarnation without members."""
         self.incarnation = incarnation
         self._members.clear()
         self._admitted.clear()
@@ -224,9 +224,9 @@ class ChannelRelay:
         incarnation: int | None = None,
         credentials: Credentials | None = None,
     ) -> Self:
-        """Bind a relay to this UDP and TCP address; port 0 is a free one.
+        """Bind a relay to this UDP and TCP address; port 0 selects a free port.
 
-        `incarnation`: greater than that of every relay before it; None: by the clock.
+        `incarnation`: greater than that of every relay before it; None: derived from the clock.
         With `credentials` it encrypts.
         """
         settings = settings or RelaySettings()
@@ -252,7 +252,7 @@ class ChannelRelay:
 
     @property
     def present(self) -> int:
-        """Bit mask of the members that are here."""
+        """Bit mask of the connected members."""
         return sum(1 << member for member in self._members)
 
     @property
@@ -262,11 +262,11 @@ class ChannelRelay:
 
     @property
     def send_errors(self) -> int:
-        """Datagrams that the kernel did not take."""
+        """The number of datagrams that the kernel refused to send."""
         return self._endpoint.send_errors
 
     async def close(self) -> None:
-        """Stop."""
+        """Send the queued PDUs and close the sockets."""
         self._sweep_timer.cancel()
         self._flush()
         self._members.clear()
@@ -455,7 +455,7 @@ def limit_receive_buffer(udp: socket.socket, size: int | None) -> None:
 
 
 def refuse_datagram_bytes(size: int | None) -> None:
-    """Raise LocalProtocolError where no datagram can be so large."""
+    """Raise LocalProtocolError if the datagram size is out of range."""
     if size is not None and (
         type(size) is not int or not DATAGRAM_BYTES_MIN <= size <= DATAGRAM_BYTES_MAX
     ):
@@ -465,7 +465,7 @@ def refuse_datagram_bytes(size: int | None) -> None:
 
 
 def refuse_receive_bytes(size: int | None) -> None:
-    """Raise LocalProtocolError where this can be no SO_RCVBUF."""
+    """Raise LocalProtocolError if the SO_RCVBUF size is out of range."""
     if size is not None and (
         type(size) is not int or not RECEIVE_BYTES_MIN <= size <= RECEIVE_BYTES_MAX
     ):
@@ -475,7 +475,7 @@ def refuse_receive_bytes(size: int | None) -> None:
 
 
 def refuse_multicast_interface(address: str) -> None:
-    """Raise LocalProtocolError where this is no address of an interface."""
+    """Raise LocalProtocolError unless this is an IPv4 address."""
     if not _is_ipv4(address):
         raise LocalProtocolError(
             f"multicast_interface={address!r} must be the IPv4 address of an interface"
@@ -491,5 +491,5 @@ def _is_ipv4(host: str) -> bool:
 
 
 def new_incarnation() -> int:
-    """Return a number that is greater than those of all before, on a clock that is not put back."""
+    """Return an incarnation number that grows with time, unless the wall clock is set back."""
     return time.time_ns() & ~0xFFFF | secrets.randbits(16)

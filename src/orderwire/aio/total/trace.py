@@ -1,7 +1,6 @@
-"""What a member of a totally ordered group does, as events of a trace: message by message.
+"""Trace events of a total-order member, one per message.
 
-A pack is many messages, which are sent and delivered in its order; a PDU is named by the first
-message that it carries.
+A pack's messages are sent and delivered in order. A PDU is identified by its first message.
 """
 
 from typing import TYPE_CHECKING
@@ -22,8 +21,8 @@ MALFORMED = "malformed"
 class TotalTrace:
     """Records what one member does; times are readings of its clock, in nanoseconds.
 
-    Who has not run for `hung_ns` may have been excluded, and another may have its id: what it does
-    then is not recorded any more, and its trace has no end.
+    A member that stalls for `hung_ns` may have been excluded, and its id reused. Recording then
+    stops, and the trace gets no end event.
     """
 
     def __init__(self, tracer: "Tracer", now: Instant, hung_ns: int | None = None) -> None:
@@ -31,10 +30,10 @@ class TotalTrace:
         self._at: int = now
         self._hung_ns = hung_ns
         self.cut = False
-        """Whether it has hung, so that nothing is recorded any more."""
+        """Whether recording has stopped, after a stall or `close`."""
 
     def _runs(self, now: int) -> bool:
-        """Take the time, which never goes back in a trace; tell whether to record."""
+        """Advance the trace's monotonic time; return whether recording continues."""
         if self._hung_ns is not None and now - self._at > self._hung_ns:
             self.cut = True
         if now > self._at:
@@ -42,14 +41,14 @@ class TotalTrace:
         return not self.cut
 
     def installed(self, number: int, members: int, now: Instant) -> None:
-        """From here on this view holds, of these members (a bit mask)."""
+        """Record the installation of a view with these members (a bit mask)."""
         if self._runs(now):
             self._tracer.install(self._at, number, members)
 
     def sent(self, first: int, sizes: list[int], destinations: int, now: Instant) -> None:
-        """The core took messages of these sizes, numbered from `first`; stamped now.
+        """Record that the core accepted messages of these sizes, numbered from `first`.
 
-        Destinations (a bit mask) are none where all have departed meanwhile.
+        `destinations` is a bit mask, and is empty if all of them have departed.
         """
         if self._runs(now):
             send, at = self._tracer.send, self._at
@@ -59,7 +58,8 @@ class TotalTrace:
     def received(
         self, source: ProcessId, pdu: Pdu, incarnation: int, csn: int, now: Instant
     ) -> None:
-        """A PDU came by this incarnation of the channel, which gave it this number."""
+        """Record the receipt of a PDU, with the relay's incarnation and the CSN that it
+        assigned."""
         if not self._runs(now):
             return
         number, kind = -1, traced_kind(pdu)
@@ -72,7 +72,7 @@ class TotalTrace:
         self._tracer.receive(self._at, source, number, kind, incarnation, csn)
 
     def told(self, indication: object, now: Instant) -> None:
-        """Record what the core indicates, as far as an audit wants to know it."""
+        """Record an indication of the core, if audits need it."""
         match indication:
             case Delivered():
                 self._delivered(indication, now)
@@ -87,10 +87,10 @@ class TotalTrace:
         try:
             first, messages = decode_pack(delivered.payload)
         except RemoteProtocolError:
-            return  # Nobody hands out any of it.
+            return  # No member delivers any part of a malformed pack.
         deliver, at, source = self._tracer.deliver, self._at, delivered.source
         stamp, arrived, mask = delivered.stamp, delivered.arrived, delivered.destinations
-        control = delivered.control_bytes  # of all of them, told with the first
+        control = delivered.control_bytes  # The first message accounts for the whole pack.
         for number, message in enumerate(messages, first):
             deliver(at, source, number, stamp, arrived, control, len(message), mask)
             control = 0
@@ -101,12 +101,12 @@ class TotalTrace:
             self._tracer.log_progress(self._at, progress)
 
     def flush(self, now: Instant) -> None:
-        """Hand what waits to the sink, and tell that this process runs."""
+        """Flush buffered events to the sink, and record that this process is not stalled."""
         self._runs(now)
         self._tracer.flush()
 
     def close(self, now: Instant, *, whole: bool) -> None:
-        """Record no more; the trace gets its end only if it is `whole`."""
+        """Stop recording. The end event is written only if the trace is `whole`."""
         if self._runs(now) and whole:
             self._tracer.close(self._at)
         else:

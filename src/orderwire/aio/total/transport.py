@@ -75,7 +75,7 @@ class RelayEndpoint(Endpoint):
 
     @property
     def send_errors(self) -> int:
-        """Datagrams that the kernel did not take."""
+        """The number of datagrams that the kernel refused to send."""
         return self._udp.send_errors
 
     def backlog_bytes(self, peer: ProcessId) -> int:

@@ -2,13 +2,13 @@
 
 Below `/orderwire/groups/GROUP`:
 
-    members/ID      ephemeral, one for every process that lives; its czxid is the incarnation
+    members/ID      ephemeral, one for every live process; its czxid is the incarnation
     relays/r-…      ephemeral, one for every relay; the oldest is used, the others stand by
     state/view      the newest view, changed by compare-and-set
     state/left-…    one for every member that has left cleanly or was expelled, while in `view`
 
-Any process proposes: when who lives is no longer who is in the view, the rule (`view_rules`) says
-what follows, and the first to write it has agreed it with all.
+When the live members differ from the view, any process may propose the next view according to
+`view_rules`. The first successful write decides it for all.
 """
 
 import asyncio
@@ -54,9 +54,9 @@ _LOG = logging.getLogger(__name__)
 
 ROOT = "/orderwire/groups"
 PROPOSE_NS = 30 * NS_PER_MS
-"""Who is next in the order of ids waits so much longer before it proposes."""
+"""The delay before proposing a view, per rank in the order of member ids."""
 SESSION_NS = 4 * NS_PER_S
-"""A process that is silent for so long is no member any more."""
+"""The default session timeout, after which an unresponsive process loses its membership."""
 LEAVE_S = 2.0
 """Timeout for recording a clean leave. Without the record, the member counts as failed."""
 NEEDED_SESSIONS = 15
@@ -91,7 +91,7 @@ def group_path(group: str) -> str:
 
 
 class _Registered:
-    """Keeps a session and its folders; what is common to members and relays."""
+    """The ZooKeeper session and group folders that both members and relays need."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class _Registered:
             await self.client.ensure(f"{self.path}/{name}")
 
     async def close(self) -> None:
-        """End the session, and with it what was entered."""
+        """End the session, which deletes its ephemeral znodes."""
         self.scope.cancel()
         if self._probing is not None:
             self._probing.cancel()
@@ -164,7 +164,7 @@ class GroupViews(_Registered):
         client: ClientSettings | None = None,
         access: ZookeeperAccess | None = None,
     ) -> None:
-        """`least`: how many processes must be there before the first view."""
+        """`least` is the number of members required for the first view."""
         super().__init__(ensemble, group, client, access)
         self.view = StoredView()
         self.me: Member | None = None
@@ -187,7 +187,7 @@ class GroupViews(_Registered):
         self._awaited: set[Member] = set()
 
     async def enter(self) -> Member:
-        """Enter this process under the lowest id that is free; return id and incarnation.
+        """Register this process under the lowest id that is free; return id and incarnation.
 
         Raises ZookeeperUnavailable, ZookeeperRefused, LocalProtocolError.
         """
@@ -216,12 +216,12 @@ class GroupViews(_Registered):
             folder.kick()
 
     def look_again(self) -> None:
-        """Read who lives: somebody does not answer."""
+        """Reread the live members and relays, because a member does not respond."""
         self._members.again()
         self._relays.again()
 
     def installed(self, number: int) -> None:
-        """Tell the others that this process has installed a view."""
+        """Publish that this process has installed a view."""
         self._installed = number
         self.scope.spawn(self._tell_installed())
 
@@ -349,7 +349,7 @@ class GroupViews(_Registered):
             await asyncio.sleep(self._grace_s)
 
     def lacking(self) -> str:
-        """Say what this process waits for before it is in a view."""
+        """Describe what this process waits for before it is in a view."""
         where = f"group {self._group!r} at ZooKeeper {self.client.ensemble}"
         if self.me is None or "view" not in self._state.znodes:
             return f"no response from ZooKeeper at {self.client.ensemble}"
@@ -405,11 +405,11 @@ class GroupViews(_Registered):
 
     def _proposed(self, _: "asyncio.Task[None]") -> None:
         self._proposing = None
-        if self.scope.live:  # What came while it ended was left to it.
+        if self.scope.live:  # Changes that arrived while the task ended are still unhandled.
             self._changed(set())
 
     def alive(self) -> dict[ProcessId, Entrant]:
-        """Return who lives."""
+        """Return the registered members that have neither left nor been expelled."""
         found = {}
         left = {each.member for each in self._leavers().values()}
         for name, znode in self._members.znodes.items():
@@ -426,7 +426,7 @@ class GroupViews(_Registered):
         return found
 
     def _standing(self) -> list[RelayAt]:
-        """Return the relays that live, the oldest first."""
+        """Return the live relays, oldest first."""
         found = []
         for znode in sorted(self._relays.znodes.values(), key=lambda znode: znode.created_zxid):
             try:
@@ -457,7 +457,7 @@ class GroupViews(_Registered):
                     await self._state.remove(name)
 
     async def _propose(self) -> None:
-        """Write the view that should follow, unless another was quicker."""
+        """Write the next view, unless another member does so first."""
         assert self.me is not None
         rank = sorted(self.alive()).index(self.me.process) if self.me.process in self.alive() else 0
         while True:
@@ -481,7 +481,7 @@ class GroupViews(_Registered):
 
 
 class RelayPlace(_Registered):
-    """A relay's place among those of its group; `renewed(incarnation)` whenever that is new."""
+    """A relay's registration in its group. Each registration calls `renewed(incarnation)`."""
 
     def __init__(
         self,
@@ -498,7 +498,7 @@ class RelayPlace(_Registered):
         self._renewed = renewed
 
     async def enter(self) -> None:
-        """Stand in the row of relays.  Raises ZookeeperUnavailable, ZookeeperRefused."""
+        """Register this relay. Raises ZookeeperUnavailable, ZookeeperRefused."""
         await self._open()
         await self._stand()
         self.scope.live = True

@@ -1,4 +1,4 @@
-"""The total-order protocols of a 1C channel by name, and what each promises."""
+"""The total-order protocols for a 1C channel by name, with their guarantees."""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -20,7 +20,7 @@ from orderwire.ordering.total.totem_ring import TotemRing
 
 
 class TotalOrder(Protocol):
-    """A core of this family; what runs it on a channel needs no more than its last five."""
+    """A total-order protocol core. A runtime needs only the last five methods."""
 
     @property
     def view(self) -> ChangeView:
@@ -29,16 +29,16 @@ class TotalOrder(Protocol):
 
     @property
     def is_recovering(self) -> bool:
-        """Whether this member has stopped, for a recovery or a change of views."""
+        """Whether this member has paused for a recovery or a view change."""
         ...
 
     @property
     def buffers_used(self) -> int:
-        """How many places for messages are taken."""
+        """The number of message buffers in use."""
         ...
 
     def waiting(self) -> Iterable[tuple[int, int]]:
-        """Yield (source, number) of what is here and not delivered."""
+        """Yield (source, number) of each received message that is not yet delivered."""
         ...
 
     def submit(self, command: Multicast | ChangeView, now: Instant) -> Effects:
@@ -46,11 +46,11 @@ class TotalOrder(Protocol):
         ...
 
     def receive(self, source: ProcessId, pdu: Any, now: Instant) -> Effects:
-        """Take a PDU."""
+        """Handle a PDU."""
         ...
 
     def turn(self, now: Instant) -> Effects:
-        """Return what is to be sent now that the channel is free."""
+        """Return the PDUs to send now that the channel is free."""
         ...
 
     def wake(self, now: Instant) -> Effects:
@@ -58,26 +58,26 @@ class TotalOrder(Protocol):
         ...
 
     def next_deadline(self) -> Instant | None:
-        """Return the next one."""
+        """Return when `wake` is next due."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Promises:
-    """What holds in every run, beside the order of each source and the set of destinations."""
+    """A protocol's guarantees, besides FIFO order per source and delivery only to destinations."""
 
     one_order: bool = True
-    """What two members deliver in common they deliver in the same order, and all fit in one."""
+    """All members' delivery sequences are consistent with a single total order."""
     atomic: bool = True
     """When a message is delivered, every destination has it."""
     uniform: bool = True
-    """The order, and all or nothing, hold also for what a member delivered that crashed then."""
+    """Order and all-or-nothing delivery also cover deliveries by a member that later crashed."""
     bounded: bool = True
-    """No more buffers are used than the settings say."""
+    """Buffer use stays within the configured limit."""
     in_its_view: bool = True
-    """A message is handed over in the view in which it was sent: before who joins in the next."""
+    """A message is delivered in the view in which it was sent, before the next view is reported."""
     rests: bool = True
-    """When nothing is asked for, nobody sends."""
+    """An idle group sends no PDUs."""
 
 
 @dataclass(frozen=True)
@@ -92,37 +92,37 @@ class TotalAlgorithm:
 
 _FLUSHED = Promises(atomic=False, uniform=False, bounded=False, in_its_view=False)
 
-# What each is, with its transmissions on a quiet channel, for a message to d destinations.
+# Each comment gives the transmissions for one message to d destinations on an idle channel.
 _ENTRIES = (
-    # One order at all that have it, to any destinations; nobody special: 1 + d (preack),
-    # 1 + 2d (ack), fewer under load.  [S003]
+    # Total order for any destination set, without a leader: 1 + d (preack), 1 + 2d (ack), fewer
+    # under load. [S003]
     TotalAlgorithm("tachikawa-st", TachikawaST),
-    # The same with every message to everybody, who drops what is not for it: as with d = n.
+    # The same, but every message goes to all members, which filter on delivery: as with d = n.
     TotalAlgorithm("total-to", TotalTO),
-    # Only each source's own order; no stop, no sorting: as ST.  [S003]
+    # FIFO order per source only, so recovery neither pauses nor sorts: as ST. [S003]
     TotalAlgorithm("source-sp", SourceSP, Promises(one_order=False, in_its_view=False)),
-    # ST that sends everything behind the failure line again: as ST.  [S003]
+    # ST that retransmits everything after the failure line: as ST. [S003]
     TotalAlgorithm("st-go-back", StGoBack, Promises(in_its_view=False)),
-    # ST over a channel that tells its numbers: no stop, no sorting: as ST.  [S003]
+    # ST with channel sequence numbers, so recovery neither pauses nor sorts: as ST. [S003]
     TotalAlgorithm("st-csn", StCsn),
-    # One member numbers and broadcasts what it is handed: 2.  [K91]
+    # Senders pass messages to a sequencer, which numbers and broadcasts them: 2. [K91]
     TotalAlgorithm("sequencer-pb", FixedSequencer, _FLUSHED),
     # Senders broadcast, one member broadcasts the numbers: 2, fewer under load.  [K91]
     TotalAlgorithm("sequencer-bb", partial(FixedSequencer, sends_to_all=True), _FLUSHED),
-    # PB, and r others have a message before anybody delivers it: 3 + r, fewer under load; here all
-    # others.  [K91]
+    # PB, with a message stored by r other members (here all) before it is delivered: 3 + r, fewer
+    # under load. [K91]
     TotalAlgorithm(
         "sequencer-pb-resilient",
         partial(FixedSequencer, resilience=1 << 12),
         Promises(bounded=False, in_its_view=False),
     ),
-    # The highest of the destinations' proposals counts: 2 + d.  [B87]
+    # Ordered by the highest timestamp that the destinations propose: 2 + d. [B87]
     TotalAlgorithm(
         "skeen", SkeenAgreement, Promises(uniform=False, bounded=False, in_its_view=False)
     ),
-    # The place of the frame that all destinations have answered: 2 + d.  [R92]
+    # Ordered by the channel position of the frame that all destinations acknowledged: 2 + d. [R92]
     TotalAlgorithm("xamp", Delta4Xamp, Promises(bounded=False, in_its_view=False)),
-    # Who has the token numbers and sends; delivered without gaps: 1 + hops of the token.  [A95T]
+    # The token holder numbers and sends; delivery is in sequence: 1 + token hops. [A95T]
     TotalAlgorithm("totem-agreed", TotemRing, replace(_FLUSHED, rests=False)),
     # The same, delivered when the token has shown that all have it.  [A95T]
     TotalAlgorithm(

@@ -1,4 +1,4 @@
-"""What ST-CSN sends besides ST's PDUs.  [S003:sec.4.1]"""
+"""The PDUs that ST-CSN adds to those of ST. [S003:sec.4.1]"""
 
 from typing import Self
 
@@ -9,46 +9,50 @@ from orderwire.ordering.total.pdu import Data, Epoch, Header, Numbers, Rtx
 
 
 class KeepPlace(msgspec.Struct, frozen=True, gc=False):
-    """Indication to the runtime: call `fill_place` when what I have sent before is on the channel.
+    """Indication to the runtime: call `fill_place` once this member's earlier PDUs are sent.
 
-    What is sent then needs no number, so what I send later need not be before it, as for `Turn`.
+    The PDU sent then needs no sequence number, so, unlike with `Turn`, it need not wait for PDUs
+    that are queued later.
     """
 
 
 class Blank(msgspec.Struct, frozen=True, gc=False):
-    """These numbers of the channel have not come to the sender, and cannot any more."""
+    """Reports channel sequence numbers (CSNs) that the sender has missed."""
 
     epoch: Epoch
     numbers: Numbers
     """Ascending."""
     attempt: int
-    """How often they were asked for before; -1: the sender has no need of them itself."""
+    """How often they were requested before; -1 if the sender does not need them itself."""
 
 
 class PutAgain(Data, frozen=True, gc=False):
-    """A message that nobody has heard, or a NULL: what came after it first may now be before it."""
+    """A repeated NULL, or a repeated message that no member received.
+
+    PDUs that followed its first transmission may now precede it.
+    """
 
 
 class Named(msgspec.Struct, frozen=True, gc=False):
-    """What has these numbers of the channel."""
+    """Identifies the messages that have these channel sequence numbers."""
 
     epoch: Epoch
     names: tuple[tuple[int, Header | None], ...]
-    """None: nothing that has a place in this epoch."""
+    """(CSN, header). The header is None if the CSN belongs to no message of this epoch."""
 
 
 class NumberedRtx(Rtx, frozen=True, gc=False, kw_only=True):
-    """A message once more, with its number of the channel."""
+    """A retransmitted message, with its channel sequence number."""
 
     csn: int
 
     @classmethod
     def of(cls, data: Data, csn: int) -> Self:
-        """Repeat this one."""
+        """Return the retransmission of `data`."""
         fields = (data.tseq, data.destinations, data.pseq, data.number, data.stamp, data.payload)
         return cls(data.epoch, *fields, csn=csn)
 
 
 def header_of(source: ProcessId, pdu: Data | Rtx) -> Header:
-    """Return what stands for a message where its payload is not needed."""
+    """Return the header, which identifies a message where its payload is not needed."""
     return Header(source, pdu.tseq, pdu.destinations, pdu.pseq)

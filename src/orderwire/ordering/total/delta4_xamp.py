@@ -1,12 +1,13 @@
-"""The accept of Delta-4's xAMP: all destinations answer one and the same frame, then it counts.
+"""Delta-4's xAMP: a message is accepted once all destinations acknowledge the same frame.
 
-Source: [R92].  The sender leads: it broadcasts the message until all destinations have answered the
-same attempt, and broadcasts the acceptance.  The order is that of the channel: a message stands
-where its accepted attempt stood, which is a place that all destinations know.  Until it is
-accepted, it holds up what stands behind its last attempt; a later attempt moves it behind that.
+Source: [R92]. The sender broadcasts the message until all destinations have acknowledged the same
+attempt, and then broadcasts the acceptance. Messages are ordered by the channel position of their
+accepted attempt, which all destinations know. Until it is accepted, a message blocks those that
+follow its latest attempt; another attempt moves it after them.
 
-When a sender is gone, the change of views is its monitor: what all destinations have, in the same
-attempt, is accepted, for the sender may have accepted it; nothing else can have been.
+If a sender fails, the view change acts as xAMP's monitor. It accepts each message of which all
+destinations have the same attempt, because the sender may have accepted those and no others.
+
 Cost: 2 + d transmissions.
 """
 
@@ -22,7 +23,7 @@ from orderwire.ordering.total.two_phase import Held, TwoPhase
 
 
 class XampState(msgspec.Struct, frozen=True, gc=False):
-    """What a member has when a view ends."""
+    """A member's ordering state at the end of a view."""
 
     frames: tuple[tuple[Message, int, bool], ...]
     """(message, last attempt, accepted), in the order of those attempts."""
@@ -76,7 +77,7 @@ class Delta4Xamp(TwoPhase):
 
 
 def in_one_order(chains: list[list[Key]]) -> list[Key]:
-    """Merge parts of one order; what they leave open is ordered by key."""
+    """Merge subsequences of one total order topologically, breaking ties by key."""
     after: dict[Key, set[Key]] = {}
     before: dict[Key, int] = {}
     for chain in chains:

@@ -1,14 +1,15 @@
 """Fixed sequencer: one member numbers every message, one number for each destination.
 
-Source: the methods PB and BB of Amoeba's group communication [K91].  PB: a sender hands its message
-to the sequencer, which broadcasts it with its numbers.  BB: a sender broadcasts its message, and
-the sequencer broadcasts numbers only, for many messages at once.  A destination k delivers in the
-order of GSEQ_k and asks the sequencer's history for what it misses; GSEQ_k of a message that is
+Source: the methods PB and BB of Amoeba's group communication [K91]. PB: a sender sends its message
+to the sequencer, which broadcasts it with its numbers. BB: a sender broadcasts its message, and the
+sequencer broadcasts numbers only, for many messages at once. A destination k delivers in the order
+of GSEQ_k and requests missing messages from the sequencer's history; GSEQ_k of a message that is
 not for k is the number that the next one for k will have, so any PDU shows a gap.
 
-Resilience r: r other members (the lowest) hold a message before anybody delivers it, so that r
-crashes lose no order.  With r = 0 a sequencer may deliver in an order that dies with it.
-Cost: 2 transmissions, 1 when the sequencer sends; r acknowledgements and an acceptance more.
+Resilience r: r other members (the lowest ids) store a message before any member delivers it, so
+that r crashes lose no order. With r = 0 a sequencer may deliver in an order that is lost if it
+crashes. Cost: 2 transmissions, 1 when the sequencer sends; r acknowledgements and an acceptance
+more.
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,13 +23,13 @@ from orderwire.ordering.total.pdu import Numbers, number_at
 from orderwire.ordering.total.settings import TotalSettings
 
 STAMPS_MAX = 64
-"""Stamps in one PDU, at most."""
+"""Most `Stamp`s in one PDU."""
 ASKED_MAX = 256
-"""Numbers in one request for what is missing, at most."""
+"""Most numbers in one retransmission request."""
 
 
 class Request(msgspec.Struct, frozen=True, gc=False):
-    """A message for the sequencer; in BB for all."""
+    """A message sent to the sequencer or, in BB, to all members."""
 
     view: int
     message: Message
@@ -37,10 +38,10 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 
 
 class Stamp(msgspec.Struct, frozen=True, gc=False):
-    """A message's place."""
+    """The sequence numbers that the sequencer assigned to a message."""
 
     place: int
-    """Among all messages of the view."""
+    """Position among all messages of the view."""
     source: ProcessId
     serial: int
     destinations: Destinations
@@ -49,18 +50,18 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
 
 
 class Floors(msgspec.Struct, frozen=True, gc=False):
-    """How far everything is, as the sequencer knows."""
+    """The group's watermarks, as known to the sequencer."""
 
     settled: int
-    """Messages placed below it have been delivered by all their destinations."""
+    """Messages below this position have been delivered by all their destinations."""
     accepted: int
-    """Messages placed below it may be delivered."""
+    """Messages below this position may be delivered."""
     done: Numbers
-    """Of every source: its serials below it are settled."""
+    """For each source, the serial below which its messages are settled."""
 
 
 class Stamped(msgspec.Struct, frozen=True, gc=False):
-    """A message with its place."""
+    """A message with its sequence numbers."""
 
     view: int
     stamp: Stamp
@@ -69,30 +70,30 @@ class Stamped(msgspec.Struct, frozen=True, gc=False):
 
 
 class Notice(msgspec.Struct, frozen=True, gc=False):
-    """Stamps without their messages, and how far everything is."""
+    """Sequence numbers without their messages, and the watermarks."""
 
     view: int
     stamps: tuple[Stamp, ...]
     gseq: Numbers
     """GSEQ of the next message for each process id."""
     placed: int
-    """Place of the next message."""
+    """Position of the next message."""
     floors: Floors
     need: Destinations = Destinations(0)
-    """Who is to tell its level."""
+    """The members that must respond with a `Level`."""
 
 
 class Level(msgspec.Struct, frozen=True, gc=False):
-    """How far I am, and what I miss; to the sequencer."""
+    """A member's report to the sequencer of its progress and its missing messages."""
 
     view: int
     level: int
     held: int
-    """I have every message placed below it."""
+    """The member has every message below this position."""
     gseqs: Numbers = ()
-    """Numbers of messages to me that I miss."""
+    """GSEQs of the missing messages that are addressed to the member."""
     places: Numbers = ()
-    """Places that I miss, as one of the r."""
+    """Missing positions, if the member is one of the r backups."""
 
 
 class _Entry:
@@ -111,7 +112,7 @@ class SequencerState(msgspec.Struct, frozen=True, gc=False):
 
 
 class FixedSequencer(Flushing):
-    """One member; the sequencer is the lowest of the view."""
+    """One member. The sequencer is the member with the lowest id in the view."""
 
     NAME = "sequencer-pb"
 
@@ -137,19 +138,19 @@ class FixedSequencer(Flushing):
         self._backups = others[: self._resilience]
         size = max(self._ids, default=self.me) + 1
         self._history: dict[int, _Entry] = {}
-        """By place."""
+        """By position."""
         self._mine: dict[int, int] = {}
-        """GSEQ here → place, of what is not delivered."""
+        """This member's GSEQ → position, for undelivered messages."""
         self._bodies: dict[tuple[int, int], Message] = {}
-        """Messages by (source, serial) that have no stamp here."""
+        """Messages whose `Stamp` has not arrived, by (source, serial)."""
         self._where: dict[tuple[int, int], int] = {}
-        """(source, serial) → place."""
+        """(source, serial) → position."""
         self._next = self._announced = 0
-        """GSEQ to deliver next; that of the next message to me, as far as told."""
+        """The GSEQ to deliver next, and the next GSEQ that the sequencer has announced for us."""
         self._held = self._placed = 0
-        """Everything placed below it is here; place of the next message, as far as told."""
+        """The position below which all messages have arrived, and the next announced position."""
         self._floors = Floors(0, 0, (0,) * size)
-        # The sequencer's own.
+        # Used only by the sequencer.
         self._gseq = [0] * size
         self._taken = [0] * size
         self._levels = [0] * size
@@ -202,7 +203,7 @@ class FixedSequencer(Flushing):
                     self._tell(effects, now)
 
     def _body(self, effects: Effects, message: Message, now: Instant) -> None:
-        """Keep a message until its stamp comes, or give it to the stamp that is here."""
+        """Attach a message to its `Stamp`, or keep it until that arrives."""
         key = (message.source, message.serial)
         place = self._where.get(key)
         if place is not None:
@@ -217,7 +218,7 @@ class FixedSequencer(Flushing):
             self._bodies[key] = message
 
     def _enter(self, effects: Effects, stamp: Stamp, message: Message | None, now: Instant) -> None:
-        """Put a stamp into the history, its message too if it is here."""
+        """Add a `Stamp` to the history, with its message if that has arrived."""
         me = self.me
         mine = stamp.destinations >> me & 1
         gseq = number_at(stamp.gseq, me)
@@ -241,7 +242,7 @@ class FixedSequencer(Flushing):
         self._advance(effects, now)
 
     def _learn(self, effects: Effects, floors: Floors, now: Instant) -> None:
-        """Take how far everything is."""
+        """Apply the sequencer's watermarks, and drop settled messages."""
         old = self._floors
         if floors.settled > old.settled or floors.accepted > old.accepted:
             for place in range(old.settled, floors.settled):
@@ -257,7 +258,8 @@ class FixedSequencer(Flushing):
         self._advance(effects, now)
 
     def _advance(self, effects: Effects, now: Instant) -> None:
-        """Deliver what is next, and say or ask what is due."""
+        """Deliver the ready messages, and schedule any acknowledgement or retransmission
+        request."""
         while (place := self._mine.get(self._next)) is not None:
             entry = self._history.get(place)
             if entry is None or entry.message is None or not self._is_accepted(place):
@@ -283,7 +285,7 @@ class FixedSequencer(Flushing):
         return not self._backups or place < self._floors.accepted
 
     def _missing(self) -> Numbers:
-        """Return which numbers of messages to me are missing, ascending."""
+        """Return the GSEQs of this member's missing messages, ascending."""
         found = []
         for gseq in range(self._next, self._announced):
             place = self._mine.get(gseq)
@@ -347,7 +349,7 @@ class FixedSequencer(Flushing):
     # ------------------------------------------------------------------ the sequencer
 
     def _request(self, effects: Effects, message: Message, now: Instant) -> None:
-        """Number a message, and what has waited for it."""
+        """Number a message and its buffered successors, or respond to a duplicate."""
         source, serial = message.source, message.serial
         if serial < self._taken[source]:
             place = self._where.get((source, serial))
@@ -361,7 +363,7 @@ class FixedSequencer(Flushing):
         self._number_all(effects, now)
 
     def _number_all(self, effects: Effects, now: Instant) -> None:
-        """Number what is here without a gap, as far as the history has room."""
+        """Number the buffered messages in each source's order, until the history is full."""
         for source in self._ids:
             while len(self._history) < self._settings.buffers:
                 message = self._bodies.pop((source, self._taken[source]), None)
@@ -387,7 +389,7 @@ class FixedSequencer(Flushing):
         self._set("sync", now + self._sync_ns)
 
     def _lacking(self, stamp: Stamp) -> list[ProcessId]:
-        """Return which destinations have not told yet that they have delivered it."""
+        """Return the destinations that have not yet reported delivering the message."""
         return [
             k
             for k in self._ids
@@ -422,7 +424,7 @@ class FixedSequencer(Flushing):
             self._settle(effects, now)
 
     def _settle(self, effects: Effects, now: Instant) -> None:
-        """Accept what the backups have."""
+        """Accept the messages that all backups have stored."""
         accepted = min(self._holds.values(), default=self._placed)
         if accepted > self._floors.accepted:
             self._floors = msgspec.structs.replace(self._floors, accepted=accepted)
@@ -444,7 +446,7 @@ class FixedSequencer(Flushing):
         )
 
     def _serve(self, effects: Effects, source: ProcessId, pdu: Level) -> None:
-        """Send from the history what a member misses."""
+        """Retransmit a member's missing messages from the history."""
         wanted = set(pdu.gseqs)
         places = {
             place
@@ -461,7 +463,7 @@ class FixedSequencer(Flushing):
             pdu = Stamped(self._view.number, entry.stamp, entry.message, self._floors)
             effects.append(Send(to, pdu))
 
-    # ------------------------------------------------------------------ changes of views
+    # ------------------------------------------------------------------ view changes
 
     def _undelivered(self) -> Iterable[Message]:
         for place in self._mine.values():

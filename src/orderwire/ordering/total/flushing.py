@@ -1,10 +1,12 @@
-"""What the rivals of ST share: requests, timers, and a change of views that empties the group.
+"""The base of ST's baselines: the send queue, timers, and view changes by flushing.
 
-A change of views is a flush: every member stops and tells what it has and what it knows of the
-order; from the same reports all compute the same list and deliver what of it they have not
-delivered.  Each view then starts from nothing.  Nobody hands out what a flush has ordered, and
-nobody forgets it, before everybody is heard in the new view: so it cannot be lost with a member
-that was the first to enter, and all have it when the first one delivers it.
+In a flush, every member pauses and reports its messages and what it knows of their order. All
+members compute the same list from these reports, and deliver its messages that they have not yet
+delivered. Each view then starts with empty state.
+
+A member neither delivers nor discards that list until it has received a PDU of the new view from
+every member. So the list survives a crash of the first member to install the view, and all members
+have it before the first delivery.
 """
 
 from abc import ABC, abstractmethod
@@ -51,34 +53,34 @@ class Message(msgspec.Struct, frozen=True, gc=False):
 
 
 class Flush(msgspec.Struct, frozen=True, gc=False):
-    """This view begins; this is what I have."""
+    """Starts a view change, and reports the sender's state."""
 
     view: int
     need: Destinations
-    """Whose Flush the sender has not received yet."""
+    """The members whose `Flush` the sender has not yet received."""
     installed: int
     """The view that the sender is in; -1 when it joins."""
     kept: tuple[Message, ...]
-    """What the flush before `installed` ordered, as long as somebody may not know it."""
+    """The messages ordered by the flush that began `installed`, while a member may lack them."""
     state: Any
-    """What the protocol needs to merge; None from one that joins."""
+    """The protocol's input to the merge; None from a joining member."""
 
 
 class Flushed(msgspec.Struct, frozen=True, gc=False):
-    """I am in this view."""
+    """Confirms that the sender has installed this view."""
 
     view: int
     need: Destinations
-    """Who was not heard in it."""
+    """The members from which the sender has received no PDU of this view."""
 
 
 class Flushing(ABC):
-    """One member of a group whose order somebody else than ST makes."""
+    """One member of a group that uses a baseline protocol instead of ST."""
 
     NAME = "flushing"
 
     def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
-        """Start in view 0, of all processes below `settings.members`; `joining`: in none yet."""
+        """Start in view 0, which has all ids below `settings.members`, or in none if `joining`."""
         self.me = me
         self._settings = settings
         ids = () if joining else tuple(map(ProcessId, range(settings.members)))
@@ -89,14 +91,14 @@ class Flushing(ABC):
         self._pending: deque[Message] = deque()
         """Own messages that are not sent in this view yet."""
         self._sent: dict[int, Message] = {}
-        """Own messages, by serial, that are sent and not in the order yet, as far as known."""
+        """Own messages that are sent but not yet known to be ordered, by serial."""
         self._last: dict[int, int] = {}
-        """Source → number of the last message of its that was delivered here."""
+        """Source → number of its last message that was delivered here."""
         self._timers: dict[str, Instant] = {}
         self._asked = Asked(me, settings.fail_ns)
         self._turn_wanted = self._stopped = False
         self._target: ChangeView | None = ChangeView(-1, ()) if joining else None
-        """The view that is being flushed for; a newcomer waits for its first."""
+        """The view that the current flush will install; a placeholder at a joining member."""
         self._flushes: dict[int, Flush] = {}
         self._early: dict[ProcessId, Flush] = {}
         self._own_flush: Flush | None = None
@@ -122,7 +124,7 @@ class Flushing(ABC):
         return effects
 
     def receive(self, source: ProcessId, pdu: Any, now: Instant) -> Effects:
-        """Take a PDU that the channel brought, my own broadcasts too."""
+        """Handle a PDU from the channel, which also returns this member's own broadcasts."""
         effects: Effects = []
         if self._stopped:
             return effects
@@ -139,7 +141,7 @@ class Flushing(ABC):
         return effects
 
     def turn(self, now: Instant) -> Effects:
-        """Send what is to be said as late as possible."""
+        """Send the PDUs that were deferred until the channel is free."""
         effects: Effects = []
         if self._turn_wanted:
             self._turn_wanted = False
@@ -177,7 +179,7 @@ class Flushing(ABC):
 
     @property
     def is_recovering(self) -> bool:
-        """Whether this member has stopped for a change of views."""
+        """Whether this member has paused for a view change."""
         return self._target is not None
 
     @property
@@ -198,7 +200,7 @@ class Flushing(ABC):
         return sum(1 for _ in self.waiting())
 
     def waiting(self) -> Iterable[tuple[int, int]]:
-        """Yield (source, number) of what is here and not delivered."""
+        """Yield (source, number) of each received message that is not yet delivered."""
         for message in self._held_back:
             if isinstance(message, Message) and self._is_new(message):
                 yield message.source, message.number
@@ -208,10 +210,10 @@ class Flushing(ABC):
 
     @abstractmethod
     def _reset(self) -> None:
-        """Start a view from nothing."""
+        """Reset the protocol's state for a new view."""
 
     def _begin(self, effects: Effects, now: Instant) -> None:  # noqa: B027
-        """Act on having entered a view."""
+        """Start the protocol after a view is installed."""
 
     @abstractmethod
     def _offer(self, effects: Effects, message: Message, now: Instant) -> None:
@@ -222,31 +224,31 @@ class Flushing(ABC):
 
     @abstractmethod
     def _take(self, effects: Effects, source: ProcessId, pdu: Any, now: Instant) -> None:
-        """Take a PDU of this view."""
+        """Handle a PDU of the current view."""
 
     @abstractmethod
     def _on_timer(self, effects: Effects, name: str, now: Instant) -> None:
-        """Act on one of the protocol's timers, which has run out and is gone."""
+        """Handle an expired protocol timer, which has already been removed."""
 
     def _say(self, effects: Effects, now: Instant) -> None:  # noqa: B027
-        """Send what a turn was wanted for."""
+        """Send the PDUs for which `_want_turn` was called."""
 
     @abstractmethod
     def _undelivered(self) -> Iterable[Message]:
-        """Yield what is here and not handed out."""
+        """Yield the received messages that are not yet delivered."""
 
     @abstractmethod
     def _state(self) -> Any:
-        """Return what `_merge` needs of me."""
+        """Return this member's input to `_merge`."""
 
     @abstractmethod
     def _merge(self, states: Mapping[int, Any]) -> list[Message]:
-        """Put everything that these members know into one order: the same at all who do it."""
+        """Merge the members' states into one message order, which must be deterministic."""
 
     # ------------------------------------------------------------------ for a protocol
 
     def _set(self, name: str, due: int) -> None:
-        """Start a timer unless it runs."""
+        """Start a timer unless it is already running."""
         self._timers.setdefault(name, Instant(due))
 
     def _clear(self, name: str) -> None:
@@ -258,11 +260,11 @@ class Flushing(ABC):
             effects.append(Indicate(Turn()))
 
     def _ask(self, mask: int, now: Instant) -> None:
-        """Note that these owe me a PDU."""
+        """Start the failure-detection timeouts of these members."""
         self._asked.ask(members_of(mask), now)
 
     def _hand_out(self, effects: Effects, message: Message, now: Instant) -> None:
-        """Deliver a message if it is for me and new, once the view's order cannot be lost."""
+        """Deliver a new message for this member, or hold it until the view is confirmed."""
         if self._confirmed:
             self._deliver(effects, message, now)
         else:
@@ -311,7 +313,7 @@ class Flushing(ABC):
         )
 
     def _fill(self, effects: Effects, now: Instant) -> None:
-        """Send what waits, as far as the window allows."""
+        """Send queued messages while the window allows."""
         while self._pending and self._target is None and not self._stopped and self._may_send():
             message = self._pending.popleft()
             mask = Destinations(message.destinations & self._mask)
@@ -384,7 +386,7 @@ class Flushing(ABC):
             self._set("flushed", now + self._flush_ns)
 
     def _complete(self, effects: Effects, now: Instant) -> None:
-        """Once every member's Flush is here, do what all do."""
+        """Merge the states and install the view, once every member's `Flush` has arrived."""
         view = self._target
         if view is None or len(self._flushes) < len(view.members) or view.number < 0:
             return
@@ -419,7 +421,7 @@ class Flushing(ABC):
         self._sent = {}
         self._serial = 0
         self._reset()
-        # What was held back in the old view may be nowhere else: its end must not lose it.
+        # Messages held back in the old view may exist nowhere else, so carry them over.
         held = [what for what in self._held_back if isinstance(what, Message)]
         first = {(m.source, m.number): m for m in reversed((*held, *merged))}
         order = dict.fromkeys((m.source, m.number) for m in (*held, *merged))
@@ -432,7 +434,7 @@ class Flushing(ABC):
         self._begin(effects, now)
 
     def _heard(self, effects: Effects, source: ProcessId, now: Instant) -> None:
-        """Note that `source` is in this view; hand out once a majority is."""
+        """Record that `source` is in this view. Once all members are, deliver the held messages."""
         if not self._unheard >> source & 1:
             return
         self._unheard &= ~(1 << source)
@@ -455,7 +457,7 @@ class Flushing(ABC):
 
 
 def merge_in_order(entries: Mapping[int, Message], waiting: Iterable[Message]) -> list[Message]:
-    """Put numbered messages in their order, and those without a number where FIFO wants them."""
+    """Sort the numbered messages, and insert the unnumbered ones in their sources' FIFO order."""
     own: dict[int, deque[Message]] = {}
     for message in sorted(waiting, key=lambda m: (m.source, m.number)):
         own.setdefault(message.source, deque()).append(message)

@@ -1,9 +1,8 @@
 """PDUs, commands and indications of selectively totally ordered broadcast.  [S003:sec.3.1]
 
-Vectors have one number a process id, 0 for ids that are in no view; who knows of fewer processes
-sends shorter ones.  Every PDU is broadcast on
-the channel, and its sender gets it back from there like everybody else: its place in the order is
-known only that way.
+A vector has one number per process id, and 0 for an id that is in no view. A member that knows of
+fewer processes sends shorter vectors. Every PDU is broadcast on the channel, which also returns it
+to its sender; only then does the sender know the PDU's position in the order.
 """
 
 from typing import TypeAlias
@@ -13,14 +12,14 @@ import msgspec
 from orderwire.kernel import Destinations, Instant, ProcessId
 
 Epoch: TypeAlias = tuple[int, int]
-"""(view, recovery in it); ordered as pairs are."""
+"""(view number, recovery number within the view), ordered lexicographically."""
 
 Numbers: TypeAlias = tuple[int, ...]
-"""One number a process id."""
+"""One number per process id."""
 
 
 def number_at(numbers: Numbers, process: int) -> int:
-    """Return a process's number; 0 where the vector does not reach it: a newcomer's."""
+    """Return a process's entry, or 0 if the vector is too short because the process is new."""
     return numbers[process] if process < len(numbers) else 0
 
 
@@ -34,7 +33,7 @@ class Member(msgspec.Struct, frozen=True, gc=False, order=True):
 class ChangeView(msgspec.Struct, frozen=True, gc=False, tag=True):
     """Command: the view service has agreed that these are the members now.  [S003:dec.1]
 
-    Views are numbered upwards; a member is told every view that it belongs to.
+    View numbers increase. A member is notified of every view that it belongs to.
     """
 
     number: int
@@ -63,11 +62,11 @@ class Excluded(msgspec.Struct, frozen=True, gc=False):
 
     number: int
     unsent: int
-    """Messages of the application that never left."""
+    """The number of application messages that were never sent."""
 
 
 class Suspected(msgspec.Struct, frozen=True, gc=False):
-    """Indication: this member was asked and does not answer.  Only the view service may act."""
+    """Indication: a member does not respond to requests. Only the view service may remove it."""
 
     process: ProcessId
 
@@ -75,12 +74,12 @@ class Suspected(msgspec.Struct, frozen=True, gc=False):
 class Turn(msgspec.Struct, frozen=True, gc=False):
     """Indication to the runtime: call `turn` when the channel can take a PDU of this process.
 
-    What is sent then says what is known then, not what was known when it became due.
+    The PDU is built only then, so it carries current state, however long it had to wait.
     """
 
 
 class Data(msgspec.Struct, frozen=True, gc=False):
-    """A message; without destinations a NULL, which only tells what its sender has."""
+    """A message or, without destinations, a NULL, which carries only its sender's state."""
 
     epoch: Epoch
     tseq: int
@@ -88,19 +87,19 @@ class Data(msgspec.Struct, frozen=True, gc=False):
     pseq: Numbers
     ack: Numbers
     buffers: int
-    """BUF: free places at the sender."""
+    """BUF: free buffers at the sender."""
     poll: bool = False
     number: int = 0
     """How many messages its sender had sent before; of no meaning in a NULL."""
     stamp: Instant = Instant(0)
-    """The sender's clock when the application asked."""
+    """The sender's clock when the application submitted the message."""
     payload: bytes = b""
     control_bytes: int = 0
-    """Bytes of the encoded PDU that are not payload; not sent, known to who has decoded it."""
+    """Bytes of the encoded PDU that are not payload. Set by the decoder, and not transmitted."""
 
 
 class Rtx(msgspec.Struct, frozen=True, gc=False):
-    """A message once more, for who misses it."""
+    """A retransmitted message."""
 
     epoch: Epoch
     tseq: int
@@ -113,32 +112,32 @@ class Rtx(msgspec.Struct, frozen=True, gc=False):
 
 
 class Nak(msgspec.Struct, frozen=True, gc=False):
-    """These of my places are empty."""
+    """A request to retransmit missing messages."""
 
     epoch: Epoch
     missing: tuple[tuple[ProcessId, Numbers], ...]
-    """Source → its PSEQ numbers for the sender of this PDU, ascending; without numbers, it is asked
-    for the last that it has told."""
+    """(source, its missing PSEQs for the sender of this PDU, ascending). An empty list requests the
+    source's latest PDU."""
 
 
 class Rst(msgspec.Struct, frozen=True, gc=False):
-    """Something is lost: this epoch begins."""
+    """Reports a loss, and starts the recovery into this epoch."""
 
     epoch: Epoch
 
 
 class Has(msgspec.Struct, frozen=True, gc=False):
-    """A_j: what a member has of one source's messages to it."""
+    """A_j: which of one source's messages a member has received."""
 
     preq: int
     """PSEQ expected next."""
     holes: Numbers = ()
-    """Places before it that are still empty, by PSEQ, ascending."""
+    """The missing PSEQs below `preq`, ascending."""
     held: Numbers = ()
-    """What has arrived beyond it, by PSEQ, ascending."""
+    """The received PSEQs beyond `preq`, ascending."""
 
     def first_missing(self) -> int:
-        """Return the lowest PSEQ that is not here."""
+        """Return the lowest missing PSEQ."""
         if self.holes:
             return self.holes[0]
         at = self.preq
@@ -149,13 +148,13 @@ class Has(msgspec.Struct, frozen=True, gc=False):
         return at
 
     def missing(self, end: int) -> Numbers:
-        """Return the PSEQ numbers below `end` that are not here, ascending."""
+        """Return the missing PSEQs below `end`, ascending."""
         held = set(self.held)
         return self.holes + tuple(n for n in range(self.preq, end) if n not in held)
 
 
 class Header(msgspec.Struct, frozen=True, gc=False):
-    """What is known of a message to who does not have it, or has it from a departed source."""
+    """Describes a message that a member lacks, or whose source has departed."""
 
     source: ProcessId
     tseq: int
@@ -164,49 +163,49 @@ class Header(msgspec.Struct, frozen=True, gc=False):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """REC: what all members computed when an epoch was completed.  [S003:dec.1]"""
+    """REC: the result of a recovery, which is the same at all members. [S003:dec.1]"""
 
     epoch: Epoch
     lines: tuple[tuple[ProcessId, int], ...]
     """V of every member: the failure line."""
     departed: tuple[tuple[ProcessId, int], ...]
-    """The same of departed sources of which something was not delivered everywhere."""
+    """The failure line of each departed source that has undelivered messages."""
     sent: tuple[tuple[ProcessId, int, Numbers], ...]
-    """Of every member: N, D."""
+    """(member, N, D) for every member; see `Known`."""
     order: tuple[ProcessId, ...]
     """The rank of the sources, first to last."""
 
 
 class Known(msgspec.Struct, frozen=True, gc=False):
-    """What RST_PAK and RST_ACK tell."""
+    """The state that a member reports in RST_PAK and RST_ACK."""
 
     has: tuple[Has, ...]
-    """A."""
+    """A: the messages received from each source."""
     pseq: Numbers
     """D: the number that the sender's next message to each process will have."""
     tseq: int
-    """N."""
+    """N: the sender's next TSEQ."""
     ack: Numbers
     record: Record | None = None
-    """In a change of views; None from a member that has just joined."""
+    """The sender's last record, in a view change; None from a joining member."""
     headers: tuple[Header, ...] = ()
 
 
 class RstPak(msgspec.Struct, frozen=True, gc=False):
-    """I have stopped, and this is what I have."""
+    """First phase of a recovery: the sender has paused, and reports its state."""
 
     epoch: Epoch
     need: Destinations
-    """Whose RST_PAK the sender has not received yet."""
+    """The members whose RST_PAK the sender has not yet received."""
     known: Known
 
 
 class RstAck(msgspec.Struct, frozen=True, gc=False):
-    """I have everybody's RST_PAK; what I have now is final."""
+    """Second phase of a recovery: the sender has every RST_PAK, so its state is final."""
 
     epoch: Epoch
     need: Destinations
-    """Whose RST_ACK the sender has not received yet."""
+    """The members whose RST_ACK the sender has not yet received."""
     known: Known
     line: int
     """V: the first TSEQ of the sender that some destination misses; N when none is."""
@@ -224,7 +223,7 @@ def is_request(pdu: Pdu) -> bool:
 
 
 def traced_kind(pdu: object) -> str:
-    """Return what a trace calls a PDU that is no message; empty for a message."""
+    """Return a control PDU's kind as traces name it, or an empty string for a message."""
     if isinstance(pdu, Rtx) or (isinstance(pdu, Data) and pdu.destinations):
         return ""
     return "null" if isinstance(pdu, Data) else type(pdu).__name__.lower()

@@ -1,4 +1,4 @@
-"""What a member has of the messages to it: RRL, PRL, what is held beyond gaps, empty places."""
+"""A member's receive state: RRL, PRL, messages held after gaps, and empty slots."""
 
 from collections import deque
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from orderwire.ordering.total.pdu import Data, Has, Record, Rtx, number_at
 
 
 class Place:
-    """One message's place in the order of this member; empty until it is here."""
+    """One message's slot in this member's delivery order; empty until the message arrives."""
 
     __slots__ = ("awaited", "is_settled", "message", "pseq", "source", "view")
 
@@ -19,19 +19,20 @@ class Place:
         self.source = source
         self.pseq = pseq
         self.view = view
-        """In which it was sent."""
+        """The view in which the message was sent."""
         self.message = message
         self.is_settled = False
-        """A line was behind it: all have it, whatever becomes of its source."""
+        """Whether it precedes a failure line: all destinations have it, even if its source
+        fails."""
         self.awaited: list[tuple[int, int, int]] = []
-        """(k, l, w): l has not yet told that it has w of k's stream."""
+        """(k, l, w): member l has not yet acknowledged k's stream up to TSEQ w."""
 
 
 class ReceiptBase:
     """TREQ, PREQ, Q, HELD, HOLES and HACK.  [S003:sec.3.1]
 
-    `accepted` are the places that are not pre-acknowledged yet, in order (RRL), `pre_acknowledged`
-    those that are (PRL); what leaves it is acknowledged (ARL).
+    `accepted` holds the slots that are not pre-acknowledged yet, in order (RRL), `pre_acknowledged`
+    those that are (PRL); a slot that leaves the latter is acknowledged (ARL).
     """
 
     def __init__(self, me: int, size: int) -> None:
@@ -48,7 +49,7 @@ class ReceiptBase:
         self.grow(size)
 
     def grow(self, size: int) -> None:
-        """Make room for process ids below `size`."""
+        """Extend the state to all process ids below `size`."""
         more = size - len(self.treq)
         if more > 0:
             for numbers in (self.treq, self.preq, self.hack):
@@ -57,15 +58,15 @@ class ReceiptBase:
             self.holes += [{} for _ in range(more)]
 
     def places(self) -> int:
-        """|Q| + |HELD|: how many buffers are taken."""
+        """|Q| + |HELD|: the number of buffers in use."""
         return len(self.accepted) + len(self.pre_acknowledged) + sum(map(len, self.held))
 
     def has_holes(self) -> bool:
-        """Whether any place is empty."""
+        """Whether any slot is empty."""
         return any(self.holes)
 
     def level(self, source: int) -> int:
-        """ACKV: every PDU of `source` below it that is for me is in Q or delivered."""
+        """ACKV: the TSEQ below which all PDUs of `source` for this member are in Q or delivered."""
         if self.holes[source]:
             return min(self.hack[source], self.treq[source])
         return self.treq[source]
@@ -77,15 +78,16 @@ class ReceiptBase:
         return tuple(self.treq)
 
     def has(self, source: int) -> Has:
-        """A of one source."""
+        """Return A_j: which messages of this source have been received."""
         return Has(
             self.preq[source], tuple(sorted(self.holes[source])), tuple(sorted(self.held[source]))
         )
 
     def accept(self, source: int, data: Data) -> bool:
-        """Take a PDU of the channel; say whether it shows that one to me before it is missing.
+        """Accept a PDU; return whether it reveals a missing earlier message for this member.
 
-        Acceptance [S003:sec.3.2]: what its PSEQ for me says, whether or not it is for me.
+        Acceptance [S003:sec.3.2] depends on the PDU's PSEQ for this member, even if this member is
+        not a destination.
         """
         expected = self.preq[source]
         pseq = data.pseq[self._me] if self._me < len(data.pseq) else 0
@@ -101,7 +103,7 @@ class ReceiptBase:
         return pseq > expected
 
     def fill(self, source: int, message: Data | Rtx) -> bool:
-        """Put a repeated message into its empty place; say whether it had one."""
+        """Put a retransmitted message into its empty slot; return whether there was one."""
         place = self.holes[source].pop(number_at(message.pseq, self._me), None)
         if place is None:
             return False
@@ -109,13 +111,13 @@ class ReceiptBase:
         return True
 
     def hold(self, source: int, message: Rtx) -> None:
-        """Keep a repeated message that is beyond a gap."""
+        """Keep a retransmitted message that follows a gap."""
         pseq = number_at(message.pseq, self._me)
         if pseq > self.preq[source]:
             self.held[source].setdefault(pseq, message)
 
     def undelivered(self, source: int) -> Iterable[Data | Rtx]:
-        """Yield what is here of a source and not handed out yet."""
+        """Yield a source's received messages that are neither delivered nor settled."""
         for queue in (self.pre_acknowledged, self.accepted):
             for place in queue:
                 if place.source == source and place.message is not None and not place.is_settled:
@@ -123,11 +125,11 @@ class ReceiptBase:
         yield from self.held[source].values()
 
     def cut(self, record: Record) -> list[Place]:
-        """Cut Q at the failure line and sort the rest; return what is before it, in order.
+        """Cut Q at the failure line and sort the rest; return the slots before it, in order.
 
-        Steps 2 to 4 of the completion, for what was sent in each view by itself: what was sent in
-        an earlier one stays before it, on whichever side of the line.
-        [S003:sec.4.1] [S003:sec.4.3]
+        Steps 2 to 4 of the completion, applied to each view separately: a message of an earlier
+        view precedes those of later views, on whichever side of the line it is. [S003:sec.4.1]
+        [S003:sec.4.3]
         """
         lines = dict(record.departed) | dict(record.lines)
         before: list[Place] = []
@@ -165,14 +167,14 @@ class ReceiptBase:
         return ready
 
     def _sort(self, after: list[Place], order: tuple[ProcessId, ...]) -> list[Place]:
-        """Sort by (rank of source, PSEQ here); drop the places of departed sources."""
+        """Sort by (rank of source, PSEQ here); drop the slots of departed sources."""
         rank = {source: index for index, source in enumerate(order)}
         kept = [place for place in after if place.source in rank]
         kept.sort(key=lambda place: (rank[ProcessId(place.source)], place.pseq))
         return kept
 
     def strip(self, process: int) -> None:
-        """Take a process that has departed off the destinations of what waits here."""
+        """Remove a departed process from the destinations of the waiting messages."""
         bit = 1 << process
         for place in self.accepted:
             place.message = without(place.message, bit)
@@ -181,7 +183,7 @@ class ReceiptBase:
                 held[number] = without(message, bit)
 
     def forget(self, process: int) -> None:
-        """Drop what is known of a process that has departed."""
+        """Drop the state of a departed process."""
         self.treq[process] = self.preq[process] = self.hack[process] = 0
         self.held[process] = {}
         self.holes[process] = {}
@@ -195,15 +197,15 @@ class Receipt(ReceiptBase):
 
 
 class GapReceipt(Receipt):
-    """One in which a gap is a row of empty places, at once."""
+    """Receive state that reserves empty slots as soon as it detects a gap."""
 
     def accept(self, source: int, data: Data) -> bool:
-        """Take a PDU of the channel; what was missing before it has its places then."""
+        """Accept a PDU, after reserving slots for the missing messages that precede it."""
         self.open_gap(source, number_at(data.pseq, self._me))
         return super().accept(source, data)
 
     def open_gap(self, source: int, end: int) -> None:
-        """Make an empty place for each message of a source to me below PSEQ `end`."""
+        """Reserve an empty slot for each missing message of `source` below PSEQ `end`."""
         expected = self.preq[source]
         if end <= expected:
             return

@@ -1,4 +1,4 @@
-"""Recovery: collecting what everybody has, and what all compute from it.
+"""Recovery: collecting the members' states, and computing the common record from them.
 
 [S003:sec.4.1] [S003:sec.4.3] [S003:dec.1]
 """
@@ -23,7 +23,7 @@ _NOTHING = Has(0)
 
 
 def has_of(known: Known, source: int) -> Has:
-    """Return what the teller of `known` has of a source."""
+    """Return what the member that reported `known` has received from a source."""
     return known.has[source] if source < len(known.has) else _NOTHING
 
 
@@ -36,7 +36,8 @@ class Collection:
         self.mask = mask
         self.members = tuple(members_of(mask))
         self.joined = joined
-        """Who is not in the installed view; a newcomer itself does not know of others."""
+        """The members that are not in the installed view. A joining member cannot identify the
+        others that join."""
         self.paks: dict[int, Known] = {}
         self.acks: dict[int, RstAck] = {}
         self.order: list[ProcessId] = []
@@ -48,7 +49,7 @@ class Collection:
         return self.epoch[1] == 0
 
     def store(self, source: ProcessId, pdu: Control) -> None:
-        """Take one; a RST_ACK counts as the RST_PAK too."""
+        """Store a control PDU. A RST_ACK also counts as its sender's RST_PAK."""
         if source not in self.paks:
             self.order.append(source)
         if source not in self.acks:
@@ -57,7 +58,7 @@ class Collection:
             self.acks.setdefault(source, pdu)
 
     def need(self, *, acks: bool) -> int:
-        """Return whose PDU of this phase is missing, as a mask."""
+        """Return the members whose PDU of this phase is missing, as a bit mask."""
         here: Mapping[int, object] = self.acks if acks else self.paks
         return sum(1 << member for member in self.members if member not in here)
 
@@ -78,24 +79,24 @@ class Collection:
         )
 
     def missing(self, known: Mapping[int, Known], pseq: Numbers) -> dict[int, frozenset[int]]:
-        """Return which of my messages each member misses, by their PSEQ for it."""
+        """Return, for each member, the PSEQs that it lacks of this member's messages."""
         return {
             k: frozenset(has_of(told, self._me).missing(number_at(pseq, k)))
             for k, told in known.items()
         }
 
     def line(self, sent: Iterable[Data], pseq: Numbers, tseq: int) -> int:
-        """V: my first message that a destination misses, by all RST_PAK; N when none is."""
+        """V: the first own TSEQ that a destination lacks according to the RST_PAKs, or else N."""
         missing = self.missing(self.paks, pseq)
         return min((data.tseq for data in sent if _is_missed(data, missing)), default=tseq)
 
     def to_repeat(self, sent: Iterable[Data], pseq: Numbers) -> list[Data]:
-        """Return my messages that a destination misses, by all RST_ACK."""
+        """Return this member's messages that a destination lacks according to the RST_ACKs."""
         missing = self.missing({k: ack.known for k, ack in self.acks.items()}, pseq)
         return [data for data in sent if _is_missed(data, missing)]
 
     def record(self) -> Record:
-        """Compute what all members compute from the same RST_ACKs."""
+        """Compute the record. All members have the same RST_ACKs, and so get the same result."""
         told = {k: self.acks[k].known for k in self.members}
         old = [k for k in self.members if not self.changes_view or told[k].record is not None]
         lines = tuple(
@@ -118,9 +119,10 @@ def _is_missed(data: Data, missing: Mapping[int, frozenset[int]]) -> bool:
 
 
 def _departed_line(source: ProcessId, headers: list[Header], told: Mapping[int, Known]) -> int:
-    """Return the first TSEQ of a departed source whose header shows that somebody misses something.
+    """Return the first TSEQ of a departed source whose header shows that a member lacks a message.
 
-    Who hears its PSEQ for k, one more when k is a destination, knows that k should have that much.
+    A header's PSEQ for k, plus one if k is a destination, is the number of messages that k should
+    have.
     """
     has = {k: has_of(known, source).first_missing() for k, known in told.items()}
     own = sorted((h for h in headers if h.source == source), key=lambda header: header.tseq)

@@ -1,4 +1,4 @@
-"""What the members of one totally ordered group have agreed on."""
+"""The settings that all members of a total-order group share."""
 
 from enum import Enum
 
@@ -19,12 +19,12 @@ class Delivery(Enum):
 
 
 class Stability(Enum):
-    """Whose acceptance makes a PDU stable.  [S003:sec.3.3]"""
+    """Which members must accept a PDU before it is stable. [S003:sec.3.3]"""
 
     DST = "dst"
-    """That of its destinations."""
+    """Its destinations."""
     ALL = "all"
-    """That of all members: simpler, and waits for those whom the PDU does not concern."""
+    """All members. Simpler, but also waits for members that are not destinations."""
 
 
 class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -35,32 +35,34 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     delivery: Delivery = Delivery.ACK
     stability: Stability = Stability.DST
     window: int = 64
-    """W: own messages that some destination has not accepted yet, at most.  [S003:sec.3.2]"""
+    """W: most own messages that some destination has not yet accepted. [S003:sec.3.2]"""
     buffers: int = 4096
-    """IBF: places for messages that wait here, as announced to the others."""
+    """IBF: the number of receive buffers that a member advertises."""
     headroom: int = 1
-    """H of the flow condition.  Physically there are (1 + 1/H) · IBF places.  [S003:sec.3.2]"""
+    """H of the flow condition. Physically there are (1 + 1/H) · IBF buffers. [S003:sec.3.2]"""
     pending_max: int = 65_536
-    """Messages of the application that may wait for the window."""
+    """Most application messages that wait for the window."""
     future_max: int = 65_536
-    """PDUs of an epoch that is not complete here yet; more are dropped as if lost."""
+    """Most buffered PDUs of an epoch that has not begun here. Further ones are dropped as if
+    lost."""
     ack_delay_ns: int = ms(2)
-    """T_ack: how long a due acknowledgement may wait for a message to ride on."""
+    """T_ack: how long an acknowledgement may wait to be piggybacked on a message."""
     heartbeat_ns: int = ms(10)
-    """T_hb: first interval of the polls while something is not settled, or told and not here."""
+    """T_hb: the initial poll interval while a message is unsettled or a PDU seems to be missing."""
     heartbeat_max_ns: int = ms(200)
     """T_hb_max: the interval grows by half each time, up to this."""
     first_poll_ns: int = 0
     """Least delay of the first poll, for a channel that repairs losses itself. A member whose
     messages wait for the window polls after T_hb, because only a poll may reopen it."""
     control_ns: int = ms(10)
-    """T_ctl: how often a recovery's control PDU is repeated."""
+    """T_ctl: the retransmission interval of a recovery's control PDU."""
     nak_ns: int = ms(10)
-    """T_nak: how often empty places are asked for."""
+    """T_nak: the interval between requests for missing messages."""
     guard_ns: int = ms(5)
-    """T_guard: a PDU is not repeated sooner than this after its last copy."""
+    """T_guard: the least interval between retransmissions of a PDU."""
     fail_ns: int | None = None
-    """T_fail: a member asked for this long without a PDU of its is suspected; None: never."""
+    """T_fail: a member that sends no PDU for this long after a request is suspected; None:
+    never."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= GROUP_SIZE_MAX:

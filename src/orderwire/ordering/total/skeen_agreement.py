@@ -1,13 +1,14 @@
-"""Skeen's agreement, as in ISIS ABCAST: every destination proposes a stamp, the highest one counts.
+"""Skeen's agreement, as in ISIS ABCAST: destinations propose timestamps, and the highest wins.
 
-Source: [B87].  A destination k answers an offer with (LC_k, k), after LC_k := LC_k + 1; the sender
-decides the highest proposal; a destination delivers the message with the lowest stamp once that
-is decided: what is not decided can only get a higher one.  Stamps are compared as pairs, so that
-there are no ties, and a decision raises LC at all who hear it.  An offer carries the sender's LC,
-so that the next message of a sender gets a higher stamp than its last.
+Source: [B87]. A destination k increments its logical clock LC_k and responds to an offer with
+(LC_k, k). The sender decides on the highest proposal. A destination delivers the message with the
+lowest timestamp once that is decided, because an undecided timestamp can only grow. Timestamps are
+compared as pairs, so there are no ties, and a decision advances LC at every receiver. An offer
+carries the sender's LC, so that each sender's timestamps increase.
 
-Only destinations work for a message.  When a sender is gone, the change of views decides: the
-decision if anybody knows it, else the highest of what the destinations propose then.
+Only a message's destinations take part. If its sender fails, the view change uses the decision if
+any member knows it, and otherwise the highest of the destinations' proposals.
+
 Cost: 2 + d transmissions.
 """
 
@@ -21,7 +22,7 @@ from orderwire.ordering.total.two_phase import Held, Stamp, TwoPhase
 
 
 class SkeenState(msgspec.Struct, frozen=True, gc=False):
-    """What a member knows when a view ends."""
+    """A member's ordering state at the end of a view."""
 
     clock: int
     decided: tuple[tuple[Message, Stamp], ...]

@@ -1,7 +1,8 @@
-"""SP: each source's messages in the order of its sending, and no order among sources.
+"""SP: FIFO order per source, and no order between sources.
 
-The service below ST [S003:sec.2], by the same PDUs: there is no failure line, no sorting and no
-stop.  A gap is asked for (NAK) and filled (RTX), and only the source's own later messages wait.
+This is the service level below ST [S003:sec.2], with the same PDUs but no failure line, sorting or
+pause. A missing message is requested (NAK) and retransmitted (RTX), and blocks only later messages
+of its source.
 """
 
 from collections import deque
@@ -20,10 +21,10 @@ class SourceSP(TachikawaST):
 
     def _install_view(self, effects: Effects, record: Record) -> None:
         super()._install_view(effects, record)
-        self._receipt.view = 0  # Nothing waits here for what was sent in another view.
+        self._receipt.view = 0  # Messages do not wait for those of another view.
 
     def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
-        """Indicate them at once: there is no place for them in orders of single sources."""
+        """Indicate views immediately: per-source orders define no position for them."""
         effects.extend(map(Indicate, self._untold))
         self._untold.clear()
 

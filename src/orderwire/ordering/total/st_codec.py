@@ -1,13 +1,13 @@
-"""How ST's PDUs look on the wire.  [S003:sec.3.1]
+"""The wire format of ST's PDUs. [S003:sec.3.1]
 
-A PDU is a kind, with flags; the epoch, as two varints; then its fields.  Numbers are varints, sets
-those of `ordering.wire`, a vector its length and its numbers, an ascending list its length, its
-first number and the gaps.  A message ends with its payload.
+A PDU has a kind with flags, the epoch as two varints, and then its fields. Numbers are varints, and
+sets are encoded as in `ordering.wire`. A vector is its length and its numbers. An ascending list is
+its length, its first number and the gaps. A message ends with its payload.
 
-Above 16 members the vectors of a DATA would outgrow most payloads.  A DATA that follows another of
-its source and epoch is then sent without PSEQ, which the former one's PSEQ and destinations give,
-and with the changes of ACK only.  Who has missed the former one cannot read it and has lost it too;
-so every eighth is sent in full.
+Above 16 members, the vectors of a DATA would outgrow most payloads. A DATA that follows another of
+its source and epoch is then delta-encoded: it omits PSEQ, which follows from the previous PSEQ and
+destinations, and has only the changes of ACK. A member that missed the previous PDU cannot decode
+it, so every eighth is sent in full.
 """
 
 from collections.abc import Iterable
@@ -41,7 +41,7 @@ from orderwire.ordering.total.pdu import (
 from orderwire.ordering.wire import INTEGER_BYTES, decode_set, encode_set
 
 PLAIN_MEMBERS_MAX = 16
-"""Groups up to this size send every header in full; what counts is the highest id."""
+"""Groups up to this size, measured by the highest id, send every header in full."""
 FULL_EVERY = 8
 """Of this many PDUs of a source one is sent in full."""
 LIST_MAX = 1 << 20
@@ -57,13 +57,13 @@ _PRINTED_REST = 17
 
 
 class HeaderLost(OrderwireError):
-    """This PDU says only what differs from one that has not come: it is lost as well."""
+    """A delta-encoded PDU depends on one that was not received, and so counts as lost too."""
 
 
 class TachikawaSTCodec:
-    """One per member: it knows the last PDU of each source.
+    """One member's codec, which keeps the last PDU of each source.
 
-    An epoch begins with headers in full, so members may come and go, and ids have new owners.
+    An epoch begins with full headers, so members may join and leave, and ids may be reused.
     """
 
     def __init__(self) -> None:

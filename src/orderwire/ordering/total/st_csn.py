@@ -1,23 +1,21 @@
-"""ST-CSN: ST over a channel that numbers its messages, as what the numbers are worth.
+"""ST-CSN: ST with channel sequence numbers (CSNs), to measure their benefit. [S003:sec.4.1]
 
-[S003:sec.4.1]
+A relay knows the order of the PDUs that it forwards, and can expose it. The next PDU from any
+source then reveals a gap and its position, so recovery needs no failure line, pause or sorting
+(ordered unreliable multicast with drop detection). A member requests a missed CSN with `Blank`, and
+another responds with the header (`Named`) or the message. PDUs are processed in CSN order.
+Stability, acknowledgement and views are as in ST.
 
-The relay of a real channel knows the order of what it passes on, and could tell it.  Then a gap is
-seen at the next PDU, of whomever, and the place of what is missing is known, so there is no failure
-line, no stop and no sorting (ordered unreliable multicast with drop detection).  Who has not heard
-a number asks for it (`Blank`); who has it says what it is (`Named`, or the message itself), and
-PDUs are taken in the order of the numbers.  Stability, acknowledgement and views are ST's.
-
-- Messages take a number, NULLs and control PDUs do not: they are told how many messages were before
-  them, so that no loss of theirs has to be mended.
-- Who put a message answers for it; when asked again, another member does too, one after the other:
-  who put it may not have heard its number.
-- A number that no member has heard, as all say, is nobody's.  Its message has its place directly
-  before the next one of its source that anybody has heard, which all see in its PSEQ.  While there
-  there is none, its source puts it on the channel again.
-- What is asked or answered is said when the channel takes it (`KeepPlace`), by what is known then.
-- Nobody sends while `future_max` numbers are not settled with everybody, so that what a member may
-  still ask for, however far behind it is, is kept.
+- Only messages consume a CSN. NULLs and control PDUs carry the count of earlier messages, so their
+  loss needs no repair.
+- A message's source responds to requests for its CSN. On retries the other members also respond,
+  round-robin, because the source may itself have missed the CSN.
+- A CSN that all members report as missed is void. Its message is ordered directly before the
+  source's next message that any member received, whose PSEQ reveals it. Until there is one, the
+  source sends the message again.
+- Requests and responses are built only when the channel is free (`KeepPlace`), from current state.
+- No member sends while `future_max` CSNs are not settled at all members, so everything that a
+  lagging member may still request is retained.
 """
 
 from bisect import bisect_left
@@ -53,12 +51,12 @@ from orderwire.ordering.total.tachikawa_st import TachikawaST
 
 
 class _InOrder(GapReceipt):
-    """It is given PDUs in the order of the channel, without gaps, unless the group has stopped."""
+    """Receive state that gets PDUs in channel order without gaps, except during a recovery."""
 
     def __init__(self, me: ProcessId, size: int) -> None:
         super().__init__(me, size)
         self.ahead = 0
-        """Messages to me that wait for a number before theirs."""
+        """The number of messages for this member that wait for an earlier CSN."""
         self.is_stopped = False
 
     def places(self) -> int:
@@ -66,12 +64,12 @@ class _InOrder(GapReceipt):
 
     def accept(self, source: int, data: Data) -> bool:
         if self.is_stopped or not data.destinations:
-            # A NULL has no number, so what it shows to be missing has no place before it.
+            # A NULL has no CSN, so a missing message that it reveals gets no slot before it.
             return Receipt.accept(self, source, data)
         return super().accept(source, data)
 
     def accept_name(self, header: Header) -> None:
-        """Take it as known that this message has its place here."""
+        """Record the position of a message of which only the header is known."""
         source, pseq = header.source, number_at(header.pseq, self._me)
         if pseq < self.preq[source]:
             return
@@ -89,56 +87,56 @@ class StCsn(TachikawaST):
     def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
         super().__init__(me, settings, joining=joining)
         self._arrived = 0
-        """Number of the PDU that is being received."""
+        """The CSN of the PDU that is being received."""
         self._top = 0
-        """All numbers below it are taken, as far as is known here."""
+        """All CSNs below this are known to be assigned."""
         self._next = 0
-        """All numbers below it are settled here."""
+        """All CSNs below this are settled at this member."""
         self._base = 0
-        """No message of the epoch has a number below it."""
+        """No message of the epoch has a CSN below this."""
         self._floor = 0
-        """What has a number below it, and is of the epoch, is settled with everybody."""
+        """The epoch's CSNs below this are settled at all members."""
         self._waiting: deque[tuple[int, ProcessId, Data]] = deque()
-        """What has come and waits for a number before it, in the order of the channel."""
+        """Received PDUs that wait for an earlier CSN, in channel order."""
         self._names: dict[int, tuple[Epoch, Header | None]] = {}
-        """What the numbers are that somebody may still ask for, with its epoch."""
+        """CSN → (epoch, header), for the CSNs that a member may still request."""
         self._copies: dict[int, Rtx | None] = {}
-        """Number that was told me and waits → its message to me, if that was sent again."""
+        """Missed CSN of a waiting message for this member → its retransmission, if received."""
         self._blank: dict[int, int] = {}
-        """Number → who has said that it has not heard it, as a mask."""
+        """CSN → bit mask of the members that have reported missing it."""
         self._attempt = 0
-        """How often the timer has asked: who answers changes with it."""
+        """The number of retries, which selects the member that responds."""
         self._place_kept = self._ask_due = self._nak_due = False
         self._owed: dict[int, bool] = {}
-        """Number that I answer for next → whether its message is asked for, which is mine."""
+        """CSN that awaits our response → whether to send our whole message, not just a header."""
         self._passed: set[int] = set()
-        """Numbers that I have passed over, and am asked for."""
+        """Requested CSNs that this member has skipped."""
         self._owed_again: set[int] = set()
-        """TSEQs of my messages that an empty place is kept for."""
+        """TSEQs of own messages to retransmit for a destination's empty slot."""
         self._asked_below = 0
-        """All numbers below it are settled here or were asked for."""
+        """All CSNs below this are settled here or have been requested."""
         self._blank_at = NEVER
-        # Everybody behind the gap waits, and who is asked next may have it at hand.
+        # Retry early: a gap blocks all later messages, and the next responder may have the CSN.
         self._ask_again_ns = min(settings.nak_ns, 2 * settings.guard_ns or settings.nak_ns)
         self._answered: dict[int, tuple[Instant, bool]] = {}
-        """Number → when it was last answered for, and whether by its message."""
+        """CSN → the time of the last response, and whether that had the whole message."""
         self._placed_below = 0
-        """TSEQ from which on I have no number of what I have sent."""
+        """Own messages from this TSEQ on have no known CSN."""
         self._put: dict[int, int] = {}
-        """TSEQ of what was put again → TSEQ of my next PDU then."""
+        """TSEQ of a message sent as `PutAgain` → this member's next TSEQ at that time."""
         self._numbered: list[list[tuple[int, int]]] = [[] for _ in self._pseq]
-        """By source, TSEQ of a PDU and the number that follows, ascending in both."""
+        """For each source, (TSEQ of a PDU, the CSN after it), ascending in both."""
         self._settled = [0] * len(self._pseq)
-        """By member, below which number all is settled there."""
+        """For each member, the CSN below which it has settled everything."""
 
     # ------------------------------------------------------------------ contract
 
     def takes_number(self, pdu: object) -> bool:
-        """Say whether the channel gives this PDU a number of its own: a message's first form."""
+        """Return whether this PDU consumes a CSN. Only a DATA with destinations does."""
         return isinstance(pdu, Data) and pdu.destinations != 0
 
     def receive_numbered(self, source: ProcessId, pdu: Any, csn: int, now: Instant) -> Effects:
-        """Take a PDU of this number; if it takes none, the next one that does has it."""
+        """Handle a PDU with its CSN. For a PDU that consumes none, `csn` is the next CSN."""
         effects: Effects = []
         if self._stopped:
             return effects
@@ -154,7 +152,7 @@ class StCsn(TachikawaST):
         return effects
 
     def fill_place(self, now: Instant) -> Effects:
-        """Ask or answer in the place that was kept for it, if there is still need: one PDU."""
+        """Send one request or response, if any is still due. See `KeepPlace`."""
         effects: Effects = []
         self._place_kept = False
         if not self._is_recovering():
@@ -179,20 +177,20 @@ class StCsn(TachikawaST):
             return earliest
         return self._blank_at if earliest is None else min(earliest, self._blank_at)
 
-    # ------------------------------------------------------------------ asking and answering
+    # ------------------------------------------------------------------ requests and responses
 
     def _want_to_tell(self, effects: Effects) -> None:
-        """Keep a place for asking and answering: what is settled by then need not be told.
+        """Request a call of `fill_place`. CSNs that are settled by then need no PDU.
 
-        What waits for a busy channel as a PDU goes stale: it is asked for again meanwhile, and
-        answered again, which makes the channel busier still.
+        A PDU that is queued for a busy channel goes stale. Meanwhile requests and responses would
+        be repeated, which adds to the load.
         """
         if not self._place_kept:
             self._place_kept = True
             effects.append(Indicate(KeepPlace()))
 
     def _tell_due(self, effects: Effects, now: Instant) -> None:
-        """Send one PDU, and keep the next place for what else is due."""
+        """Send one PDU, and request another call of `fill_place` if more are due."""
         for tell in (self._tell_message, self._tell_names, self._tell_gaps, self._tell_passed):
             tell(effects, now)
             if effects:
@@ -204,7 +202,7 @@ class StCsn(TachikawaST):
         return self._ask_due or self._nak_due or max(self._next, self._asked_below) < self._top
 
     def _tell_message(self, effects: Effects, now: Instant) -> None:
-        """Send a message of mine again: one whose number is asked for, else one for a place."""
+        """Retransmit one own message: one requested by CSN, or else one requested by NAK."""
         for number in sorted(number for number, whole in self._owed.items() if whole):
             _, header = self._names.get(number, (self.epoch, None))
             data = None if header is None else self._sent.get(header.tseq)
@@ -240,7 +238,7 @@ class StCsn(TachikawaST):
         self._attempt += is_again
         numbers = self._gaps(0 if is_again else self._asked_below)
         if is_again or self._blank_at == NEVER:
-            # New gaps do not put off that old ones are asked for again.
+            # New gaps do not postpone the retry for older ones.
             self._blank_at = Instant(now + self._ask_again_ns)
         self._asked_below = self._top
         if numbers:
@@ -257,7 +255,7 @@ class StCsn(TachikawaST):
             self._tell_blank(effects, tuple(passed), -1)
 
     def nak(self) -> Effects:
-        """Ask for what is missing in empty places, when the channel is free."""
+        """Request the messages of the empty slots, once the channel is free."""
         effects: Effects = []
         self._nak_due = True
         self._want_to_tell(effects)
@@ -268,7 +266,7 @@ class StCsn(TachikawaST):
         self._want_to_tell(effects)
 
     def _gaps(self, low: int = 0) -> Numbers:
-        """Return the lowest numbers from `low` on that are not settled and not named."""
+        """Return the lowest CSNs from `low` on that are neither settled nor identified."""
         gaps = []
         for number in range(max(low, self._next), self._top):
             if number not in self._names:
@@ -328,7 +326,7 @@ class StCsn(TachikawaST):
             self._want_to_tell(effects)
 
     def _owe(self, number: int, asker: ProcessId, attempt: int, now: Instant) -> None:
-        """Answer for this number in my next place, if it is mine to answer for."""
+        """Schedule a response for this CSN, if this member is responsible for it."""
         _, header = self._names.get(number, (self.epoch, None))
         is_mine = header is not None and header.source == self.me
         whole = is_mine and header is not None and bool(header.destinations >> asker & 1)
@@ -342,14 +340,14 @@ class StCsn(TachikawaST):
             self._owed[number] = whole or self._owed.get(number, False)
 
     def _is_answered(self, number: int, now: Instant, *, whole: bool) -> bool:
-        """Say whether somebody has answered for it within T_guard; whole: by its message."""
+        """Whether this CSN had a response within T_guard; if `whole`, one with the message."""
         last, was_whole = self._answered.get(number, (-NEVER, False))
         return now - last < self._settings.guard_ns and (was_whole or not whole)
 
     def _note_blank(self, number: int, member: ProcessId) -> None:
-        """Note who has not heard it; when that is everybody, it is nobody's.
+        """Record that a member missed this CSN. If all members did, the CSN is void.
 
-        Who finds that before it has said so itself has the last word.
+        A member that detects this before it has sent its own `Blank` announces the result.
         """
         mask = self._blank.get(number, 0) | 1 << member
         self._blank[number] = mask
@@ -364,11 +362,11 @@ class StCsn(TachikawaST):
         effects.append(Broadcast(Blank(self.epoch, numbers, attempt)))
 
     def may_send(self) -> bool:
-        """Whether the window is open, and nobody is too far behind to be told what it misses."""
+        """Whether the window is open, and no member lags by `future_max` CSNs or more."""
         return super().may_send() and self._top - self._floor < self._settings.future_max
 
     def _forget_below(self, number: int) -> None:
-        """Answer for no number below this any more."""
+        """Drop the state for responses about the CSNs below `number`."""
         self._floor = number
         self._names = {n: name for n, name in self._names.items() if n >= number}
         self._answered = {n: at for n, at in self._answered.items() if n >= number}
@@ -376,7 +374,7 @@ class StCsn(TachikawaST):
         for numbered in self._numbered:
             del numbered[: bisect_left(numbered, number, key=lambda entry: entry[1])]
 
-    # ------------------------------------------------------------------ taking in order
+    # ------------------------------------------------------------------ processing in order
 
     def _receive_data(self, effects: Effects, source: ProcessId, pdu: Data, now: Instant) -> None:
         recovering = self._is_recovering()
@@ -395,9 +393,9 @@ class StCsn(TachikawaST):
         return pdu.epoch == self.epoch and bool(pdu.destinations >> self.me & 1)
 
     def _advance(self, effects: Effects, now: Instant) -> None:
-        """Take everything up to the first number that is not settled.
+        """Process PDUs up to the first unsettled CSN.
 
-        Everybody behind an empty place waits for it, so it is asked for at once.
+        An empty slot blocks all later messages, so its message is requested immediately.
         """
         waiting = self._waiting
         empty = sum(map(len, self._receipt.holes))
@@ -421,14 +419,14 @@ class StCsn(TachikawaST):
             self._nak_at = now
 
     def _pass_over(self) -> bool:
-        """Settle a gap that holds nothing for me, as later PDUs of everybody tell."""
+        """Skip a gap if later PDUs from all members show that it has no message for this one."""
         evidence: dict[int, int] = {}
         for _, source, pdu in self._waiting:
             if type(pdu) is not Data:
                 continue
             evidence.setdefault(source, number_at(pdu.pseq, self.me))
             if source == self.me and self._unplaced(pdu.tseq):
-                return False  # It may hold a message of mine for others, whose number I must know.
+                return False  # The gap may contain an own message, whose CSN we must learn.
         preq = self._receipt.preq
         if not self._waiting or any(evidence.get(k) != preq[k] for k in self._streams.ids):
             return False
@@ -438,7 +436,7 @@ class StCsn(TachikawaST):
         return True
 
     def _take_name(self, effects: Effects, number: int, header: Header, now: Instant) -> None:
-        """Take a message that did not come: its place is empty, or filled by its copy."""
+        """Process a missed message by its header, and fill its slot if a copy is available."""
         source = header.source
         copy: Data | Rtx | None = self._copies.pop(number, None)
         if copy is not None:
@@ -458,13 +456,13 @@ class StCsn(TachikawaST):
         self._progress(effects, 1 << source, now)
 
     def _note_taken(self, effects: Effects, source: ProcessId, pdu: Data) -> None:
-        """Note what is known of its sender, once a PDU is taken in its place."""
+        """Update what is known of a sender's progress, after its PDU is processed in order."""
         numbered = self._numbered[source]
         if type(pdu) is Data and (not numbered or numbered[-1][1] < self._next):
             numbered.append((pdu.tseq, self._next))
         settled = self._settled[source]
         for numbered, level in zip(self._numbered, pdu.ack, strict=False):
-            # Who has taken a PDU of that source from `level - 1` on has settled what was before it.
+            # Acknowledging a PDU implies that all CSNs before it are settled at that member.
             at = bisect_left(numbered, (level, 0))
             if at:
                 settled = max(settled, numbered[at - 1][1])
@@ -480,16 +478,16 @@ class StCsn(TachikawaST):
                 self._put_again(effects, pdu.tseq)
 
     def _note_placed(self, tseq: int) -> None:
-        """This message of mine has a number; those before it have one or their place before it."""
+        """Record that an own message has a CSN, which also orders all earlier own messages."""
         self._placed_below = max(self._placed_below, tseq + 1)
         self._put = {t: put for t, put in self._put.items() if t > tseq}
 
     def _unplaced(self, end: int) -> list[int]:
-        """Return the TSEQs below `end` of my messages that have no number and are awaited still."""
+        """Return the TSEQs below `end` of unacknowledged own messages that have no CSN."""
         return [tseq for tseq in self._sent if self._placed_below <= tseq < end]
 
     def _put_again(self, effects: Effects, null: int) -> None:
-        """Put what I sent before this NULL once more, if it has no number: nobody has heard it."""
+        """Resend own messages that precede this NULL but have no CSN: no member received them."""
         for tseq in self._unplaced(null):
             if self._put.get(tseq, tseq) < null:
                 self._put[tseq] = self._tseq
@@ -497,7 +495,7 @@ class StCsn(TachikawaST):
                 effects.append(Broadcast(PutAgain(*again)))
 
     def _tell_again(self, effects: Effects, now: Instant) -> None:
-        """Mark it: how many messages were before it when it came first cannot be told from it."""
+        """Mark a repeated NULL as `PutAgain`, because its CSN is not its original position."""
         told: Effects = []
         super()._tell_again(told, now)
         for effect in told:
@@ -517,12 +515,12 @@ class StCsn(TachikawaST):
             self._blank_at = Instant(now + self._ask_again_ns)
 
     def _lost(self, effects: Effects, now: Instant) -> None:
-        """Do nothing: what is missing is asked for by its number."""
+        """Do nothing: missing messages are requested by CSN."""
 
     def _enter(
         self, effects: Effects, epoch: Epoch, members: int, joined: frozenset[int], now: Instant
     ) -> None:
-        """Stop: what waits for a number before it is taken as ST takes what comes now."""
+        """Start a recovery, and pass the PDUs that wait for an earlier CSN to plain ST."""
         receipt = self._receipt
         receipt.is_stopped = True
         receipt.ahead = 0
@@ -542,7 +540,7 @@ class StCsn(TachikawaST):
         self._base = self._top
 
     def _final(self, collection: Collection) -> RstAck:
-        """Note too that what is put in the new epoch has a number that nothing here has yet."""
+        """Also record that the new epoch's CSNs are higher than all seen so far."""
         self._base = self._top
         return super()._final(collection)
 
@@ -555,7 +553,7 @@ class StCsn(TachikawaST):
     def _replay_future(self, effects: Effects, now: Instant) -> None:
         super()._replay_future(effects, now)
         due = [entry for entry in self._waiting if entry[2].epoch == self.epoch]
-        if self._is_recovering():  # An epoch that others have completed: the next one has begun.
+        if self._is_recovering():  # This epoch was adopted from others during the next recovery.
             self._waiting = deque(entry for entry in self._waiting if entry[2].epoch > self.epoch)
             for _, source, pdu in due:
                 super()._receive_data(effects, source, pdu, now)

@@ -1,9 +1,9 @@
-"""ST with go-back-n recovery: what is behind the failure line is sent again, by everybody.
+"""ST with go-back-n recovery: every source resends its messages after the failure line.
 
-The paper's yardstick for selective repetition.  The agreement is the same.  Then
-everybody drops what it has behind the line, and each source sends it again in the new epoch, from
-TSEQ = V on: their order is the new order of the channel, and nothing is sorted.  NULLs are not sent
-again, so the numbers behind the line are given anew.
+This is the paper's baseline for selective retransmission. Members agree on the line as in ST, and
+drop all messages after it. Each source resends them in the new epoch, from TSEQ = V on. They take
+the new channel order, so nothing is sorted. NULLs are not resent, so the TSEQs after the line are
+reassigned.
 """
 
 import msgspec
@@ -18,7 +18,7 @@ from orderwire.ordering.total.tachikawa_st import TachikawaST
 
 
 class _Rewinding(Receipt):
-    """What is behind the line is dropped."""
+    """Receive state that drops the messages after the failure line."""
 
     def cut(self, record: Record) -> list[Place]:
         lines = dict(record.departed) | dict(record.lines)
@@ -48,7 +48,7 @@ class StGoBack(TachikawaST):
     def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
         super().__init__(me, settings, joining=joining)
         self._told_by_all: dict[int, Data] = {}
-        """What left SL and may be behind a line still: something before it may be missing."""
+        """Messages that left SL but may still fall after a line, if an earlier one is missing."""
 
     def _told_by_one(self, tseq: int) -> bool:
         data = self._sent[tseq]
@@ -61,7 +61,7 @@ class StGoBack(TachikawaST):
         return True
 
     def _final(self, collection: Collection) -> RstAck:
-        """Tell N and D as they were at the line: from there on I send again."""
+        """Report N and D as they were at the failure line, where sending will resume."""
         final = super()._final(collection)
         first = self._sent.get(final.line)
         pseq = tuple(self._pseq) if first is None else first.pseq
@@ -70,7 +70,7 @@ class StGoBack(TachikawaST):
         return msgspec.structs.replace(final, known=known)
 
     def _agreed(self, collection: Collection) -> Record:
-        """Take each source's own line: what nobody misses may still be sent again."""
+        """Use each source's own line, so even messages that no member lacks may be resent."""
         record = collection.record()
         lines = tuple((source, sent) for source, sent, _ in record.sent)
         return msgspec.structs.replace(record, lines=lines)
@@ -79,7 +79,7 @@ class StGoBack(TachikawaST):
         return []
 
     def _take_levels(self, collection: Collection) -> None:
-        """Take nothing: what the others have told of what is sent again is void."""
+        """Ignore the acknowledgements, which are void for messages that will be resent."""
 
     def _install(self, effects: Effects, record: Record, now: Instant) -> None:
         self._rewind(record)
@@ -88,7 +88,7 @@ class StGoBack(TachikawaST):
             self._streams.rewind(source, sent)
 
     def _rewind(self, record: Record) -> None:
-        """Put what I have sent behind my line in front of what waits to be sent."""
+        """Move own messages after the failure line to the front of the send queue."""
         for source, sent, pseq in record.sent:
             if source != self.me:
                 continue

@@ -2,9 +2,9 @@
 
 [S003:sec.3.2] [S003:sec.3.3]
 
-What each member has heard rides on every PDU (ACK).  A message is pre-acknowledged when it and
+Every PDU carries its sender's acknowledgements (ACK). A message is pre-acknowledged when it and
 every earlier PDU of its source is accepted by all its destinations (the stable prefix), and
-acknowledged when all its destinations know that of each other.  `tachikawa_st` adds recovery.
+acknowledged when all its destinations know that of each other. `tachikawa_st` adds recovery.
 """
 
 from collections import deque
@@ -44,16 +44,16 @@ from orderwire.ordering.total.streams import Streams
 
 NEVER = Instant(1 << 62)
 NAK_MAX = 256
-"""PSEQ numbers of one source in one NAK, at most."""
+"""Most PSEQs per source in one NAK."""
 
 
 class DataTransferBase:
-    """One member, as long as nothing is lost.  [S003:sec.3.2]"""
+    """One member's data transfer, without recovery. [S003:sec.3.2]"""
 
     RECEIPT: ClassVar[type[Receipt]] = Receipt
 
     def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
-        """Start in view 0, of all processes below `settings.members`; `joining`: in none yet."""
+        """Start in view 0, which has all ids below `settings.members`, or in none if `joining`."""
         self.me = me
         self._settings = settings
         self._two_phases = settings.delivery is Delivery.ACK
@@ -65,26 +65,26 @@ class DataTransferBase:
         self._number = 0
         self._pseq = [0] * size
         self._sent: dict[int, Data] = {}
-        """SL by TSEQ."""
+        """SL, the send log: own messages that are not yet acknowledged, by TSEQ."""
         self._awaited: dict[int, int] = {}
-        """TSEQ of SL → how many destinations have not told yet that they have it."""
+        """TSEQ in SL → the number of destinations that have not yet acknowledged it."""
         self._to: list[deque[int]] = [deque() for _ in range(size)]
         """TSEQs of SL by destination, ascending."""
         self._buffers = [settings.buffers] * size
         self._pending: deque[tuple[Multicast, int, Instant]] = deque()
         self._told: tuple[int, ...] = ()
-        """ACK of my last PDU."""
+        """The ACK vector of this member's last PDU."""
         self.unread = 0
-        """Messages handed out that the application has not taken yet: they hold buffers."""
+        """Delivered messages that the application has not yet read. They occupy buffers."""
         self._told_unread = 0
-        """The same when I last told how many buffers are free."""
+        """`unread` when this member last advertised its free buffers."""
         self._suspected = 0
-        """Sources of which something was told that has not come here: condition (2)."""
+        """Sources of PDUs that others have acknowledged but this member lacks: condition (2)."""
         self.epoch: Epoch = (0, 0)
         self._confirmed = not joining
         """Whether a majority has completed the epoch, so that its order cannot be lost."""
         self._heard = 0
-        """Who has, as far as known, as a mask."""
+        """Bit mask of the members that are known to have completed it."""
         self._stopped = False
         self._joining = joining
         if joining:
@@ -100,15 +100,15 @@ class DataTransferBase:
         self._repeated_at: dict[int, Instant] = {}
         self._asked = Asked(me, settings.fail_ns)
         self._last_null: Data | None = None
-        """My last PDU, as long as that is a NULL."""
+        """This member's last PDU, if that is a NULL."""
         self._told_again_at = Instant(-NEVER)
         # The state of `tachikawa_st` that every PDU depends on.
         self._collection: Collection | None = None
-        """Of phase R."""
+        """The recovery in progress (phase R), if any."""
         self._untold: deque[Installed] = deque()
-        """Views installed, before whose place something is left to hand out."""
+        """Installed views that are not yet indicated, because earlier messages are undelivered."""
         self._is_awaited = False
-        """Whether messages of the application wait outside for the window."""
+        """Whether the runtime has queued messages that wait for the window."""
         self._ctl_at = NEVER
 
     # ------------------------------------------------------------------ contract
@@ -124,7 +124,7 @@ class DataTransferBase:
         return effects
 
     def receive(self, source: ProcessId, pdu: Pdu, now: Instant) -> Effects:
-        """Take a PDU that the channel brought, my own ones too."""
+        """Handle a PDU from the channel, which also returns this member's own broadcasts."""
         effects: Effects = []
         if self._stopped:
             return effects
@@ -133,13 +133,13 @@ class DataTransferBase:
             self._receive_data(effects, source, pdu, now)
         else:
             self._receive_other(effects, source, pdu, now)
-        if self._pending:  # What has come may have opened the window.
+        if self._pending:  # The PDU may have opened the window.
             self._send_pending(effects, now)
         self._rearm(now)
         return effects
 
     def turn(self, now: Instant) -> Effects:
-        """Send the NULL that is due, if it still is: the channel is free.  See `Turn`."""
+        """Send a NULL, if one is still due now that the channel is free. See `Turn`."""
         effects: Effects = []
         if self._turn_wanted:
             self._turn_wanted = False
@@ -181,11 +181,11 @@ class DataTransferBase:
         return None if earliest >= NEVER else earliest
 
     def queued(self) -> list[Place]:
-        """Return the places that are not delivered yet, in order."""
+        """Return the undelivered slots, in order."""
         return [*self._receipt.pre_acknowledged, *self._receipt.accepted]
 
     def waiting(self) -> Iterable[tuple[int, int]]:
-        """Yield (source, number) of what is here and not delivered."""
+        """Yield (source, number) of each received message that is not yet delivered."""
         for place in self.queued():
             if place.message is not None:
                 yield place.source, place.message.number
@@ -205,7 +205,7 @@ class DataTransferBase:
 
     @property
     def wants_room_told(self) -> bool:
-        """Whether the others know of fewer free buffers than there are again, by half or more."""
+        """Whether reads have freed at least half the buffers since the last advertisement."""
         return (
             2 * (self._told_unread - self.unread) >= self._settings.buffers
             and not self._is_recovering()
@@ -218,19 +218,19 @@ class DataTransferBase:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing waits here and everybody is known to have what I have sent."""
+        """Whether this member is idle: nothing is queued, missing or unacknowledged."""
         if self._suspected or self._ack_at != NEVER:
             return False
         return not (self._is_unsettled() or self._is_recovering())
 
     @property
     def buffers_used(self) -> int:
-        """How many places for messages are taken."""
+        """The number of message buffers in use."""
         return self._receipt.places()
 
     @property
     def suspected(self) -> Destinations:
-        """Sources of which others have told more than has come here: condition (2)."""
+        """Sources of PDUs that others have acknowledged but this member lacks: condition (2)."""
         return Destinations(self._suspected)
 
     @property
@@ -267,7 +267,7 @@ class DataTransferBase:
                 self._build(effects, payload, mask, now, number, stamp)
 
     def _on_the_wire(self, command: Multicast) -> tuple[int, bytes]:
-        """Return for whom the message is on the channel, and what it carries there."""
+        """Return the destinations and the payload that a message has on the channel."""
         return command.destinations & self._streams.members, command.payload
 
     def may_send(self) -> bool:
@@ -288,7 +288,7 @@ class DataTransferBase:
         number: int = 0,
         stamp: Instant | None = None,
     ) -> None:
-        """Send a DATA; without payload a NULL.  What is due to be told rides on it."""
+        """Send a DATA, or a NULL if there is no payload, with the due acknowledgements and poll."""
         tseq = self._tseq
         pseq = tuple(self._pseq)
         ack = self._receipt.levels()
@@ -406,7 +406,7 @@ class DataTransferBase:
     # ------------------------------------------------------------------ repeating  [S003:sec.3.3]
 
     def nak(self) -> Effects:
-        """Ask for what is missing in empty places."""
+        """Request the messages of the empty slots."""
         missing = tuple(
             (ProcessId(source), tuple(sorted(holes)[:NAK_MAX]))
             for source, holes in enumerate(self._receipt.holes)
@@ -436,16 +436,17 @@ class DataTransferBase:
             effects.append(Broadcast(Rtx(self.epoch, *again)))
 
     def _is_unsettled(self) -> bool:
-        """Whether something waits for what the others have to tell; an empty place is in RRL."""
+        """Whether any message waits for other members' responses. RRL includes the empty slots."""
         receipt = self._receipt
         return self._is_awaited or bool(
             self._sent or self._pending or receipt.accepted or receipt.pre_acknowledged
         )
 
     def _inquire(self, effects: Effects, now: Instant) -> None:
-        """Ask those of whom others have told more for their last PDU, and nobody else.
+        """Request the latest PDU of the suspected sources only.
 
-        Nothing of mine waits, so no number is spent on it: a NULL would be missed by somebody too.
+        No message waits here, so this uses a NAK, which consumes no TSEQ. A NULL could in turn be
+        missed by another member.
         """
         suspected = tuple(members_of(self._suspected))
         self._asked.excuse_all_but(suspected)
@@ -457,7 +458,7 @@ class DataTransferBase:
             self._tell_again(effects, now)
 
     def _tell_again(self, effects: Effects, now: Instant) -> None:
-        """Repeat my last PDU under its number if it is a NULL, else tell where I am by one."""
+        """Repeat the last PDU with the same TSEQ if it is a NULL; otherwise schedule a new NULL."""
         last = self._last_null
         if last is None or last.epoch != self.epoch:
             self._ack_due(now)
@@ -470,7 +471,7 @@ class DataTransferBase:
             effects.append(Broadcast(msgspec.structs.replace(last, poll=False)))
 
     def _rearm(self, now: Instant) -> None:
-        """Set the timers that the state asks for, stop the others."""
+        """Start the timers that the state requires, and stop the others."""
         if self._is_recovering():
             self._ack_at = self._hb_at = self._nak_at = NEVER
             return
@@ -491,7 +492,8 @@ class DataTransferBase:
     # ------------------------------------------------------------------ progress  [S003:sec.3.3]
 
     def _progress(self, effects: Effects, raised: int, now: Instant) -> None:
-        """Advance what the raised levels allow: SL, ST, pre-acknowledgement, delivery."""
+        """Advance SL, stability and delivery after new acknowledgements for the `raised`
+        sources."""
         streams = self._streams
         moved = self._purge_sent() if raised >> self.me & 1 else False
         advanced = False
@@ -509,7 +511,7 @@ class DataTransferBase:
             self._hb_at = NEVER
 
     def _purge_sent(self) -> bool:
-        """Drop from SL what all its destinations have; say whether anything was dropped."""
+        """Drop the fully acknowledged messages from SL; return whether there were any."""
         levels = self._streams.al[self.me]
         dropped = False
         for k in self._streams.ids:
@@ -529,7 +531,7 @@ class DataTransferBase:
         return True
 
     def _confirm(self, effects: Effects, source: ProcessId, now: Instant) -> None:
-        """Note that `source` has completed the epoch; go on once a majority has."""
+        """Record that `source` has completed the epoch. Resume delivery once a majority has."""
         self._heard |= 1 << source | 1 << self.me
         if 2 * (self._heard & self._streams.members).bit_count() > len(self._streams.ids):
             self._confirmed = True
@@ -559,7 +561,7 @@ class DataTransferBase:
                 self._deliver(effects, message, place.source, now)
 
     def _witnesses(self, place: Place, message: Data | Rtx) -> list[tuple[int, int, int]]:
-        """Return what must be heard before all destinations know of each other."""
+        """Return the acknowledgements that show that all destinations know of each other's."""
         streams = self._streams
         group = streams.group(message.destinations)
         awaited = []
@@ -616,15 +618,15 @@ class DataTransferBase:
         raise NotImplementedError
 
     def _lost(self, effects: Effects, now: Instant) -> None:
-        """Act on a message to me that is missing for certain: condition (1)."""
+        """Handle the certain loss of a message for this member: condition (1)."""
         raise NotImplementedError
 
     def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
-        """Indicate what views have their place here."""
+        """Indicate the views whose position in the delivery order has been reached."""
         raise NotImplementedError
 
     def _keep_future(self, source: ProcessId, pdu: Data | Rtx) -> None:
-        """Keep a PDU of another epoch than mine for later, if it will be mine."""
+        """Buffer a PDU of another epoch, if this member is about to enter that epoch."""
         raise NotImplementedError
 
     def _receive_other(self, effects: Effects, source: ProcessId, pdu: Pdu, now: Instant) -> None:

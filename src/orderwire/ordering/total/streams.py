@@ -1,19 +1,19 @@
-"""What a member of a group knows of everybody's streams: who has accepted what.  [S003:sec.3.1]"""
+"""A member's record of which members have accepted which PDUs of each source. [S003:sec.3.1]"""
 
 from orderwire.kernel import members_of
 from orderwire.ordering.total.pdu import Numbers
 from orderwire.ordering.total.settings import Stability
 
 _TRIM = 64
-"""Witnesses of one pair above which those that no place needs are dropped."""
+"""The length above which one pair's list of witnesses is pruned."""
 
 
 class StreamsBase:
     """AL, HDR, ST and WIT.
 
-    `al[j][k]` is the TSEQ of j that k expects next, as far as it has told; `header[j]` the
-    destinations of the PDUs of j that were heard, also of those for others; `stable[j]` the level
-    below which every PDU of j has been accepted by all its destinations.
+    `al[j][k]` is the TSEQ of j that k expects next, as last reported; `header[j]` the destinations
+    of the PDUs of j that were received, also of those for others; `stable[j]` the level below which
+    every PDU of j has been accepted by all its destinations.
     """
 
     def __init__(self, size: int, stability: Stability, *, witnesses: bool) -> None:
@@ -24,14 +24,14 @@ class StreamsBase:
         self.header: list[dict[int, int]] = []
         self.stable: list[int] = []
         self._wit: list[list[list[tuple[int, int]]]] = []
-        """`[j][k]`: (AL[j][k] then, level of k's stream from which on it has been told)."""
+        """`[j][k]`: (a value of AL[j][k], the TSEQ after k's first PDU that reported it)."""
         self._to_all = stability is Stability.ALL
         self._witnesses = witnesses
         self._groups: dict[int, tuple[int, ...]] = {}
         self.grow(size)
 
     def grow(self, size: int) -> None:
-        """Make room for process ids below `size`."""
+        """Extend the state to all process ids below `size`."""
         more = size - self.size
         if more <= 0:
             return
@@ -46,7 +46,7 @@ class StreamsBase:
         self.size = size
 
     def set_members(self, members: int) -> None:
-        """Count these processes as destinations and informants, and no others."""
+        """Set the members. Only they count as destinations and as sources of acknowledgements."""
         self.members = members
         self.ids = tuple(members_of(members))
         self._groups.clear()
@@ -75,7 +75,10 @@ class StreamsBase:
         return ids
 
     def raise_levels(self, informant: int, ack: Numbers, told_at: int) -> int:
-        """Take what `informant` tells in its PDU `told_at`; return whose levels rose, as a mask."""
+        """Apply the ACK vector of `informant`'s PDU with TSEQ `told_at`.
+
+        Return a bit mask of the sources whose acknowledgement level rose.
+        """
         raised = 0
         for source, level in enumerate(ack[: self.size]):
             row = self.al[source]
@@ -87,7 +90,7 @@ class StreamsBase:
         return raised
 
     def advance(self, source: int) -> bool:
-        """Move the stable level of a stream as far as it goes; say whether it moved."""
+        """Advance a source's stable level as far as possible; return whether it moved."""
         row = self.al[source]
         headers = self.header[source]
         start = at = self.stable[source]
@@ -112,7 +115,7 @@ class StreamsBase:
         return at > start
 
     def settle(self, source: int, line: int) -> None:
-        """Take it as known that everything of `source` below `line` is accepted."""
+        """Mark all PDUs of `source` below `line` as stable."""
         if line > self.stable[source]:
             headers = self.header[source]
             for tseq in range(self.stable[source], line):
@@ -120,14 +123,14 @@ class StreamsBase:
             self.stable[source] = line
 
     def rewind(self, source: int, line: int) -> None:
-        """Forget what was told of `source` from `line` on: it will be sent again."""
+        """Forget the acknowledgements of `source`'s PDUs from `line` on, which will be resent."""
         self.al[source] = [min(level, line) for level in self.al[source]]
         self._wit[source] = [[] for _ in range(self.size)]
         for tseq in [tseq for tseq in self.header[source] if tseq >= line]:
             del self.header[source][tseq]
 
     def witness(self, source: int, process: int, tseq: int) -> int:
-        """Return w: who has that much of `process` has heard that it accepted `tseq`."""
+        """Return w, the TSEQ after the PDU in which `process` acknowledged `source`'s `tseq`."""
         told = self._wit[source][process]
         for index, (level, heard) in enumerate(told):
             if level > tseq:
@@ -137,7 +140,7 @@ class StreamsBase:
         raise AssertionError(f"process {process} never acknowledged PDU {tseq} of {source}")
 
     def trim(self, source: int, needed: int) -> None:
-        """Drop witnesses of levels that no place from `needed` on asks for."""
+        """Prune the witnesses that no message from TSEQ `needed` on requires."""
         for told in self._wit[source]:
             if len(told) > _TRIM:
                 kept = next((i for i, (level, _) in enumerate(told) if level > needed), len(told))

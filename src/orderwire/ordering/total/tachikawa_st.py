@@ -1,23 +1,23 @@
-"""ST: every message to any subset of a group, in one order at all that have it, over a 1C channel.
+"""ST: total-order multicast to any subset of a group, over a 1C channel.
 
-Source: [S003] as corrected (ST-C).  The channel puts all PDUs in one order and hands every member
-a part of it: PDUs are lost, never altered or reordered, a sender's own PDUs come back like all.
+Source: [S003] as corrected (ST-C). The channel totally orders all PDUs, and each member receives a
+subsequence: PDUs may be lost, but are never altered or reordered. A sender also receives its own.
 
-While nothing is lost, messages are delivered in the order of the channel (`st_transfer`).  Who
-finds that it misses a message stops the group: everybody tells what it has (RST_PAK), tells it
-again once nothing can be on the way any more (RST_ACK), and all compute the same: the failure line
-V_j of each source j.  What is before the line is delivered in the order of the channel, what is
-behind it is put in the order (source, PSEQ), with an empty place for each message that its source
-will repeat.  [S003:sec.4.1] [S003:sec.4.3]
+Without loss, messages are delivered in channel order (`st_transfer`). A member that detects a
+missing message pauses the group. Every member reports its state (RST_PAK), and reports it again
+once no message can be in flight (RST_ACK). All then compute the same failure line V_j for each
+source j. Messages before the line are delivered in channel order. Those after it are sorted by
+(source, PSEQ), with an empty slot for each that will be retransmitted. [S003:sec.4.1]
+[S003:sec.4.3]
 
-A change of views is such a recovery among the members of the new view; it starts with the record
-of the last epoch that anybody has completed [S003:dec.1].  So that one of them has it, nobody
-hands out what the record has sorted before a majority of the view is heard in the new epoch; and
-a view needs a majority of every view since the last that a majority of its members has installed.
+A view change is such a recovery among the members of the new view. It starts from the record of the
+latest epoch that any member has completed [S003:dec.1]. Two rules ensure that one of them has that
+record. No member delivers the sorted messages until a majority of the view is known to be in the
+new epoch. And a view needs a majority of every view since the last that a majority of its members
+has installed.
 
-The promise: what two members deliver in common they deliver in the same order, and all these
-orders fit into one; per source, in the order of sending; a message is delivered nowhere before all
-its destinations have it.
+Guarantees: all members' delivery sequences are consistent with one total order, which is FIFO per
+source. No member delivers a message before all its destinations have it.
 """
 
 from collections import deque
@@ -68,16 +68,16 @@ class TachikawaST(DataTransfer):
     def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
         super().__init__(me, settings, joining=joining)
         self._views: dict[int, ChangeView] = {}
-        """Views told and not installed yet."""
+        """Views that are announced but not yet installed."""
         self._current: Control | None = None
-        """CUR."""
+        """CUR: this member's control PDU in the current recovery."""
         self._last: RstAck | None = None
-        """LAST: my RST_ACK of the epoch that I am in."""
+        """LAST: this member's RST_ACK for its current epoch."""
         self._record = None if joining else Record((0, 0), (), (), (), ())
-        """REC; a newcomer has none."""
+        """REC; None at a joining member."""
         self._future: deque[tuple[ProcessId, Data | Rtx]] = deque()
         self._early: dict[ProcessId, Control] = {}
-        """Control PDUs of a view that was not told here yet."""
+        """Control PDUs of views that have not yet been announced to this member."""
         self._control_sent_at = self._last_sent_at = Instant(-NEVER)
 
     @property
@@ -87,12 +87,12 @@ class TachikawaST(DataTransfer):
 
     @property
     def record(self) -> Record | None:
-        """What the last recovery that was completed here computed."""
+        """The result of the last recovery that this member completed."""
         return self._record
 
     @property
     def is_recovering(self) -> bool:
-        """Whether the group has stopped, as far as this member knows."""
+        """Whether this member has paused for a recovery or a view change."""
         return self._collection is not None
 
     # ------------------------------------------------------------------ starting
@@ -112,7 +112,7 @@ class TachikawaST(DataTransfer):
     def _enter(
         self, effects: Effects, epoch: Epoch, members: int, joined: frozenset[int], now: Instant
     ) -> None:
-        """Stop, and tell what is here."""
+        """Start a recovery: pause sending, and broadcast a RST_PAK."""
         self._collection = Collection(self.me, epoch, members, joined)
         self._turn_wanted = self._poll_due = False
         self._tell(effects, RstPak(epoch, Destinations(0), self._known()), now)
@@ -140,7 +140,7 @@ class TachikawaST(DataTransfer):
         return Known(has, tuple(self._pseq), self._tseq, receipt.levels(), record, tuple(headers))
 
     def repeat_control(self, now: Instant) -> Effects:
-        """Send my control PDU again, and say whose is missing."""
+        """Resend this member's control PDU, naming the members whose PDU is missing."""
         collection, current = self._collection, self._current
         if collection is None or current is None:
             return []
@@ -191,9 +191,9 @@ class TachikawaST(DataTransfer):
         self._proceed(effects, now)
 
     def _check_sent(self, source: ProcessId, sent: int) -> None:
-        """Refuse a source that says it has sent me more than its window lets it.
+        """Reject a source that claims to have sent more messages than its window allows.
 
-        A place is made for each of these messages.
+        A slot would be allocated for each of them.
         """
         receipt = self._receipt
         expected = receipt.preq[source] if source < len(receipt.preq) else 0
@@ -204,7 +204,7 @@ class TachikawaST(DataTransfer):
             )
 
     def _repeat_last(self, effects: Effects, now: Instant) -> None:
-        """Help somebody who is still completing the epoch that I am in."""
+        """Resend the last RST_ACK for a member that has not yet completed this epoch."""
         last = self._last
         if (
             last is not None
@@ -220,7 +220,7 @@ class TachikawaST(DataTransfer):
             self._tell(effects, msgspec.structs.replace(current, need=Destinations(0)), now)
 
     def _proceed(self, effects: Effects, now: Instant) -> None:
-        """Go on when everybody's PDU of this phase is here."""
+        """Enter the next phase once every member's PDU of this phase has arrived."""
         collection = self._collection
         if collection is None:
             return
@@ -230,7 +230,7 @@ class TachikawaST(DataTransfer):
             self._complete(effects, now)
 
     def _final(self, collection: Collection) -> RstAck:
-        """Read again what is here: nothing of the old epoch can arrive any more."""
+        """Build the RST_ACK from the current state: no PDU of the old epoch can still arrive."""
         line = collection.line(self._sent.values(), tuple(self._pseq), self._tseq)
         return RstAck(
             collection.epoch, Destinations(0), self._known(), line, tuple(collection.order)
@@ -239,7 +239,7 @@ class TachikawaST(DataTransfer):
     # ------------------------------------------------------------------ completing
 
     def _complete(self, effects: Effects, now: Instant) -> None:
-        """All members have the same RST_ACKs, so all do the same."""
+        """Complete the recovery. All members have the same RST_ACKs, so the results agree."""
         collection = self._collection
         assert collection is not None
         assert isinstance(self._current, RstAck)
@@ -260,15 +260,15 @@ class TachikawaST(DataTransfer):
         self._send_pending(effects, now)
 
     def _agreed(self, collection: Collection) -> Record:
-        """Compute what all members compute."""
+        """Compute the record that all members agree on."""
         return collection.record()
 
     def _to_repeat(self, collection: Collection) -> list[Data]:
-        """Return my messages that a destination misses."""
+        """Return this member's messages that a destination lacks."""
         return collection.to_repeat(self._sent.values(), tuple(self._pseq))
 
     def _take_levels(self, collection: Collection) -> None:
-        """Take what the RST_ACKs tell like what any PDU tells."""
+        """Apply the ACK vectors of the RST_ACKs like those of any PDU."""
         for process, ack in collection.acks.items():
             known = ack.known
             self._streams.raise_levels(process, known.ack, known.tseq - 1)
@@ -311,18 +311,18 @@ class TachikawaST(DataTransfer):
         self._tell_views(effects)
 
     def may_send(self) -> bool:
-        """Whether the window is open; what is sent belongs to a view that has been told here."""
+        """Whether the window is open. It stays closed until the current view is indicated."""
         return not self._untold and super().may_send()
 
     def await_window(self, is_awaited: bool, now: Instant) -> None:
-        """Say whether messages wait outside until `may_send`: the others are asked for room."""
+        """Set whether the runtime has messages that wait for `may_send`, which starts polling."""
         if is_awaited != self._is_awaited:
             self._is_awaited = is_awaited
             if not self._stopped:
                 self._rearm(now)
 
     def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
-        """Indicate the views that nothing is left before, or that are due before `next_view`."""
+        """Indicate the views up to `next_view`, or else those that no queued message precedes."""
         while self._untold:
             number = self._untold[0].number
             if next_view is None:
@@ -333,7 +333,7 @@ class TachikawaST(DataTransfer):
             effects.append(Indicate(self._untold.popleft()))
 
     def _forget(self, process: ProcessId) -> None:
-        """Go on without a member that has departed."""
+        """Remove a departed member from all state."""
         self._streams.forget(process)
         self._receipt.forget(process)
         self._receipt.strip(process)
@@ -344,7 +344,7 @@ class TachikawaST(DataTransfer):
         for tseq, data in self._sent.items():
             self._sent[tseq] = without(data, bit)
         self._pseq[process] = 0
-        # What waits is for who has departed, not for a successor with its id.
+        # Queued messages must not reach a later member that reuses the id.
         for index, (command, number, stamp) in enumerate(self._pending):
             if command.destinations & bit:
                 others = Destinations(command.destinations & ~bit)
@@ -361,7 +361,7 @@ class TachikawaST(DataTransfer):
             self._future.append((source, pdu))
 
     def _replay_future(self, effects: Effects, now: Instant) -> None:
-        """Take what was sent in the epoch that has just begun here."""
+        """Process the buffered PDUs of the epoch that has just begun here."""
         future, self._future = self._future, deque()
         for source, pdu in future:
             if isinstance(pdu, Data):
@@ -417,7 +417,7 @@ class TachikawaST(DataTransfer):
             self._receipt.grow(size)
 
     def _is_behind(self, record: Record) -> bool:
-        """Whether others have completed an epoch that I was still collecting."""
+        """Whether other members have completed a recovery that this member has not."""
         if self._record is not None and record.epoch <= self._record.epoch:
             return False
         number, recovery = record.epoch
@@ -426,7 +426,7 @@ class TachikawaST(DataTransfer):
         return recovery > 0 and number == self._view.number
 
     def _adopt(self, effects: Effects, record: Record, now: Instant) -> None:
-        """Complete that epoch from its record, and tell anew what is here."""
+        """Complete a missed recovery from its record, and send an updated RST_PAK."""
         collection = self._collection
         assert collection is not None
         self._install(effects, record, now)

@@ -1,7 +1,7 @@
-"""TO: every message is put in one order at everybody; who is no destination drops it then.
+"""TO: all members order every message, and those that are not destinations then drop it.
 
-The paper's yardstick for ST: what the selection of destinations saves.  On the wire
-each message is for all members; for whom it really is travels in front of its payload.
+This is the paper's baseline, which shows what ST saves by selecting destinations. On the wire each
+message is addressed to all members, and its real destinations precede its payload.
 """
 
 import msgspec
@@ -26,7 +26,7 @@ class TotalTO(TachikawaST):
     NAME = "total-to"
 
     def receive(self, source: ProcessId, pdu: Pdu, now: Instant) -> Effects:
-        """Take a PDU; raises RemoteProtocolError if it does not say for whom it is."""
+        """Handle a PDU. Raises RemoteProtocolError if its real destinations are malformed."""
         if isinstance(pdu, Data | Rtx) and pdu.destinations:
             _inner_destinations(pdu.payload)
         return super().receive(source, pdu, now)
@@ -54,7 +54,7 @@ class TotalTO(TachikawaST):
 
 
 def _inner_destinations(payload: bytes) -> tuple[int, int]:
-    """Return for whom a message really is, and where its own payload begins."""
+    """Return a message's real destinations, and the offset of its application payload."""
     size, at = read_varint(payload, 0)
     if at + size > len(payload):
         raise RemoteProtocolError(

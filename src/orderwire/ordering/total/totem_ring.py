@@ -1,13 +1,14 @@
-"""Totem, single ring: who has the token numbers and broadcasts; what is missing rides on it.
+"""Totem single-ring protocol: the token holder numbers and broadcasts messages.
 
-Source: [A95T].  The token carries seq, the last number given; aru, up to which everybody has
-everything as far as known; rtr, what somebody misses; fcc, how many messages the last rotation
-broadcast.  Its holder repeats what it has of rtr, broadcasts what waits, corrects aru, and passes
-the token on, again and again until it sees that the successor had it.
+Source: [A95T]. The token carries seq, the next sequence number; aru, below which all members are
+believed to have every message; rtr, the retransmission requests; and fcc, the number of broadcasts
+in the last rotation. The holder retransmits the messages of rtr that it has, broadcasts its queued
+messages and updates aru. It resends the token until it sees that its successor has received it.
 
-Agreed delivery: in the order of numbers, without a gap.  Safe delivery: also not before aru has
-been that far on two visits of the token, so that everybody has it.
-Cost: 1 transmission a message, and the hops of the token, shared by what its rotation broadcast.
+Agreed delivery is in sequence order, without gaps. Safe delivery also waits until aru has passed
+the message on two visits of the token, so that every member has it.
+
+Cost: 1 transmission per message, plus the token's hops, which one rotation's messages share.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,7 +22,7 @@ from orderwire.ordering.total.pdu import Numbers
 from orderwire.ordering.total.settings import TotalSettings
 
 RTR_MAX = 256
-"""Numbers in a token's list of what is missing, at most."""
+"""Most retransmission requests in a token."""
 _NOBODY = ProcessId(-1)
 
 
@@ -38,13 +39,13 @@ class Token(msgspec.Struct, frozen=True, gc=False):
 
     view: int
     hop: int
-    """How often it was passed on, so that an old copy is known."""
+    """How often the token has been passed, which identifies stale duplicates."""
     seq: int
     """Number of the next message."""
     aru: int
-    """Everybody has what is numbered below it."""
+    """All received up to: every member has the messages below this number."""
     lowered_by: ProcessId
-    """Who has held aru down; -1: nobody."""
+    """The member that lowered `aru`, or -1."""
     rtr: Numbers
     fcc: int
     """Messages broadcast in the last rotation, repeated ones too."""
@@ -64,9 +65,9 @@ class TotemRing(Flushing):
         is_safe: bool = False,
         hold_ns: int | None = None,
     ) -> None:
-        """`hold_ns`: how long the first of the ring keeps a token that has nothing to do.
+        """`hold_ns` is how long the first member of the ring holds an idle token.
 
-        None: T_hb, growing as it does; 0: it is passed on at once, for ever.
+        None means T_hb, with the same backoff. With 0, the token circulates continuously.
         """
         self._is_safe = is_safe
         self._hold_ns = settings.heartbeat_ns if hold_ns is None else hold_ns
@@ -74,19 +75,19 @@ class TotemRing(Flushing):
         if not joining and self._leads:
             self._set("hold", 0)
             self._token: Token | None = self._first_token()
-            """The one that I hold."""
+            """The token, while this member holds it."""
 
     def _reset(self) -> None:
         self._store: dict[int, Message] = {}
-        """Messages by number that somebody may miss."""
+        """Messages that a member may still lack, by sequence number."""
         self._aru = self._next = 0
-        """Everything numbered below it has come here; what to deliver next."""
+        """The number below which all messages have arrived, and the number to deliver next."""
         self._safe = self._told_aru = 0
-        """aru of two visits; that of the last one."""
+        """The aru confirmed by two visits of the token, and the aru of the last visit."""
         self._hop = -1
         self._token = None
         self._passed: Token | None = None
-        """The last one that I passed on."""
+        """The last token that this member passed on."""
         self._broadcast = self._idle_hops = 0
         self._idle_ns = self._hold_ns
         self._resend_ns = self._settings.control_ns
@@ -115,7 +116,7 @@ class TotemRing(Flushing):
         raise AssertionError("only the token holder may send")
 
     def _fill(self, effects: Effects, now: Instant) -> None:
-        """Use the token if I hold it because there was nothing to do."""
+        """Send queued messages if this member is holding an idle token."""
         if self._pending and self._token is not None and self._target is None:
             self._work(effects, now)
 
@@ -141,7 +142,7 @@ class TotemRing(Flushing):
                 self._work(effects, now)
 
     def _seen_on(self) -> None:
-        """The successor has had my token."""
+        """Stop resending the token, because the successor has received it."""
         self._passed = None
         self._clear("resend")
         self._resend_ns = self._settings.control_ns
@@ -162,7 +163,7 @@ class TotemRing(Flushing):
             del self._store[seq]
 
     def _work(self, effects: Effects, now: Instant) -> None:
-        """Do what the token allows, and pass it on."""
+        """Retransmit and send as the token allows, and pass it on."""
         token = self._token
         assert token is not None
         self._token = None
@@ -230,7 +231,7 @@ class TotemRing(Flushing):
             self._resend_ns = min(2 * self._resend_ns, self._settings.heartbeat_max_ns)
             self._set("resend", now + self._resend_ns)
 
-    # ------------------------------------------------------------------ changes of views
+    # ------------------------------------------------------------------ view changes
 
     def _undelivered(self) -> Iterable[Message]:
         for seq, message in self._store.items():

@@ -1,8 +1,8 @@
 """Two phases, led by the sender: offer to the destinations, collect their replies, decide.
 
-What Skeen's agreement and the accept of Delta-4 have in common.  A sender has one message at a time
-under way, so that its messages are decided in the order of their sending.  A destination that waits
-long for a decision replies again, and is told it.
+This is the base of Skeen's agreement and Delta-4's xAMP. A sender has one message in flight at a
+time, so its messages are decided in FIFO order. A destination that times out waiting for a decision
+repeats its reply, and the sender then resends the decision.
 """
 
 from abc import abstractmethod
@@ -15,7 +15,7 @@ from orderwire.kernel import Broadcast, Destinations, Effects, Instant, ProcessI
 from orderwire.ordering.total.flushing import Flushing, Message
 
 Stamp: TypeAlias = tuple[int, int]
-"""(clock, process), compared as pairs are."""
+"""(logical clock, process), ordered lexicographically."""
 
 
 class Offer(msgspec.Struct, frozen=True, gc=False):
@@ -26,21 +26,21 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
     attempt: int
     """How often it was offered before."""
     need: Destinations
-    """Who is to reply."""
+    """The members that must reply."""
     clock: int
     settled: int
     """The sender's messages below this serial are delivered by all their destinations."""
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
-    """A destination has it; to the sender."""
+    """A destination's acknowledgement of an offer."""
 
     view: int
     serial: int
     attempt: int
     proposal: Stamp
     level: int
-    """All messages of that sender to me below this serial are delivered here."""
+    """The destination has delivered all its messages from that sender below this serial."""
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
@@ -52,7 +52,7 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
     stamp: Stamp
     settled: int
     need: Destinations = Destinations(0)
-    """Who is to tell its level."""
+    """The members that must report their `Reply.level`."""
 
 
 class Held:
@@ -64,9 +64,9 @@ class Held:
         self.message = message
         self.attempt = attempt
         self.proposal = proposal
-        """The final stamp, once decided."""
+        """The proposed timestamp or, once decided, the final one."""
         self.place = place
-        """Where its last offer stood among what I have received."""
+        """The position of its latest offer among those that this member has received."""
         self.decided = False
 
 
@@ -78,16 +78,16 @@ class TwoPhase(Flushing):
         self._held: dict[tuple[int, int], Held] = {}
         """By (source, serial)."""
         self._log: list[Held] = []
-        """Delivered, and perhaps not everywhere, in order."""
+        """Messages delivered here but perhaps not at all destinations, in order."""
         self._level: dict[int, int] = {}
-        """Source → serial below which I have delivered everything of its."""
+        """Source → serial below which this member has delivered all its messages."""
         self._remind_ns = 2 * self._settings.control_ns
-        # The sender's own.
+        # State as a sender.
         self._attempt = 0
         self._retry_ns = self._settings.control_ns
         self._replies: dict[int, Stamp] = {}
         self._decisions: dict[int, tuple[Decision, Message]] = {}
-        """By serial, what is not settled."""
+        """The decisions that are not yet settled, by serial."""
         self._levels: dict[int, int] = {}
         self._settled = 0
 
@@ -131,7 +131,8 @@ class TwoPhase(Flushing):
             self._send_offer(effects, message, need, now)
 
     def _later(self, wait_ns: int) -> int:
-        """Twice as late, up to a limit: on a full channel answers come after the next question."""
+        """Double a timeout up to a limit, because on a busy channel retries outrun the
+        responses."""
         return min(2 * wait_ns, max(self._settings.heartbeat_max_ns, wait_ns))
 
     def _receive_reply(
@@ -238,7 +239,7 @@ class TwoPhase(Flushing):
 
     @abstractmethod
     def _first(self) -> Held:
-        """Return what is to be delivered next, of what is held."""
+        """Return the held message that is next in delivery order."""
 
     def _advance(self, effects: Effects, now: Instant) -> None:
         while self._held:

@@ -1,9 +1,9 @@
-"""Which view may follow: the rule of the view service.  [S003:dec.1]
+"""The view service's rules for choosing the next membership view. [S003:dec.1]
 
 A view contains a majority of every view since the last that a majority of its members has
-installed: so somebody in it knows what was handed out.  An id goes to another incarnation only
-after all who stay have installed a view without the old one.  Who is alive, and what each has
-installed, is the view service's knowledge; nobody else may change a view.
+installed, so one of its members knows what was delivered. An id is reused by another incarnation
+only after all remaining members have installed a view without the old one. Only the view service
+knows which members are alive and what each has installed, and only it may change a view.
 
 A member that leaves cleanly reports the last epoch it completed. A proposer that has completed that
 epoch knows every order that the leaver confirmed, so the leaver no longer counts in any view.
@@ -18,14 +18,14 @@ from orderwire.ordering.total.pdu import ChangeView, Epoch, Member
 
 
 class RelayAt(msgspec.Struct, frozen=True):
-    """A relay, and which incarnation of it."""
+    """A relay's address and incarnation."""
 
     address: str
     incarnation: int
 
 
 class Entrant(msgspec.Struct, frozen=True):
-    """Who lives, in a view or not yet."""
+    """A live process, which may not yet be in a view."""
 
     member: Member
     installed: int = -1
@@ -33,21 +33,21 @@ class Entrant(msgspec.Struct, frozen=True):
 
 
 class StoredView(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The newest view, and what the rule needs of those before."""
+    """The newest view, with the history that `next_view` needs."""
 
     number: int = 0
     members: tuple[Member, ...] = ()
     relay: RelayAt | None = None
     by: int = -1
-    """Who proposed it."""
+    """The id of the member that proposed it."""
     former: tuple[ChangeView, ...] = ()
     """The views before it since the last that a majority of its members has installed, that one
     included, oldest first."""
     retired: dict[ProcessId, int] = {}
-    """Id that is free → the first view without it."""
+    """Free id → the first view without it."""
 
     def since(self) -> tuple[ChangeView, ...]:
-        """Return all views that the next one needs a majority of, this one too."""
+        """Return the views of which the next one needs a majority, including this one."""
         return (*self.former, ChangeView(self.number, self.members)) if self.members else ()
 
 
@@ -60,10 +60,10 @@ def next_view(
     least: int = 1,
     left: Collection[Member] = (),
 ) -> StoredView | None:
-    """Return the view that should follow; None when none should, or none may.
+    """Return the next view, or None if no change is needed or allowed.
 
-    `relays` is in the order of their coming: the first that is alive is used until it is gone.
-    `least`: how many must be there before the first view.
+    `relays`: the live relays, oldest first. A relay stays in use until it is gone.
+    `least`: the number of members required for the first view.
     `left`: the result of `discounted` for the proposer, which must be in `view`.
     """
     relay = view.relay if view.relay in relays else relays[0] if relays else None
@@ -71,7 +71,7 @@ def next_view(
         return None
     old = _needed(view.since(), alive, left)
     if not any(_is_alive(member, alive) for each in old for member in each.members):
-        # Nobody is left who was in it: all that it knew is gone, and another group begins.
+        # No earlier member is alive, so the group's state is lost and a new group begins.
         if len(alive) < least:
             return None
         first = tuple(sorted(entrant.member for entrant in alive.values()))
