@@ -217,7 +217,7 @@ class Node(ABC):
         return self._finish_leave()
 
     def _check_peers(self, now: Instant) -> None:
-        """Expire unresponsive peers, unless this process was paused and could not hear them.
+        """Expire unresponsive peers, unless this process was paused and could not receive.
 
         They then get a whole timeout. That is not repeated, so a busy process still expires them.
         """

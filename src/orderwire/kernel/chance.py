@@ -1,11 +1,11 @@
-"""Chance is an argument, from a named stream of one seed."""
+"""Deterministic randomness: named random streams derived from one seed."""
 
 from random import Random
 
 
 def stream(seed: int | str, name: str) -> Random:
-    """Return the random stream of this concern: the same seed and name give the same draws.
+    """Return a random generator. The same seed and name give the same sequence.
 
-    One stream per concern, so that two algorithms meet the same workload and the same delays.
+    Use one stream per purpose, so that two algorithms get the same workload and the same delays.
     """
     return Random(f"{seed}/{name}")

@@ -11,18 +11,18 @@ PduT_contra = TypeVar("PduT_contra", contravariant=True)
 
 
 class Core(Protocol[CommandT_contra, PduT_contra]):
-    """A protocol state machine: no I/O, no clock, no chance, no logging.
+    """A protocol state machine: no I/O, no clock, no global randomness, no logging.
 
     A core never keeps a list of effects it returned and never mutates a PDU it received.
     `now` never decreases from call to call.
     """
 
     def submit(self, command: CommandT_contra, now: Instant) -> Effects:
-        """Take a command from the application.  Raises LocalProtocolError."""
+        """Handle a command from the application. Raises LocalProtocolError."""
         ...
 
     def receive(self, source: ProcessId, pdu: PduT_contra, now: Instant) -> Effects:
-        """Take a PDU that the network brought at `now`.  Raises RemoteProtocolError."""
+        """Handle a PDU that was received at `now`. Raises RemoteProtocolError."""
         ...
 
     def wake(self, now: Instant) -> Effects:

@@ -34,7 +34,7 @@ class Broadcast(msgspec.Struct, Generic[PduT], frozen=True, gc=False):
 
 
 class Indicate(msgspec.Struct, Generic[IndicationT], frozen=True, gc=False):
-    """Tell the application."""
+    """Notify the application."""
 
     indication: IndicationT
 

@@ -40,7 +40,7 @@ def release() -> str:
 
 
 def advice(error: ModuleNotFoundError, extra: str | None = None) -> str | None:
-    """Say how to install a missing module, or return None if no extra provides it.
+    """Describe how to install a missing module, or return None if no extra provides it.
 
     `extra` replaces the module's own extra, for a feature that needs more than this module.
     """

@@ -1,4 +1,4 @@
-"""Who is who: process ids and destination sets."""
+"""Process ids and destination sets."""
 
 from collections.abc import Iterable, Iterator
 from typing import NewType

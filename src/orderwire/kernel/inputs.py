@@ -1,4 +1,4 @@
-"""A recorded process: what its core was fed, in order, so that any runtime's run can be replayed.
+"""A recording of one core's inputs, in order, so that a run of any runtime can be replayed.
 
 Both runtimes write this format and `orderwire sim replay --inputs FILE` reads it.  A file is JSON
 lines: first one `InputsHeader`, then one `Input` per call of the core, in the order of the calls.
@@ -10,8 +10,8 @@ core returns the same ones again.
     {"kind":"receive","now":2000,"source":1,"data":"AAEC"}
     {"kind":"wake","now":3000}
 
-`command` is the JSON of the family's tagged command struct, `data` the encoded PDU in base64: what
-the codec was given, also when it refused it.
+`command` is the JSON of the family's tagged command struct, `data` the encoded PDU in base64, even
+if the codec rejected it.
 """
 
 from collections.abc import Iterable, Iterator
@@ -35,7 +35,7 @@ class InputsHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     format: str = FORMAT
     version: int = VERSION
     family: str
-    """Which catalog knows the protocol, e.g. `ordering`."""
+    """The catalog that lists the protocol, e.g. `ordering`."""
     protocol: str
     """Catalog name."""
     me: int
@@ -52,7 +52,7 @@ class Submitted(msgspec.Struct, frozen=True, tag="submit", tag_field="kind", gc=
 
 
 class Received(msgspec.Struct, frozen=True, tag="receive", tag_field="kind", gc=False):
-    """A PDU of `source`, encoded, as the network brought it."""
+    """An encoded PDU as it was received from `source`."""
 
     now: int
     source: int
@@ -60,7 +60,7 @@ class Received(msgspec.Struct, frozen=True, tag="receive", tag_field="kind", gc=
 
 
 class Woken(msgspec.Struct, frozen=True, tag="wake", tag_field="kind", gc=False):
-    """A timer."""
+    """A call of `wake`."""
 
     now: int
 

@@ -1,4 +1,4 @@
-"""Java, the one prerequisite beside Python: Spark and ZooKeeper run on it."""
+"""Java, the one prerequisite besides Python: Spark and ZooKeeper run on it."""
 
 import os
 import re
@@ -13,13 +13,13 @@ JAVA_CHECK_SECONDS_MAX = 20
 
 
 class JavaMissingError(OrderwireError):
-    """What needs Java cannot run: there is none, or one that is too old."""
+    """Java is missing or too old."""
 
 
 def find_java(user: str) -> tuple[str, int]:
-    """Return the `java` to start and its major version; `user` is what needs it.
+    """Return the `java` to start and its major version; `user` names the feature that needs it.
 
-    JAVA_HOME comes before the PATH.  Raises JavaMissingError with what to install.
+    JAVA_HOME takes precedence over the PATH. Raises JavaMissingError with installation advice.
     """
     home = os.environ.get("JAVA_HOME")
     program = str(Path(home) / "bin" / "java") if home else shutil.which("java")

@@ -1,4 +1,4 @@
-"""Reading what others wrote: whatever bytes come, one kind of error goes.
+"""Decoding of untrusted input, with one exception type for all malformed data.
 
 msgspec raises its own errors for most of what it cannot read, UnicodeDecodeError for text that is
 not UTF-8, and RecursionError for nesting, also inside of fields that it skips.
@@ -12,7 +12,7 @@ import msgspec
 from orderwire.kernel.errors import RemoteProtocolError
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)  # noqa: TID251
-"""All that a decoder of msgspec raises for bytes that it cannot read."""
+"""The exceptions that a msgspec decoder raises for malformed input."""
 
 _Data = TypeVar("_Data")
 _Read = TypeVar("_Read")
@@ -24,7 +24,7 @@ def parsed(
     what: str,
     fault: type[Exception] = RemoteProtocolError,
 ) -> _Read:
-    """Return what these bytes say.  Raises `fault("what: why")` when they cannot be read."""
+    """Decode `data`. Raises `fault("what: why")` if it is malformed."""
     try:
         return decode(data)
     except UNREADABLE as error:

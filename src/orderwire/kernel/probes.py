@@ -1,9 +1,9 @@
-"""Marks on paths that some run must reach."""
+"""Coverage probes: counters on code paths that some simulation run must reach."""
 
 from collections import Counter
 
 hits: Counter[str] = Counter()
-"""How often each probe was passed in this process; the nightly sweep fails on a silent one."""
+"""How often each probe was hit in this process."""
 
 
 def probe(name: str) -> None:

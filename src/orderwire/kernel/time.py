@@ -32,7 +32,7 @@ def exact_ns(value: float, unit_ns: int, name: str) -> int:
 
 
 def earliest(*deadlines: Instant | None) -> Instant | None:
-    """Return the first deadline that is set."""
+    """Return the earliest deadline that is set."""
     first = None
     for deadline in deadlines:
         if deadline is not None and (first is None or deadline < first):

@@ -1,4 +1,4 @@
-"""Variable-length integers, the alphabet of Orderwire's own PDUs (LEB128)."""
+"""Variable-length integers (LEB128), as used in Orderwire's own PDUs."""
 
 from orderwire.kernel.errors import RemoteProtocolError
 
@@ -6,7 +6,7 @@ VARINT_BYTES_MAX = 10
 
 
 def write_varint(out: bytearray, value: int) -> None:
-    """Append a non-negative integer below 2⁷⁰, seven bits a byte, lowest first."""
+    """Append a non-negative integer below 2⁷⁰, seven bits per byte, lowest first."""
     assert 0 <= value < 1 << 70, f"varint out of range: {value}"
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)
@@ -20,7 +20,7 @@ def varint_bytes(value: int) -> int:
 
 
 def read_varint(data: bytes | memoryview, at: int) -> tuple[int, int]:
-    """Return the integer at this offset and the offset behind it.
+    """Return the integer at this offset and the offset after it.
 
     Raises RemoteProtocolError when it does not end inside `data` or is longer than ten bytes.
     """

@@ -1,15 +1,15 @@
-"""Δ-causal multicast with tags of O(n): what the sender sent, what it knows two hops back, a hold.
+"""Δ-causal multicast with O(n) tags: two hops of history, and a minimum hold time.
 
-Source: [A95], reconstructed from its abstract and from what S000 and S001 say of it.  V[k] → sent:
-stamp of my last message to k.  R[j] → heard: V of the last message from j delivered here, with that
-message itself.  A copy to d carries V and the column R[·][d].
+Source: [A95], reconstructed from its abstract and its descriptions in S000 and S001. V[k] → sent:
+the timestamp of this process's last message to k. R[j] → heard: V of the last message from j
+delivered here, including that message. A copy to d carries V and the column R[·][d].
 
-A tag of two hops misses chains of three or more messages.  But no message is delivered before its
-stamp + h, h = ⌈Δ/3⌉, so such a chain takes at least 3h ≥ Δ: by then, the message that it could
-overtake has arrived or never will.
+A two-hop tag misses chains of three or more messages. But no message is delivered before its
+timestamp + h, h = ⌈Δ/3⌉, so such a chain takes at least 3h ≥ Δ. By then, the message that it could
+overtake has arrived or expired.
 
-Promises what `jang_delta` promises; needs a lifetime, and each message waits for a third of it.
-Cost: 2n stamps in a tag, n² in the state.
+The guarantees are those of `jang_delta`. It needs a lifetime, and each message waits for a third of
+it. Cost: 2n timestamps in a tag, n² in the state.
 """
 
 from collections.abc import Iterable
@@ -43,7 +43,7 @@ HOPS = 3
 
 
 class AdelsteinSinghalPdu(CausalPdu, frozen=True, gc=False):
-    """One copy of a message, with its two vectors; dead stamps are left out."""
+    """One copy of a message, with its two vectors; expired timestamps are left out."""
 
     sent: Stamps
     """V: the sender's last message to each process, before this one."""
@@ -132,7 +132,7 @@ def _encode_stamps(stamp: int, stamps: Stamps) -> bytes:
 
 
 class AdelsteinSinghalCodec(HeadedCodec[AdelsteinSinghalPdu]):
-    """The compact form: head, V, R[·][d], payload.  Ages are exact, in ticks."""
+    """The compact form: header, V, R[·][d], payload. Ages are exact, in ticks."""
 
     def _parse(self, front: bytes, data: bytes | memoryview) -> AdelsteinSinghalPdu:
         stamp, number, destinations, at = decode_head(front, self._members)

@@ -1,11 +1,11 @@
 """Causal broadcast with a causal barrier: the direct predecessors of a message.
 
-Source: [B98] (Baldoni, Prakash, Raynal, Singhal 1998, Δ-causal broadcast), with stamps instead of
-counters and, with a lifetime, without the pairs that have expired.  Symbol: CB → barrier.
+Source: [B98] (Baldoni, Prakash, Raynal, Singhal 1998, Δ-causal broadcast), with timestamps instead
+of counters and, with a lifetime, without the pairs that have expired. Symbol: CB → barrier.
 
-Cost: at most n pairs a message; by far the smallest where everything goes to everyone.  A message
-to some only is in order, too, but the others wait for it until it has expired: without a lifetime,
-for ever.  Assumes clocks within ε.
+Cost: at most n pairs per message, by far the least if all messages are broadcasts. A message to a
+subset is also ordered, but the other members wait for it until it expires, or indefinitely without
+a lifetime. Assumes clocks within ε.
 """
 
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ class BaldoniBroadcast(CausalNode[PairsPdu]):
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         self._barrier: dict[int, int] = {}
-        """CB: per sender the stamp."""
+        """CB: sender → timestamp."""
 
     def _send_copies(
         self,

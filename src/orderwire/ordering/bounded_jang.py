@@ -4,29 +4,29 @@ Source: [S000:sec.4] as corrected, for the elimination; [S001:sec.3] for the bou
 CI → entries, DC_m[j] → marks and others (what copy j must wait for), F[d] → floors, MAX_CB →
 `floor_cap`, Δ → lifetime.
 
-What is cut is always the oldest, which expires first.  In its place stands a floor: the stamp of
-the newest message cut for a destination.  A message to it waits there until F + Δ < now: then all
-that was cut has been delivered or has expired.  As F is older than the message, it still meets its
-own deadline.  "What one side lacks although it knows newer ones of that sender, it has removed for
-a reason" stays true: delivered, covered, or at or below a floor that comes along.  [S001:dec.2]
+The oldest entries, which expire first, are cut first. A floor replaces them: the timestamp of the
+newest message cut for a destination. A message to it waits there until F + Δ < now: then all that
+was cut has been delivered or has expired. As F is older than the message, it still meets its own
+deadline. The merge invariant still holds: if a process lacks an entry but knows a newer one of that
+sender, the message is delivered, covered, or at or below an accompanying floor. [S001:dec.2]
 
-Two bounds.  `floor_cap`: messages named per destination, after each change of CI.
-`tag_bytes_max`: the encoded tag, everything between head and payload, at most this long in every
-copy; what does not fit is cut from the tag alone, the sender keeps it.  Without either, and
-whenever everything fits, deliveries are those of `jang_delta`, at the same instants.
+There are two bounds. `floor_cap` limits the messages named per destination, after each change of
+CI. `tag_bytes_max` limits each copy's encoded tag, which lies between header and payload; entries
+that do not fit are cut only from the tag, and the sender keeps them. Without either, and whenever
+everything fits, deliveries are those of `jang_delta`, at the same instants.
 
-`floor_held_target_permille` steers the budget within `tag_bytes_max`.  Of every `STEER_MESSAGES`
-messages received, those are counted that a floor holds on arrival: when they are more than the
-target, the budget doubles; when there are none, it falls by an eighth.  What a member receives is
-what others cut; all members are in the same traffic and steer alike.
+`floor_held_target_permille` steers the budget within `tag_bytes_max`. For every `STEER_MESSAGES`
+received messages, a member counts those that a floor holds on arrival. Above the target, the budget
+doubles; at zero, it falls by an eighth. A member thus measures the other members' cuts, but all see
+the same traffic and adapt alike.
 
-In a group where everyone sends to everyone, the tag is the causal barrier, without any switch: CI
+In a group where all messages are broadcasts, the tag is the causal barrier, without any switch: CI
 on the wire is empty, since m covers all, and DC are the direct predecessors, since a dependency
-that is listed nowhere else tells its reader that m covers it everywhere.  [decision 0011]
+that is listed nowhere else implies that m covers it everywhere. [decision 0011]
 
 A loss notice (`loss_notice` of a copy) waits as the copy would have; then it counts the copy as
-settled, without delivery and without merge.  [decision 0011]  The link makes them and decides when
-to believe them.  [decision 0013]
+settled, without delivery and without merge. [decision 0011] The link creates notices and decides
+when to trust them. [decision 0013]
 """
 
 import heapq
@@ -52,7 +52,7 @@ from orderwire.ordering.settings import TAG_BYTES_LEAST, OrderingSettings
 from orderwire.ordering.wire import encode_head, encode_varint
 
 STEER_MESSAGES = 64
-"""How many received messages decide on the budget, once."""
+"""The number of received messages per adjustment of the budget."""
 
 Taken = tuple[int, int, int]
 """(sender, stamp, destinations of m that must wait for this message)."""
@@ -135,7 +135,7 @@ class BoundedJang(CausalNode[BoundedJangPdu]):
                 and _shared_by_all(taken, remote)
             )
         if is_plain:
-            # Everyone sends to everyone: what `_copies` would return, without its bookkeeping.
+            # Fast path for broadcasts: what `_copies` would return, without its bookkeeping.
             control, others = head + b"\x00" + encode_varint(len(taken) << 1), []
             for sender, wait, _ in taken:
                 control += encode_varint(sender) + encode_varint(stamp - wait)
@@ -174,7 +174,7 @@ class BoundedJang(CausalNode[BoundedJangPdu]):
         return control_bytes
 
     def _within(self, message: _Message, budget: int) -> list[tuple[ProcessId, BoundedJangPdu]]:
-        """Return the copies, with as little cut as makes every tag fit.
+        """Return the copies, with the smallest cut that makes every tag fit.
 
         With everything cut a tag takes at most TAG_BYTES_LEAST bytes, and no budget is smaller.
         """
@@ -321,7 +321,7 @@ class BoundedJang(CausalNode[BoundedJangPdu]):
         return until
 
     def _steer(self, is_held: bool) -> None:
-        """Count a received message; every so often, change the budget."""
+        """Count a received message, and adjust the budget every `STEER_MESSAGES`."""
         longest = self._settings.tag_bytes_max
         target = self._settings.floor_held_target_permille
         assert self._budget is not None

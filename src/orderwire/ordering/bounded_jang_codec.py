@@ -1,6 +1,6 @@
-"""The PDU of bounded Jang and how it looks on the wire.
+"""The PDU of bounded Jang and its wire format.
 
-In this order: head (stamp, number, destinations); the tag; payload.  The tag:
+In this order: header (timestamp, number, destinations); the tag; payload. The tag:
 
     entries << 1 | notice        varint
       per entry, newest first:   sender << 1 | single, age, then one destination (`single`) or a set
@@ -19,10 +19,10 @@ message's own stamp.  Both are exact: a stamp is also the identity of its messag
 A dependency whose entry still names other destinations is a mark on that entry; marks are a bit
 mask as long as there are entries, or a list of their indices, whichever is shorter.
 
-Floors are no identities.  They are rounded to the next newer point of a grid that divides Δ + ε
-into at most 126 parts, but to less than the message's own stamp: a newer floor only lets messages
-wait longer, and one older than the message never lets it wait past its deadline.  The grid is the
-same for all, so a floor that is handed on is not rounded again, and floors do not creep upwards.
+Floors do not identify messages. They are rounded to the next newer point of a grid that divides Δ +
+ε into at most 126 parts, but to less than the message's own stamp: a newer floor only lets messages
+wait longer, and one older than the message never lets it wait past its deadline. The grid is the
+same for all, so a floor that is forwarded is not rounded again, and floors do not creep upwards.
 """
 
 from collections.abc import Sequence
@@ -65,7 +65,7 @@ class BoundedJangPdu(CausalPdu, frozen=True, gc=False):
     marks: int
     """Bit set of the entries that this copy's destination waits for, by their index."""
     others: tuple[Wait, ...]
-    """What it waits for besides: messages that are covered by this one everywhere."""
+    """Its other dependencies: messages that this one covers at all destinations."""
     floor: int
     """It also waits until everything stamped up to here has expired; −1: nothing was cut."""
     floors: tuple[Floor, ...]
@@ -75,7 +75,7 @@ class BoundedJangPdu(CausalPdu, frozen=True, gc=False):
 
 
 def loss_notice(pdu: BoundedJangPdu) -> BoundedJangPdu:
-    """Return the notice that this copy will never come: its head and its tag.
+    """Return the notice that this copy will never come: its header and its tag.
 
     Only for a copy that cannot arrive any more: the receiver takes it for a duplicate if it does.
     """
@@ -99,7 +99,7 @@ def loss_notice(pdu: BoundedJangPdu) -> BoundedJangPdu:
 def printed_bytes(pdu: BoundedJangPdu, settings: OrderingSettings) -> int:
     """Size of the tag in the papers' layout of 4-byte integers, in bytes: see `jang_delta_codec`.
 
-    A floor counts 8, a destination and a stamp; the head is not counted.
+    A floor counts 8, a destination and a stamp; the header is not counted.
     """
     dependencies = pdu.marks.bit_count() + len(pdu.others)
     floors = sum(mask.bit_count() for mask, _ in pdu.floors) + (pdu.floor != NO_FLOOR)
@@ -110,7 +110,7 @@ def printed_bytes(pdu: BoundedJangPdu, settings: OrderingSettings) -> int:
 
 
 class Grid:
-    """Where floors may stand."""
+    """The timestamps to which floors are rounded."""
 
     def __init__(self, settings: OrderingSettings) -> None:
         span = ((settings.lifetime_ns or 0) + settings.epsilon_ns) // settings.tick_ns
@@ -120,18 +120,18 @@ class Grid:
             self.step <<= 1
 
     def distance(self, stamp: int, floor: int) -> int:
-        """Return the byte of a floor, in a message with this stamp."""
+        """Encode a floor as one byte, relative to its message's timestamp."""
         step = self.step
         return min((stamp - 1) // step + 1 - -(-floor // step), OLDEST)
 
     def floor(self, stamp: int, distance: int) -> int:
-        """Return the floor of a byte, in a message with this stamp."""
+        """Decode a floor from its byte, relative to its message's timestamp."""
         step = self.step
         return max(min(((stamp - 1) // step + 1 - distance) * step, stamp - 1), 0)
 
 
 def encode_listed(stamp: int, listed: Sequence[Listed]) -> list[bytes]:
-    """Return every entry on the wire; the first ones alone are valid, too."""
+    """Return each entry's encoding. Any prefix of the list is also valid."""
     parts: list[bytes] = []
     newer = stamp
     for entry, sender, mask in listed:
@@ -154,7 +154,7 @@ def encode_listed(stamp: int, listed: Sequence[Listed]) -> list[bytes]:
 def encode_copy(
     entries: int, marks: int, others: Sequence[bytes], floor: bytes, floors: tuple[int, bytes]
 ) -> bytes:
-    """Return the part of a tag behind its entries."""
+    """Return the part of a tag after its entries."""
     form, tail = floors
     flags = form | (_OWN_FLOOR if floor else 0)
     marked = b""
@@ -183,8 +183,8 @@ def encode_floors(
 ) -> tuple[tuple[int, bytes], tuple[Floor, ...]]:
     """Return the floors of the destinations (process → stamp), and what a receiver reads.
 
-    When they take more than `room` bytes, the newest stands for all of them; when that takes more,
-    for `everyone`.
+    When they take more than `room` bytes, the newest replaces all of them. If that is still too
+    long, it applies to `everyone`.
     """
     if not floors:
         return (0, b""), ()
@@ -208,7 +208,7 @@ def encode_floors(
 
 
 class BoundedJangCodec(HeadedCodec[BoundedJangPdu]):
-    """The one form."""
+    """The codec of bounded Jang, which has a single wire format."""
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)

@@ -1,8 +1,8 @@
-"""CI of bounded Jang: Jang's entries, what was cut from them, and what covered ones teach.
+"""CI of bounded Jang: Jang's entries, with floors in place of those that were cut.
 
-Floors: F[d] says that messages to d were cut from CI, and that none of them is newer than F[d].
-Whoever sends to d makes the message wait there until F[d] has expired; it then covers what was cut,
-and F[d] is forgotten.
+A floor F[d] means that messages to d were cut from CI, none of them newer than F[d]. The next
+message to d waits there until F[d] has expired. It then covers the cut messages, so its sender
+forgets F[d].
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,7 +14,7 @@ from orderwire.ordering.jang_delta_entries import KnownUndelivered
 
 
 class BoundedUndelivered(KnownUndelivered):
-    """Which messages of its past a process cannot know to be delivered, as far as it keeps them."""
+    """The bounded set of causal predecessors that a process does not know to be delivered."""
 
     def __init__(self, me: ProcessId, *, cap: int | None) -> None:
         super().__init__(me, send_empty=False)
@@ -57,10 +57,10 @@ class BoundedUndelivered(KnownUndelivered):
         return {process: floors.pop(process) for process in list(floors) if remote >> process & 1}
 
     def merge_tag(self, source: ProcessId, pdu: BoundedJangPdu) -> None:
-        """Take over what the sender knew, and m itself.
+        """Merge the sender's control information, and m itself.
 
         A message that this copy waited for and that is not listed was covered by m everywhere: its
-        entry at the sender was empty.  The copy teaches that, too.
+        entry at the sender was empty. That empty entry is merged too.
         """
         self.sole = None
         theirs = grouped(pdu.listed) if pdu.listed else {}
@@ -83,7 +83,7 @@ class BoundedUndelivered(KnownUndelivered):
                 floors[process] = floor
 
     def _cut(self, cap: int) -> None:
-        """Keep for each destination the newest messages only, and remember where the rest ends."""
+        """Keep only the newest `cap` messages per destination, and replace the rest by floors."""
         entries = self._entries
         named_by = [0] * cap
         """Destinations that more than 0, 1, … of the messages seen so far name."""

@@ -42,7 +42,7 @@ __all__ = ["ALGORITHMS", "Algorithm", "OrderingSettings", "algorithm"]
 
 
 def _nothing_printed(pdu: Any, settings: OrderingSettings) -> int:
-    """Return the size of no control information."""
+    """Return 0, for algorithms without control information."""
     return 0
 
 
@@ -57,18 +57,18 @@ class Algorithm:
     printed_bytes: Callable[[Any, OrderingSettings], int] = _nothing_printed
     """Size of a PDU's control information in the papers' layout of 4-byte integers, in bytes.
 
-    The head, common to all (sender, stamp, destinations), is not counted.
+    The common header (sender, timestamp, destinations), is not counted.
     """
     expectation: str | None = None
     """Which expectation of the causal test vectors it must meet, e.g. "exact".
 
-    One of a family that is bounded, e.g. "maxcb-paper", stands for all of them: "maxcb-paper:3" is
-    met with `max_cb=3`.
+    A bounded family, e.g. "maxcb-paper", covers every bound: "maxcb-paper:3" is met with
+    `max_cb=3`.
     """
     own_lifetimes: bool = False
     """Whether a message may have a lifetime of its own, shorter than the domain's."""
     needs_lifetime: bool = False
-    """Whether it can wait for ever without Δ: for messages that were meant for other members."""
+    """Whether, without Δ, it can wait indefinitely for messages addressed to other members."""
     delivers_at_deadline: bool = False
     """Whether messages wait until the last instant at which they may be delivered."""
     max_cb: bool = False
@@ -76,7 +76,7 @@ class Algorithm:
     bursts: bool = False
     """Whether participants send consecutive writes as one `Burst`."""
     twin: bool = False
-    """A slow, literal form that tests compare with the one that is used."""
+    """Whether this is a slow reference implementation, which tests compare with the fast one."""
 
 
 ALGORITHMS: Mapping[str, Algorithm] = {

@@ -1,17 +1,17 @@
-"""What every causal and Δ-causal algorithm does alike: stamps, lifetimes, waiting, delivering.
+"""The base of the causal and Δ-causal algorithms: timestamps, lifetimes, hold-back and delivery.
 
-An algorithm derives from `CausalNode` and adds its control information: what a copy says about the
-past (`_send_copies`), which messages a copy must wait for (`_waits`), until when it must wait in
-any case (`_held_until`), and what a delivered message teaches (`_merge`).
+A subclass of `CausalNode` adds its control information. It defines what each per-destination copy
+carries (`_send_copies`), the copy's dependencies (`_waits`), its earliest delivery time
+(`_held_until`), and how a delivery updates the state (`_merge`).
 
-A message is ready when each (k, τ) it waits for is settled: delivered, τ ≤ DLV[k], or past its
-deadline, τ + Δ < now; and when its hold is over.  DLV[k], the stamp of the last message from k
-delivered here, is a watermark: who waits for (k, τ) waits for everything of k before it, and τ is
-the last of these to expire.  So one open dependency a sender, the newest, is enough.
+A message is ready when its hold is over and each dependency (k, τ) is settled: delivered, τ ≤
+DLV[k], or expired, τ + Δ < now. DLV[k], the timestamp of the last message from k delivered here, is
+a watermark: waiting for (k, τ) implies waiting for all earlier messages of k, and τ expires last.
+So only the newest open dependency per sender is needed.
 
-A waiting message counts its open dependencies; a heap per sender and one of the times at which the
-time alone releases a message say whom a delivery or the time releases: O(dependencies · log) a
-message.  [S000:def.2] [S000:dec.2] to [S000:dec.4]
+A waiting message tracks its open dependencies. One heap per sender finds the messages that a
+delivery releases, and another those that time releases, in O(dependencies · log) per message.
+[S000:def.2] [S000:dec.2] to [S000:dec.4]
 """
 
 import heapq
@@ -50,7 +50,7 @@ FOR_EVER_TICKS = 1 << 62
 """Δ without a lifetime: no deadline ever passes."""
 FOR_EVER_NS = 1 << 100
 READY = -1
-"""`Held.due` of a message that waits only for its turn."""
+"""`Held.due` of a message that is in the ready queue."""
 
 
 class CausalPdu(msgspec.Struct, frozen=True, gc=False):
@@ -85,7 +85,7 @@ class Held(Generic[PduT]):
         self.hold = hold
         """Not to be delivered before this instant, whatever is settled."""
         self.due = READY
-        """When the time alone releases it, or READY."""
+        """When it is released even if no dependency arrives, or READY."""
 
 
 class CausalNode(Generic[PduT]):
@@ -94,7 +94,7 @@ class CausalNode(Generic[PduT]):
     NAME: ClassVar[str]
     """The algorithm's name in the catalog."""
     HOLDS: ClassVar[bool] = False
-    """Whether `_held_until` says anything."""
+    """Whether the algorithm implements `_held_until`."""
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         members = settings.members
@@ -108,21 +108,21 @@ class CausalNode(Generic[PduT]):
         self._lifetime = FOR_EVER_TICKS if lifetime_ns is None else lifetime_ns // tick_ns
         epsilon = -(-settings.epsilon_ns // tick_ns)
         self._dead_after = self._lifetime + epsilon
-        """Senders forget a message this many ticks after its stamp.  [S000:dec.3]"""
+        """Senders forget a message this many ticks after its timestamp. [S000:dec.3]"""
         self._future = epsilon + -(-settings.future_guard_ns // tick_ns)
         if lifetime_ns is None:
             self._future = FOR_EVER_TICKS
         self._now = Instant(0)
         self._number = settings.first_number
         self._highest = -1
-        """Largest stamp used or delivered."""
+        """Largest timestamp used or delivered."""
         self._delivered = [-1] * members
-        """DLV, per sender; everything of my own counts as delivered."""
+        """DLV, per sender. All own messages count as delivered."""
         self._delivered[me] = 1 << 64
         self._held: dict[tuple[int, int], Held[PduT]] = {}
         """Waiting messages by (sender, stamp)."""
         self._blocked: list[list[tuple[int, int, int, Held[PduT]]]] = [[] for _ in range(members)]
-        """Per sender k, a heap of the messages that wait for one of k: (stamp of it, …)."""
+        """Per sender k, a heap of the messages that depend on k, by the awaited timestamp."""
         self._expiries: list[tuple[int, int, int, Held[PduT]]] = []
         """Heap of (due, stamp, sender, message); some out of date."""
         self._ready: list[tuple[int, int, Held[PduT]]] = []
@@ -154,7 +154,7 @@ class CausalNode(Generic[PduT]):
         return 0
 
     def _merge(self, source: ProcessId, pdu: PduT) -> None:
-        """Learn from a message that is being delivered."""
+        """Merge the control information of a message that is being delivered."""
         raise NotImplementedError
 
     def _accept_lifetime(self, lifetime_ns: int) -> None:
@@ -162,7 +162,7 @@ class CausalNode(Generic[PduT]):
         self._settings.require_common_lifetime(self.NAME, lifetime_ns)
 
     def _dead_before(self) -> int:
-        """Return the stamp below which a sender may forget a message: stamp + Δ + ε < now."""
+        """Return the timestamp below which a sender may forget a message: stamp + Δ + ε < now."""
         return -(-self._now // self._tick_ns) - self._dead_after
 
     # Sending
@@ -184,7 +184,7 @@ class CausalNode(Generic[PduT]):
                 # missing message may cover others still in flight.  Its deadline decides.
                 return []
             case Restarted():
-                # What it was sent before expires as if it were lost; its own old messages, too.
+                # Earlier messages to and from the restarted member expire as if they were lost.
                 return []
         raise LocalProtocolError(f"{self.NAME} does not support command {command!r}")
 
@@ -215,7 +215,7 @@ class CausalNode(Generic[PduT]):
         instant = Instant(stamp * tick_ns)
         effects.append(Indicate(Sent(number, instant, destinations, control_bytes)))
         if remote != destinations:
-            # All of my past that was addressed to me has been delivered here or has expired.
+            # Every causal predecessor addressed to this member is delivered or has expired.
             local = Delivered(self._me, number, instant, now, payload, destinations, 0)
             effects.append(Indicate(local))
         return effects
@@ -274,7 +274,7 @@ class CausalNode(Generic[PduT]):
         return effects
 
     def wake(self, now: Instant) -> Effects:
-        """Deliver what waited only for the time."""
+        """Deliver the messages whose hold and open dependencies have expired."""
         if now > self._now:
             self._now = now
         effects: Effects = []
@@ -284,7 +284,7 @@ class CausalNode(Generic[PduT]):
         return effects
 
     def next_deadline(self) -> Instant | None:
-        """Return the first instant at which the time alone releases a waiting message."""
+        """Return the first instant at which a waiting message is released by expiry."""
         expiries = self._expiries
         while expiries:
             due, _, _, held = expiries[0]
@@ -299,7 +299,7 @@ class CausalNode(Generic[PduT]):
         return waits - self._held.keys()
 
     def abandon(self, stamp: int) -> Effects:
-        """Stop waiting for all messages up to this stamp. The caller must discard them."""
+        """Stop waiting for all messages up to this timestamp. The caller must discard them."""
         for sender, blocked in enumerate(self._blocked):
             while blocked and blocked[0][0] <= stamp:
                 self._settle(sender, heapq.heappop(blocked)[3])
@@ -309,7 +309,7 @@ class CausalNode(Generic[PduT]):
         return effects
 
     def _due(self, held: Held[PduT]) -> int:
-        """Return when the time alone releases a message."""
+        """Return when a message is released even if no dependency arrives."""
         if not held.opened:
             return held.hold
         if self._lifetime == FOR_EVER_TICKS:
@@ -330,7 +330,7 @@ class CausalNode(Generic[PduT]):
             heapq.heappush(self._expiries, (due, stamp, source, held))
 
     def _release(self, held: Held[PduT]) -> None:
-        """Let a message be delivered when its turn comes."""
+        """Move a message to the ready queue."""
         if held.opened:
             probe("causal: gave up on an expired dependency")
             held.opened.clear()
@@ -338,7 +338,7 @@ class CausalNode(Generic[PduT]):
         heapq.heappush(self._ready, (held.pdu.stamp, held.source, held))
 
     def _expire(self, now: int) -> None:
-        """Release the messages that wait only for what the time has settled."""
+        """Release the messages whose hold and open dependencies have expired."""
         expiries = self._expiries
         while expiries and expiries[0][0] <= now:
             due, _, _, held = heapq.heappop(expiries)
@@ -346,7 +346,8 @@ class CausalNode(Generic[PduT]):
                 self._release(held)
 
     def _drain(self, effects: Effects) -> None:
-        """Deliver what is ready, smallest stamp first, looking again after each.  [S000:dec.4]"""
+        """Deliver what is ready, smallest timestamp first, looking again after each.
+        [S000:dec.4]"""
         while self._ready:
             stamp, source, held = heapq.heappop(self._ready)
             del self._held[source, stamp]
@@ -383,7 +384,7 @@ class CausalNode(Generic[PduT]):
     def _settle(self, sender: int, held: Held[PduT]) -> None:
         """Close a dependency on this sender."""
         if held.opened.pop(sender, None) is None:
-            return  # It has been released by the time.
+            return  # Already released by expiry.
         due = self._due(held)
         if due <= self._now:
             # None is open, or the newest open one is settled and all older ones have expired.

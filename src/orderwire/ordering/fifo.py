@@ -1,19 +1,21 @@
 """Sender order: messages of one sender are delivered in the order they were sent.
 
-Every copy carries its sequence number on the way from its sender to this destination and the stamp
-of the copy before it.  A copy that comes too early waits until the ones before it are settled:
+Each per-destination copy carries a sequence number for its sender and destination, and the previous
+copy's timestamp. An out-of-order copy waits until one of these holds:
 
-* the copy before it is delivered, or
-* the link has given up on the missing ones (`Lost`), or
-* with a lifetime Δ: the copy before it is past its deadline, by this process's own clock.  Stamps
-  grow along a sender's messages, so all that are missing are past theirs, and the waiting copy,
-  stamped later, still meets its own deadline, or
-* without a lifetime: the first copy behind the gap has waited for `gap_patience_ns`.
+- The previous copy is delivered.
+- The link reports the missing copies as `Lost`.
+- With a lifetime Δ, the previous copy has expired by the local clock. A sender's timestamps
+  increase, so all missing copies have expired, and the waiting copy still meets its own deadline.
+- Without a lifetime, the first copy after the gap has waited for `gap_patience_ns`.
 
-So nothing waits for ever, whatever the network and the link do.  A copy that comes after it was
-given up is discarded as late.  A sender that restarts counts from 0 again: every copy tells its
-sender's incarnation, and the one with the larger stamps is the later one.  To a receiver that
-restarts (`Restarted`) copies are counted from 0 again: nothing that went before is for it.
+So no message waits indefinitely, whatever the network and the link do. A skipped copy that arrives
+afterwards is discarded as late.
+
+A restarted sender counts from 0 again. Every copy identifies its sender's incarnation, and the
+incarnation with the larger timestamps is the later one. Copies to a `Restarted` receiver also count
+from 0 again, because no earlier message is for it.
+
 Cost: control information O(1).
 """
 
@@ -62,11 +64,11 @@ GAPS_REMEMBERED = 1_024
 
 
 INCARNATIONS = 1 << 21
-"""Incarnations are told apart by this many tags: three bytes."""
+"""The number of distinct incarnation tags, which fit a three-byte varint."""
 
 
 def incarnation_of(first_stamp: int) -> int:
-    """Return the tag of the incarnation of a sender whose first message has this stamp."""
+    """Return the tag of the incarnation of a sender whose first message has this timestamp."""
     return (first_stamp * 0x9E3779B97F4A7C15 >> 32) % INCARNATIONS
 
 
@@ -79,7 +81,7 @@ class FifoPdu(msgspec.Struct, frozen=True, gc=False):
     sequence: int
     """How many copies its sender had sent to this destination before."""
     previous: int | None
-    """Stamp of the copy before it, in ticks; None for the first."""
+    """Timestamp of the copy before it, in ticks; None for the first."""
     incarnation: int
     """Tag of its sender's incarnation."""
     control: bytes
@@ -88,7 +90,7 @@ class FifoPdu(msgspec.Struct, frozen=True, gc=False):
 
 
 class FifoCodec(HeadedCodec[FifoPdu]):
-    """The head, sequence number, age of the copy before (0: none), incarnation, the payload."""
+    """Header, sequence number, age of the previous copy (0: none), incarnation, payload."""
 
     def _parse(self, front: bytes, data: bytes | memoryview) -> FifoPdu:
         stamp, number, destinations, at = decode_head(front, self._members)
@@ -110,13 +112,13 @@ class FifoCodec(HeadedCodec[FifoPdu]):
 
 
 class _Incoming:
-    """What one sender has sent to this process."""
+    """The receive state for one sender."""
 
     def __init__(self) -> None:
         self.incarnation = -1
         """Tag of the sender's incarnation; −1 before its first copy."""
         self.newest_stamp = -1
-        """Largest stamp that has arrived."""
+        """Largest timestamp that has arrived."""
         self.next = 0
         """Sequence number of the next copy to deliver."""
         self.waiting: dict[int, tuple[FifoPdu, Instant]] = {}
@@ -131,7 +133,7 @@ class _Incoming:
         heapq.heappush(self._order, pdu.sequence)
 
     def first_waiting(self) -> int:
-        """Return the smallest waiting sequence number; there is one."""
+        """Return the smallest waiting sequence number. At least one copy must be waiting."""
         return self._order[0]
 
     def take_next(self) -> tuple[FifoPdu, Instant] | None:
@@ -141,13 +143,13 @@ class _Incoming:
         return self.waiting.pop(self.next, None)
 
     def skip_to(self, sequence: int) -> None:
-        """Give up on everything before this copy."""
+        """Skip all copies before this sequence number."""
         if sequence > self.next:
             self.skipped.append((self.next, sequence - 1))
             self.next = sequence
 
     def skip_lost(self) -> bool:
-        """Skip the next copies as far as the link has reported them lost; say whether any."""
+        """Skip the next copies if the link has reported them lost; return whether it has."""
         for first, last in self.lost:
             if first <= self.next <= last:
                 self.skip_to(min(self.first_waiting(), last + 1) if self.waiting else last + 1)
@@ -155,7 +157,7 @@ class _Incoming:
         return False
 
     def is_skipped(self, sequence: int) -> bool:
-        """Whether this copy was given up."""
+        """Whether this copy was skipped."""
         return any(first <= sequence <= last for first, last in self.skipped)
 
 
@@ -168,17 +170,17 @@ class Fifo:
         self._clock = StampClock(me, settings)
         self.upcoming = self._clock.upcoming
         self._incarnation = -1
-        """Tag of my own incarnation; −1 before the first message."""
+        """Tag of this member's incarnation; −1 before the first message."""
         self._sent: list[int] = [0] * settings.members
         """Copies sent to each process."""
         self._previous: list[int | None] = [None] * settings.members
-        """Stamp of the last copy sent to each process."""
+        """Timestamp of the last copy sent to each process."""
         self._incoming = [_Incoming() for _ in range(settings.members)]
         self._waiting_senders: dict[ProcessId, None] = {}
         self._waiting_count = 0
 
     def submit(self, command: OrderingCommand, now: Instant) -> Effects:
-        """Send a message, or learn of lost copies.  Raises LocalProtocolError."""
+        """Send a message, or handle a loss, restart or clock step. Raises LocalProtocolError."""
         match command:
             case Multicast(payload, destinations, lifetime_ns):
                 self._settings.require_common_lifetime("fifo", lifetime_ns)
@@ -266,7 +268,7 @@ class Fifo:
         return effects
 
     def _refuse(self, incoming: _Incoming, pdu: FifoPdu) -> DiscardReason | None:
-        """Say why this copy is not to be delivered, or return None."""
+        """Return the reason to discard this copy, or None."""
         if self._clock.is_late(pdu.stamp):
             return DiscardReason.LATE
         if self._clock.is_future(pdu.stamp):
@@ -286,7 +288,7 @@ class Fifo:
         return None
 
     def _lost(self, source: ProcessId, first: int, last: int, now: Instant) -> Effects:
-        """Skip copies that the link has given up on."""
+        """Skip copies that the link has reported lost."""
         self._clock.advance(now)
         if not 0 <= source < self._settings.members or not 0 <= first <= last:
             raise LocalProtocolError(
@@ -295,14 +297,14 @@ class Fifo:
         effects: Effects = []
         incoming = self._incoming[source]
         if incoming.incarnation < 0 and self._settings.lifetime_ns is not None:
-            return []  # Perhaps copies of an incarnation that is gone; deadlines will tell.
+            return []  # The report may concern an earlier incarnation, so rely on deadlines.
         if last >= incoming.next:
             incoming.lost.append((first, last))
             self._release(source, incoming, effects)
         return effects
 
     def _restarted(self, process: ProcessId, now: Instant) -> Effects:
-        """Count the copies to this process from 0 again; its own tell its incarnation."""
+        """Restart the sequence to this process. Its own copies identify its new incarnation."""
         self._clock.advance(now)
         if not 0 <= process < self._settings.members or process == self._me:
             raise LocalProtocolError(f"restart reported for process {process}, which is not a peer")
@@ -313,7 +315,7 @@ class Fifo:
     def _release(
         self, source: ProcessId, incoming: _Incoming, effects: Effects, *, give_up: bool = False
     ) -> None:
-        """Deliver what no longer waits for anything."""
+        """Deliver a sender's ready copies. With `give_up`, skip all gaps."""
         while True:
             found = incoming.take_next()
             if found is not None:
@@ -339,16 +341,16 @@ class Fifo:
         return self._gap_deadline(incoming) <= self._clock.now
 
     def _gap_deadline(self, incoming: _Incoming) -> Instant:
-        """Return the first instant at which the gap before the waiting copies is given up."""
+        """Return the first instant at which the gap before the waiting copies is skipped."""
         pdu, arrived = incoming.waiting[incoming.first_waiting()]
         lifetime_ns = self._settings.lifetime_ns
         if lifetime_ns is None or pdu.previous is None:
-            # Without a copy before it, a waiting copy is a peer's mistake: do not wait for ever.
+            # A waiting copy without a predecessor is a peer's error, and times out too.
             return Instant(arrived + self._settings.gap_patience_ns)
         return Instant(self._clock.instant(pdu.previous) + lifetime_ns + 1)
 
     def wake(self, now: Instant) -> Effects:
-        """Give up on gaps whose time is over, in the order of the senders' ids."""
+        """Skip the gaps that have timed out, in the order of the senders' ids."""
         self._clock.advance(now)
         effects: Effects = []
         for source in sorted(self._waiting_senders):
@@ -356,7 +358,7 @@ class Fifo:
         return effects
 
     def next_deadline(self) -> Instant | None:
-        """Return when the next gap is given up."""
+        """Return when the next gap is skipped."""
         if not self._waiting_senders:
             return None
         return min(self._gap_deadline(self._incoming[p]) for p in self._waiting_senders)

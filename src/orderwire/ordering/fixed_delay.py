@@ -1,10 +1,10 @@
 """Δ-causal order without tags: every message is delivered at its deadline, never before.
 
-Source: [S001:sec.3.1].  TS(m) → stamp, Δ → lifetime.  Stamps grow along causality, so deadlines
-do; a message that is not there at its deadline never comes.
+Source: [S001:sec.3.1]. TS(m) → stamp, Δ → lifetime. Timestamps, and so deadlines, increase along
+causal chains. A message that misses its deadline is never delivered.
 
-Promises what `jang_delta` promises; needs a lifetime, and each message waits for all of it.
-Cost: no control information but the head.
+The guarantees are those of `jang_delta`. It needs a lifetime, and each message waits for all of it.
+Cost: no control information but the header.
 """
 
 from collections.abc import Iterable
@@ -52,7 +52,7 @@ class FixedDelay(CausalNode[CausalPdu]):
 
 
 class FixedDelayCodec(HeadedCodec[CausalPdu]):
-    """The head and nothing else."""
+    """The header and nothing else."""
 
     def _parse(self, front: bytes, data: bytes | memoryview) -> CausalPdu:
         stamp, number, destinations, at = decode_head(front, self._members)

@@ -5,10 +5,10 @@ Source: [S000:sec.4], as corrected in [S000:dec.1] to [S000:dec.7].  Symbols: τ
 DC_m[j] → waits (what copy j of m must wait for), DLV[k] → delivered (stamp of the last message
 from k here).
 
-The promise [S000:def.2]: a message that arrives by its deadline, stamp + Δ, is delivered by its
-deadline, every other one is discarded; of two delivered messages with a common destination, the
-one that happened before the other is delivered first.  Without a lifetime: causal order over links
-that lose nothing; a lost message then blocks what depends on it.
+The guarantee [S000:def.2]: a message that arrives by its deadline, stamp + Δ, is delivered by its
+deadline, every other one is discarded; of two delivered messages with a common destination, the one
+that happened before the other is delivered first. Without a lifetime: causal order over reliable
+links; a lost message then blocks what depends on it.
 
 Fast form: per sender an immutable tuple of (stamp, bit mask); a snapshot is a shallow copy shared
 by all copies of a message.  Same tags as the literal form (`jang_delta_reference`), bit for bit.

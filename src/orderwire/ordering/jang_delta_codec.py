@@ -1,6 +1,6 @@
-"""The PDU of Jang's algorithm and how it looks on the wire.
+"""The PDU of Jang's algorithm and its wire format.
 
-Compact form, in this order: head (stamp, number, destinations); CI; DC; payload.
+Compact form, in this order: header (timestamp, number, destinations); CI; DC; payload.
 
     CI      senders << 1, then per sender
               sender << 1 | several       varint
@@ -73,7 +73,7 @@ class Layout:
         self.wait = struct.Struct("<BHB")
 
     def encode_entries(self, stamp: int, entries: Mapping[int, Entries]) -> bytes:
-        """Return CI on the wire, for a message with this stamp."""
+        """Return CI on the wire, for a message with this timestamp."""
         if not entries:
             return b"\x00"
         if self.is_packed:
@@ -139,7 +139,7 @@ def _encode_entries(stamp: int, entries: Mapping[int, Entries]) -> bytes:
 def printed_bytes(pdu: JangDeltaPdu, settings: OrderingSettings) -> int:
     """Size of CI and DC in the papers' layout of 4-byte integers, in bytes.
 
-    8 + Σ (12 + 4·|S|) + 8·|DC|; the head, common to all algorithms, is not counted.
+    8 + Σ (12 + 4·|S|) + 8·|DC|; the header, common to all algorithms, is not counted.
     """
     total = 2 * INTEGER_BYTES + 2 * INTEGER_BYTES * len(pdu.waits)
     for group in pdu.entries.values():

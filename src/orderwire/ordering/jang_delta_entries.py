@@ -20,7 +20,7 @@ class KnownUndelivered:
         self._send_empty = send_empty
         self._entries: dict[int, Entries] = {}
         self._own_is_empty = False
-        """The newest own entry has no destinations (a message to myself alone)."""
+        """The newest own entry has no destinations (a message to this process only)."""
 
     def record_own(self, stamp: int, remote: int) -> None:
         """Record a message that this process has just sent."""
@@ -88,10 +88,10 @@ class KnownUndelivered:
     def merge(
         self, source: ProcessId, stamp: int, destinations: int, theirs: Mapping[int, Entries]
     ) -> None:
-        """[S000:sec.4.5] Take over what the sender knew, and m itself.  [S000:dec.1]
+        """[S000:sec.4.5] Merge the sender's control information, and m itself. [S000:dec.1]
 
-        Dead entries need no test here: they only ever eliminate older ones, dead as well, and the
-        next send forgets them.
+        Expired entries need no test here: they only ever eliminate older ones, also expired, and
+        the next send forgets them.
         """
         entries = self._entries
         not_me = self._not_me
@@ -99,7 +99,7 @@ class KnownUndelivered:
         mine = entries.get(source)
         earlier = theirs.get(source, ())
         if (mine is None or mine[0][0] < stamp) and not (earlier and any(map(_mask_of, earlier))):
-            # As `_merge_group` would: what I know of the source is older, and it has dropped it.
+            # Shortcut for `_merge_group`: our entries are older, and the source has dropped them.
             entries[source] = ((stamp, others),)
         else:
             group = ((stamp, others), *earlier)
@@ -130,10 +130,10 @@ class KnownUndelivered:
                 entries[self._me] = own
 
     def _merge_group(self, sender: int, mine: Entries, theirs: Entries) -> None:
-        """Keep of each side what the other knows too, or what is newer than all it knows.
+        """Keep the entries that both sides have, or that are newer than all of the other side's.
 
-        What one side lacks although it knows newer ones of that sender, it has removed for a
-        reason: delivered, or covered by a later message.
+        If a side lacks an entry but has a newer one of that sender, it has removed the entry as
+        delivered or covered by a later message.
         """
         not_me = self._not_me
         newest_mine = mine[0][0] if mine else -1

@@ -1,4 +1,4 @@
-"""The corrected algorithm of Jang, step by step: the twin that tests compare the fast form with.
+"""Reference implementation of Jang's corrected algorithm, which tests compare with the fast one.
 
 Source: [S000:sec.4], as corrected in [S000:dec.1] to [S000:dec.7].  Same PDU and codec as
 `jang_delta`; sets and loops as the paper has them, every step a method of its own, so that a test
@@ -73,11 +73,11 @@ class JangDeltaReference:
         return self.lifetime is not None and stamp + self.lifetime < self.tick()
 
     def is_wait_over(self, stamp: int) -> bool:
-        """Whether a waiter may give up on a message with this stamp: never before it is late."""
+        """Whether a dependency with this timestamp may be skipped, which requires it to be late."""
         return self.is_late(stamp)
 
     def is_dead(self, stamp: int) -> bool:
-        """Whether no clock of the group can still find this message in time.  [S000:dec.3]"""
+        """Whether this message has expired by every member's clock. [S000:dec.3]"""
         return self.lifetime is not None and stamp + self.lifetime + self.epsilon < self.tick()
 
     # Sending
@@ -91,11 +91,11 @@ class JangDeltaReference:
             case Lost():
                 return self.lost(command)
             case Restarted():
-                return []  # What it was sent before expires as if it were lost.
+                return []  # Earlier messages to it expire as if they were lost.
         raise LocalProtocolError(f"jang-delta-reference does not support command {command!r}")
 
     def lost(self, command: Lost) -> Effects:
-        """Learn of lost copies: their deadlines decide, not the link."""
+        """Ignore a loss report: only their deadlines settle lost copies."""
         return []
 
     def _multicast(self, payload: bytes, mask: Destinations, now: Instant) -> Effects:
@@ -172,13 +172,13 @@ class JangDeltaReference:
         return snapshot
 
     def record_own(self, stamp: int, others: set[int]) -> None:
-        """Send step 6: my own message may now be undelivered at its destinations."""
+        """Send step 6: the new message may now be undelivered at its destinations."""
         self.entries.setdefault(self.me, {})[stamp] = set(others)
 
     # Receiving
 
     def receive(self, source: ProcessId, pdu: JangDeltaPdu, now: Instant) -> Effects:
-        """Take a copy that the network brought."""
+        """Handle a received copy."""
         self.now = max(self.now, now)
         reason = self.refuse(source, pdu)
         if reason is not None:
@@ -196,7 +196,7 @@ class JangDeltaReference:
         return self.drain()
 
     def refuse(self, source: ProcessId, pdu: JangDeltaPdu) -> DiscardReason | None:
-        """Say why this copy is not to be delivered, or return None."""
+        """Return the reason to discard this copy, or None."""
         if self.is_late(pdu.stamp):
             return DiscardReason.LATE
         waiting = any((source, pdu.stamp) == (other, held.stamp) for other, held, _ in self.buffer)
@@ -207,7 +207,7 @@ class JangDeltaReference:
         return None
 
     def wake(self, now: Instant) -> Effects:
-        """Deliver what waits no longer."""
+        """Deliver the messages that have become ready."""
         self.now = max(self.now, now)
         return self.drain()
 
@@ -218,7 +218,7 @@ class JangDeltaReference:
         return {wait for wait in waits if not self.is_settled(*wait)}
 
     def abandon(self, stamp: int) -> Effects:
-        """Stop waiting for all messages up to this stamp."""
+        """Stop waiting for all messages up to this timestamp."""
         self.delivered_stamps = [max(each, stamp) for each in self.delivered_stamps]
         return self.drain()
 
@@ -234,11 +234,11 @@ class JangDeltaReference:
     def choose(
         self, ready: list[tuple[ProcessId, JangDeltaPdu, Instant]]
     ) -> tuple[ProcessId, JangDeltaPdu, Instant]:
-        """Stamp order keeps causality when a late timer makes several ready.  [S000:dec.4]"""
+        """Timestamp order keeps causality when a late timer makes several ready. [S000:dec.4]"""
         return min(ready, key=lambda held: (held[1].stamp, held[0]))
 
     def is_ready(self, pdu: JangDeltaPdu) -> bool:
-        """Every dependency is delivered or may be given up.  [S000:sec.4.4]"""
+        """Whether every dependency is delivered or has expired. [S000:sec.4.4]"""
         return all(self.is_settled(sender, stamp) for sender, stamp in pdu.waits)
 
     def is_settled(self, sender: int, stamp: int) -> bool:
@@ -250,7 +250,7 @@ class JangDeltaReference:
         return sender == self.me or stamp <= self.delivered_stamps[sender]
 
     def deliver(self, held: tuple[ProcessId, JangDeltaPdu, Instant], effects: Effects) -> None:
-        """Hand a message to the application and take over its control information."""
+        """Deliver a message and merge its control information."""
         source, pdu, arrived = held
         self.buffer.remove(held)
         self.delivered_stamps[source] = max(self.delivered_stamps[source], pdu.stamp)
@@ -289,7 +289,7 @@ class JangDeltaReference:
     def record_delivered(
         self, source: ProcessId, pdu: JangDeltaPdu, theirs: ControlInformation
     ) -> None:
-        """Receive step 1, missing in the print: m itself.  [S000:dec.1]"""
+        """Receive step 1, which the paper omits: add an entry for m itself. [S000:dec.1]"""
         others = set[int](members_of(pdu.destinations)) - {source}
         theirs.setdefault(source, {})[pdu.stamp] = others
 
@@ -318,7 +318,7 @@ class JangDeltaReference:
             seen |= group[stamp]
 
     def next_deadline(self) -> Instant | None:
-        """Return the first instant at which the time alone makes a waiting message ready."""
+        """Return the first instant at which a waiting message becomes ready by expiry."""
         if self.lifetime is None:
             return None
         latest = [

@@ -1,15 +1,16 @@
 """Causal multicast with minimal control information, a tag for every destination.
 
-Source: [K96] (Kshemkalyani, Singhal 1996/98), with stamps instead of counters and, with a lifetime,
-without the entries that have expired.  Symbols: LOG → log, entries (k, τ, S): "message τ of k may
-still be undelivered at the destinations S"; the newest entry of a sender stays when S is empty.
+Source: [K96] (Kshemkalyani, Singhal 1996/98), with timestamps instead of counters and, with a
+lifetime, without the entries that have expired. Symbols: LOG → log, entries (k, τ, S): "message τ
+of k may still be undelivered at the destinations S"; the newest entry of a sender stays when S is
+empty.
 
-The same facts as Jang's algorithm carries; but each copy of a message has its own log, in which
-only its own destination still stands, so a message to many costs its sender more.
+It carries the same information as Jang's algorithm. But each copy has its own log, which omits the
+message's other destinations, so a message to many destinations costs its sender more.
 
 `KshemkalyaniSinghal` keeps the log by sender and shares between copies what they have in common.
-`KshemkalyaniSinghalFlat` is the printed form: one list, scanned entry against entry.  Their tags
-are the same.  Assumes clocks within ε.
+`KshemkalyaniSinghalFlat` is the published form: one list, scanned entry against entry. Their tags
+are the same. Assumes clocks within ε.
 """
 
 from collections.abc import Iterable, Sequence
@@ -96,7 +97,7 @@ class KshemkalyaniSinghal(CausalNode[EntriesPdu]):
         return waits_for(pdu.entries, self._me_bit)
 
     def _merge(self, source: ProcessId, pdu: EntriesPdu) -> None:
-        """Keep of each side what the other knows too, or what is newer than all it knows."""
+        """Keep the entries that both sides have, or that are newer than all of the other side's."""
         log = self._log
         not_me = ~self._me_bit
         theirs = dict(pdu.entries)
@@ -129,8 +130,8 @@ def _purged(group: Sequence[tuple[int, int]]) -> Entries:
 def _merged(mine: Entries, theirs: Entries, not_me: int) -> Entries:
     """Merge what two processes know of one sender.
 
-    What one side lacks although it knows newer ones, it has removed for a reason: delivered, or
-    covered by a later message.
+    If a side lacks an entry but has a newer one, it has removed the entry as delivered or covered
+    by a later message.
     """
     newest_mine = mine[0][0] if mine else -1
     newest_theirs = theirs[0][0]
@@ -152,7 +153,8 @@ LogEntry: TypeAlias = tuple[int, int, int]
 
 
 class KshemkalyaniSinghalFlat(CausalNode[EntriesPdu]):
-    """The same with the log as one list, entry against entry, as it is printed."""
+    """The algorithm as published: the log is one list, and a merge compares all pairs of
+    entries."""
 
     NAME = "kshemkalyani-singhal-flat"
 
@@ -208,7 +210,7 @@ class KshemkalyaniSinghalFlat(CausalNode[EntriesPdu]):
                 if their_sender == sender:
                     if their_stamp == stamp:
                         kept.append((sender, stamp, mask & their_mask & ~self._me_bit))
-                        is_removed = True  # Replaced by what both know.
+                        is_removed = True  # Replaced by the intersection.
                         break
                     is_removed |= their_stamp > stamp
             if not is_removed:

@@ -14,9 +14,9 @@ class Multicast(msgspec.Struct, frozen=True, gc=False, tag=True):
     payload: bytes
     destinations: Destinations
     lifetime_ns: int | None = None
-    """How long after its stamp it may still be delivered; None = as long as the domain says.
+    """How long after its timestamp it may be delivered; None for the ordering domain's lifetime.
 
-    Most algorithms know one lifetime and refuse another with LocalProtocolError.
+    Most algorithms support only that lifetime, and raise LocalProtocolError for another.
     """
 
 
@@ -33,9 +33,9 @@ class Burst(msgspec.Struct, frozen=True, gc=False, tag=True):
 
 
 class Lost(msgspec.Struct, frozen=True, gc=False, tag=True):
-    """Command: the link has given up on copies `first` … `last` of those `source` sent to me.
+    """Command: the link has declared copies `first` … `last` from `source` lost.
 
-    Copies are counted by the link from 0, in the order of the source's Send effects to me.
+    The link counts copies from 0, in the order of the source's Send effects to this member.
     """
 
     source: ProcessId
@@ -44,7 +44,7 @@ class Lost(msgspec.Struct, frozen=True, gc=False, tag=True):
 
 
 class Restarted(msgspec.Struct, frozen=True, gc=False, tag=True):
-    """Command: this process has come back as a new incarnation, without memory.
+    """Command: this process has restarted as a new incarnation, without its state.
 
     No copy sent to it before will reach it.  Copies to it and from it count from 0 again.
     """
@@ -81,7 +81,7 @@ class DiscardReason(Enum):
 
 
 class Sent(msgspec.Struct, frozen=True, gc=False):
-    """Indication: the message of the last Multicast got this number and this stamp."""
+    """Indication: the message of the last Multicast got this number and this timestamp."""
 
     number: int
     """How many messages this process had sent before, in this group: its own send number from 0."""
@@ -92,7 +92,7 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delivered(msgspec.Struct, frozen=True, gc=False):
-    """Indication: hand this message to the application."""
+    """Indication: deliver this message to the application."""
 
     source: ProcessId
     number: int
@@ -108,7 +108,7 @@ class Delivered(msgspec.Struct, frozen=True, gc=False):
 
 
 class Discarded(msgspec.Struct, frozen=True, gc=False):
-    """Indication: this copy was dropped for ever."""
+    """Indication: this copy was dropped permanently."""
 
     source: ProcessId
     number: int
@@ -127,7 +127,7 @@ PduT_contra = TypeVar("PduT_contra", contravariant=True)
 
 
 class Codec(Protocol[PduT]):
-    """How an algorithm's PDU looks on the wire.  One instance per member: it may keep caches."""
+    """The wire format of an algorithm's PDU. Use one instance per member: it may keep caches."""
 
     def encode(self, pdu: PduT) -> bytes:
         """Return the whole PDU, control information first, payload last."""
@@ -140,10 +140,10 @@ class Codec(Protocol[PduT]):
 
 @runtime_checkable
 class Noticing(Protocol[PduT]):
-    """A core that can make of a copy the notice that it will not come."""
+    """A core that can replace a lost copy with a loss notice."""
 
     def loss_notice(self, pdu: PduT) -> PduT:
-        """Return what stands in its place: it waits as the copy would, and is not delivered."""
+        """Return the copy's loss notice, which waits as the copy would but is not delivered."""
         ...
 
 

@@ -1,11 +1,11 @@
 """Causal multicast with direct predecessors only.
 
 Source: [P96] (Prakash, Raynal, Singhal 1996/97); the part about known deliveries is reconstructed.
-Stamps instead of counters and, with a lifetime, without the pairs that have expired.  Symbols:
-CB[k] → barriers (what k must have before the next message to it), K[k][l] → known (stamp of the
-last message from l that k is known to have delivered).
+It uses timestamps instead of counters and, with a lifetime, omits the pairs that have expired.
+Symbols: CB[k] → barriers (what k must have before the next message to it), K[k][l] → known (stamp
+of the last message from l that k is known to have delivered).
 
-Cost: at most n² pairs a message, the same for all its copies.  Assumes clocks within ε.
+Cost: at most n² pairs per message, the same for all its copies. Assumes clocks within ε.
 """
 
 from collections.abc import Iterable
@@ -30,7 +30,7 @@ class PrakashRaynalSinghal(CausalNode[EntriesPdu]):
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         self._barriers: dict[int, dict[int, int]] = {}
-        """CB: per destination, per sender the stamp.  CB[me] says what I have delivered last."""
+        """CB: destination → sender → timestamp. CB[me] holds this process's latest deliveries."""
         self._known: dict[int, dict[int, int]] = {}
         """K."""
 
@@ -95,7 +95,7 @@ class PrakashRaynalSinghal(CausalNode[EntriesPdu]):
                 del barriers[source][sender]
 
     def _add(self, process: int, sender: int, stamp: int) -> None:
-        """Let this process need a message, unless it is known to have it or a later one."""
+        """Add a message to a process's barrier, unless it has delivered that or a later one."""
         known = self._known.get(process)
         if known and known.get(sender, -1) >= stamp:
             return

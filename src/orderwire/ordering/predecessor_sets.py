@@ -1,7 +1,7 @@
 """CB: per destination, which messages of the causal past may still be undelivered there.
 
-What the algorithms with full or bounded tags have in common: the sets, the PDU that carries them,
-and how it looks on the wire: as `entries` of `tags_codec`.  [S001:sec.3.2]
+The algorithms with full or bounded tags share these sets, their PDU and its wire format, which is
+`entries` of `tags_codec`. [S001:sec.3.2]
 
 All copies of a message carry the same sets, encoded once; destination j waits for CB[j].
 """
@@ -43,7 +43,7 @@ class PredecessorSets:
         self._sets: dict[int, Sendings] = {}
 
     def forget(self, dead: int, gone: AbstractSet[Sending] = frozenset()) -> None:
-        """Drop the messages stamped before `dead`, and these."""
+        """Drop the messages stamped before `dead`, and those in `gone`."""
         sets = self._sets
         for process, sendings in list(sets.items()):
             if sendings[-1][0] < dead or not gone.isdisjoint(sendings):
@@ -92,7 +92,7 @@ def newest_per_sender(sendings: Iterable[Sending]) -> Sendings:
 
 
 def encode_sets(stamp: int, sets: Sets) -> bytes:
-    """Return CB on the wire, for a message with this stamp."""
+    """Return CB on the wire, for a message with this timestamp."""
     return encode_entries(
         stamp,
         turned_round(
@@ -104,7 +104,7 @@ def encode_sets(stamp: int, sets: Sets) -> bytes:
 def decode_sets(
     data: bytes, at: int, stamp: int, members: int, set_max: int
 ) -> tuple[dict[int, Sendings], int]:
-    """Return the sets at this offset and the offset behind them.  Raises RemoteProtocolError."""
+    """Return the sets at this offset and the offset after them. Raises RemoteProtocolError."""
     entries, at = read_entries(data, at, stamp, members)
     messages = [(sent, k, mask) for k, group in entries.items() for sent, mask in group]
     messages.sort(reverse=True)

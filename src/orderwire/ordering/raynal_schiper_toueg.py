@@ -1,11 +1,11 @@
 """Causal multicast with a matrix of what was sent.
 
 Source: [R91] (Raynal, Schiper, Toueg 1991), for point-to-point messages; here for multicast, with
-stamps instead of counters and, with a lifetime, without the cells that have expired.  Symbols:
+timestamps instead of counters and, with a lifetime, without the cells that have expired. Symbols:
 SENT[k][l] → stamp of the last message from k to l in the causal past, DLV[k] → delivered.
 
-Cost: n² cells a message, all of them without a lifetime.  A message to oneself is not counted: the
-published algorithm ends blocked by them.  Assumes clocks within ε.
+Cost: n² cells per message, all of them without a lifetime. A message to oneself is not counted: the
+published algorithm would deadlock on it. Assumes clocks within ε.
 """
 
 from collections.abc import Iterable
@@ -27,7 +27,7 @@ class RaynalSchiperToueg(CausalNode[MatrixPdu]):
         self._sent: dict[int, Row] = {}
         """SENT.  A row is never changed in place, so a copy of this is a snapshot."""
         self._encoded: dict[int, tuple[Row, int, int, bytes]] = {}
-        """Per row: what it was, its oldest and its newest stamp, its cells on the wire."""
+        """Per sender: the row, its oldest and newest timestamps, and its encoded cells."""
 
     def _send_copies(
         self,

@@ -4,20 +4,20 @@ Source: [R00], of which only the abstract is known: deadlines per message, as ma
 possible delivered by theirs; reconstructed.  A message's lifetime is that of its command, at most
 the domain's Δ.
 
-Full tags: CB names every live message of the past for each destination, with its lifetime.  None
-stands for another, since the older one may live longer.  A message waits until each is delivered or
-past its own deadline, but never past its own deadline: then it is delivered, behind those of its
+Full tags: CB names every live message of the past for each destination, with its lifetime. No entry
+replaces another, since the older one may live longer. A message waits until each is delivered or
+past its own deadline, but never past its own deadline: then it is delivered, after those of its
 predecessors that have arrived; one that arrives later has been overtaken and is discarded.
 
-Promise: of two delivered messages with a common destination, the one that happened before the other
-is delivered first; a message that arrives by its deadline is delivered by it, unless it has been
-overtaken.  Needs a lifetime.  Cost: as `yavatkar_mcp`, and two bytes; three numbers more for each
-message with a lifetime that is not Δ.
+Guarantee: of two delivered messages with a common destination, the one that happened before the
+other is delivered first; a message that arrives by its deadline is delivered by it, unless it has
+been overtaken. Needs a lifetime. Cost: as `yavatkar_mcp`, and two bytes; three numbers more for
+each message with a lifetime that is not Δ.
 
 Everything that a delivered message names is settled, and all older messages of the same senders to
 this process with it, for they are in its past, too: so the watermark DLV holds here as well.
 
-    wire    head, Δ − lifetime, CB, then the messages of CB whose lifetime is not Δ:
+    wire    header, Δ − lifetime, CB, then the messages of CB whose lifetime is not Δ:
               count, then per message, newest first: age, sender, Δ − lifetime   (varints)
 """
 
@@ -62,14 +62,14 @@ from orderwire.ordering.wire import (
 )
 
 SET_MESSAGES_MAX = 4_096
-"""Messages to one destination that a set names; more are an error of lifetimes and rates."""
+"""Most messages in one destination's set. More means that lifetimes are too long for the rate."""
 
 
 class RodriguesDeadlinePdu(PredecessorSetsPdu, frozen=True, gc=False):
     """One copy of a message, with all of CB."""
 
     lifetime: int
-    """Of this message, in ticks."""
+    """This message's lifetime, in ticks."""
     shortfalls: Mapping[Sending, int]
     """Δ − lifetime of those messages of CB where it is not 0, in ticks."""
 
@@ -96,13 +96,13 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
         settings.require_lifetime(self.NAME)
         self._epsilon = self._dead_after - self._lifetime
         self._own_lifetime = self._lifetime
-        """Of the message being sent, in ticks."""
+        """The lifetime of the message being sent, in ticks."""
         self._sets = PredecessorSets()
         """CB."""
         self._shortfalls: dict[Sending, int] = {}
         """Δ − lifetime of the messages of CB where it is not 0."""
         self._known: set[Sending] = set()
-        """Messages delivered here that a copy in time could repeat."""
+        """Delivered messages that have not expired, for detecting duplicates."""
         self._forgettable: list[tuple[int, Sending]] = []
         """Heap of (deadline, message) of `_known`."""
 
@@ -184,7 +184,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
             self._sets.replace(process, unite((sending,), self._sets.of(process)))
 
     def _forget_dead(self) -> None:
-        """Drop what no clock of the group can find in time, stamp + lifetime + ε < now."""
+        """Drop the messages that have expired by every clock: timestamp + lifetime + ε < now."""
         dead = self._dead_before()
         shortfalls = self._shortfalls
         gone = {sending for sending, less in shortfalls.items() if sending[0] - less < dead}
@@ -239,7 +239,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
         return None
 
     def _named(self, pdu: RodriguesDeadlinePdu) -> Sendings:
-        """Return the live messages to me in the past of this one."""
+        """Return this message's unexpired predecessors that are addressed to this member."""
         return pdu.sets.get(self._me, ())
 
     def _waits(self, pdu: RodriguesDeadlinePdu) -> Iterable[Wait]:
@@ -253,10 +253,10 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
                 yield stamp, sender
 
     def _due(self, held: Held[RodriguesDeadlinePdu]) -> int:
-        """Return when the time alone releases a message: at its own deadline at the latest."""
+        """Return when a message is released by expiry, which is at the latest its own deadline."""
         pdu = held.pdu
         shortfalls = pdu.shortfalls
-        # Before 0, where clocks begin, when a lifetime is short and the clock is, too.
+        # This can be negative if a lifetime is short and the clock is near 0.
         latest = max(
             (sending[0] - shortfalls.get(sending, 0) for sending in self._open(pdu)), default=None
         )
@@ -284,7 +284,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
             heapq.heappush(self._expiries, (due, held.pdu.stamp, held.source, held))
 
     def _drain(self, effects: Effects) -> None:
-        """Deliver what is ready, smallest stamp first, behind its predecessors that are here."""
+        """Deliver ready messages in timestamp order, each after its predecessors that arrived."""
         while self._ready:
             stamp, source, held = heapq.heappop(self._ready)
             waiting = [
@@ -318,7 +318,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
                     self._settle(sender, heapq.heappop(blocked)[3])
 
     def _remember(self, source: ProcessId, pdu: RodriguesDeadlinePdu) -> None:
-        """Know the next copy of this message for a duplicate."""
+        """Record a delivered message until it expires, to detect duplicates."""
         forgettable = self._forgettable
         tick = -(-self._now // self._tick_ns)
         while forgettable and forgettable[0][0] < tick:

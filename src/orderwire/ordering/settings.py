@@ -1,4 +1,4 @@
-"""What the members of one ordering domain have agreed on."""
+"""The settings that all members of an ordering domain share."""
 
 import msgspec
 
@@ -14,13 +14,14 @@ class OrderingSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     members: int
     """Number of processes, ids 0 … members-1."""
     lifetime_ns: int | None = None
-    """Δ: how long after its stamp a message may still be delivered; None = for ever."""
+    """Δ: how long after its timestamp a message may still be delivered; None for no limit."""
     epsilon_ns: int = 0
     """ε: bound on the difference of any two members' clocks."""
     tick_ns: int = us(1)
-    """Granule of stamps; shorter than the shortest gap between sends that lasts.  [S000:dec.2]"""
+    """Timestamp resolution. It must be below the shortest sustained interval between sends.
+    [S000:dec.2]"""
     future_guard_ns: int = ms(1_000)
-    """With a lifetime, a stamp further than ε plus this ahead of the local clock is refused."""
+    """With a lifetime, a timestamp further than ε plus this ahead of the local clock is refused."""
     waiting_messages_max: int = 65_536
     """How many messages may wait for others at one member; more are dropped as if lost."""
     send_empty_entries: bool = False
@@ -30,23 +31,23 @@ class OrderingSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     floor_cap: int | None = None
     """bounded-jang: MAX_CB with floors, messages named per destination; None: any number."""
     tag_bytes_max: int | None = None
-    """bounded-jang: longest encoded control information behind the head; None: no bound."""
+    """bounded-jang: longest encoded control information after the header; None: no bound."""
     floor_held_target_permille: int | None = None
     """bounded-jang: how many of 1,000 messages a floor may hold before tags grow again.
 
     None: all of `tag_bytes_max` may be used.
     """
     gap_patience_ns: int = ms(120_000)
-    """fifo without lifetime: how long to wait for a copy of which the link says nothing.
+    """fifo without a lifetime: how long to wait for a copy that the link has not reported lost.
 
-    Longer than a link repairs anything: what it brings after all would be dropped as late.
+    It must exceed the link's longest repair, or a repaired copy would be dropped as late.
     """
     recovery_ns: int = 0
     """Causal order without a lifetime: interval of checks for lost messages; 0 to wait forever."""
     quiet_until_ns: int = 0
     """A restarted member must not multicast before this: its start plus Δ plus ε."""
     first_number: int = 0
-    """Number of the first message sent; a restarted member goes on behind its old ones."""
+    """Number of the first message sent. A restarted member continues after its old numbers."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= GROUP_SIZE_MAX:
@@ -85,7 +86,7 @@ class OrderingSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
                 raise ValueError(f"{name}={getattr(self, name)} is not positive")
 
     def refuse_destinations(self, destinations: Destinations) -> LocalProtocolError:
-        """Say what is wrong with the destination set of a command."""
+        """Return the error for a command's invalid destination set."""
         if destinations == 0:
             return LocalProtocolError("a multicast needs at least one destination, got none")
         return LocalProtocolError(
@@ -93,12 +94,12 @@ class OrderingSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
         )
 
     def require_lifetime(self, algorithm: str) -> None:
-        """Raise ValueError when messages live for ever, which this algorithm cannot bear."""
+        """Raise ValueError if no lifetime is set, for an algorithm that needs one."""
         if self.lifetime_ns is None:
             raise ValueError(f"{algorithm} needs a lifetime, got lifetime_ns=None")
 
     def require_common_lifetime(self, algorithm: str, lifetime_ns: int | None) -> None:
-        """Raise LocalProtocolError when a message is to have another lifetime than the others."""
+        """Raise LocalProtocolError if a message's lifetime differs from the ordering domain's."""
         if lifetime_ns is not None and lifetime_ns != self.lifetime_ns:
             raise LocalProtocolError(
                 f"{algorithm} does not support per-message lifetimes: expected "
@@ -106,7 +107,7 @@ class OrderingSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
             )
 
     def refuse_quiet(self, now: Instant) -> LocalProtocolError:
-        """Say that a restarted member must not multicast yet."""
+        """Return the error for a restarted member that multicasts too early."""
         return LocalProtocolError(
             f"restarted member must not multicast before {self.quiet_until_ns} ns, it is {now} ns"
         )

@@ -1,8 +1,8 @@
-"""Stamps that strictly grow along happened-before.
+"""Timestamps that strictly increase along happened-before.
 
-The paper stamps with the clock, τ := c_time; two sends in one tick, a relay without delay or a
-skewed clock then give equal or decreasing stamps along causality.  A hybrid stamp repairs that at
-no cost on the wire: max(now, largest stamp used or delivered + 1).  [S000:dec.2]
+The paper uses the clock, τ := c_time. Two sends in one tick, immediate forwarding or clock skew
+then give equal or decreasing timestamps along a causal chain. A hybrid clock fixes that at no cost
+on the wire: max(now, largest timestamp used or delivered + 1). [S000:dec.2]
 """
 
 from orderwire.kernel import Destinations, Instant, ProcessId
@@ -10,10 +10,10 @@ from orderwire.ordering.settings import OrderingSettings
 
 
 class StampClock:
-    """One member's stamps and lifetimes, counted in ticks.
+    """One member's timestamps and lifetimes, counted in ticks.
 
-    A clock reading lies between two ticks: a stamp takes the tick before it, and a deadline of
-    t ticks has passed when t is below the tick after it.  So deadlines are exact in nanoseconds.
+    A clock reading lies between two ticks: a timestamp takes the tick before it, and a deadline of
+    t ticks has passed when t is below the tick after it. So deadlines are exact in nanoseconds.
     """
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
@@ -21,7 +21,7 @@ class StampClock:
         self.me = me
         self.settings = settings
         self.now = Instant(0)
-        """The latest reading seen; an earlier one afterwards is taken for this one."""
+        """The latest clock reading. Readings that go backwards are clamped to it."""
         self.next_number = settings.first_number
         self._highest = -1
         tick_ns = settings.tick_ns
@@ -36,7 +36,7 @@ class StampClock:
         return self.now
 
     def stamp_send(self, destinations: Destinations, now: Instant) -> tuple[int, int]:
-        """Return number and stamp of the next message.  Raises LocalProtocolError."""
+        """Return number and timestamp of the next message. Raises LocalProtocolError."""
         settings = self.settings
         if destinations == 0 or destinations >> settings.members:
             raise settings.refuse_destinations(destinations)
@@ -58,7 +58,7 @@ class StampClock:
         self.delivered(instant // self.settings.tick_ns - 1)
 
     def delivered(self, stamp: int) -> None:
-        """Let later stamps be larger than that of a delivered message."""
+        """Ensure that later timestamps exceed that of a delivered message."""
         if stamp > self._highest:
             self._highest = stamp
 
@@ -69,11 +69,11 @@ class StampClock:
         return (stamp + self.lifetime_ticks) * self.settings.tick_ns < self.now
 
     def is_future(self, stamp: int) -> bool:
-        """Whether a stamp is further ahead than ε and the guard allow."""
+        """Whether a timestamp is further ahead than ε and the guard allow."""
         if self.lifetime_ticks is None:
             return False
         return stamp * self.settings.tick_ns > self.now + self._future_ns
 
     def instant(self, stamp: int) -> Instant:
-        """Return a stamp as an instant."""
+        """Return a timestamp as an instant."""
         return Instant(stamp * self.settings.tick_ns)

@@ -1,8 +1,8 @@
 """Control information of the causal algorithms on the wire: entries, pairs and matrices.
 
-Behind the head (stamp, number, destinations) comes one of these, then the payload.  Ages are exact,
-in ticks: a rounded age would break the order, because a stamp is also the identity of its message.
-[S000:dec.6]  All integers are varints.
+After the header (timestamp, number, destinations) comes one of these, then the payload. Ages are
+exact, in ticks: a rounded age would break the order, because a timestamp is also the identity of
+its message. [S000:dec.6] All integers are varints.
 
     entries   senders, then per sender
                 sender << 1 | several
@@ -11,11 +11,11 @@ in ticks: a rounded age would break the order, because a stamp is also the ident
                                              message's own stamp), destination set
     pairs     count, then per pair:          sender, age
     matrix    rows, then per row
-                sender, age of its newest cell, set of the columns that live
+                sender, age of its newest cell, set of the unexpired columns
                 per column, ascending:       newest cell - this cell
 
-Entries also carry sets of (sender, stamp) pairs per destination, turned round: a pair that stands
-at several destinations is written once.  What has expired is left out of all three.
+Entries also carry sets of (sender, stamp) pairs per destination, transposed: a pair that occurs at
+several destinations is written once. What has expired is left out of all three.
 """
 
 from collections.abc import Iterable, Mapping
@@ -44,9 +44,9 @@ Entry: TypeAlias = tuple[int, int]
 Entries: TypeAlias = tuple[Entry, ...]
 """Entries of one sender, newest first."""
 Row: TypeAlias = Mapping[int, int]
-"""Cells of a matrix that live: column → stamp."""
+"""The unexpired cells of a matrix row: column → timestamp."""
 ParsedRows: TypeAlias = dict[int, tuple[int, bytes, Row]]
-"""Sender → newest stamp, cells on the wire and cells of the row of it that was parsed last."""
+"""Sender → (newest timestamp, encoded cells, cells) of its most recently parsed row."""
 
 
 class EntriesPdu(CausalPdu, frozen=True, gc=False):
@@ -70,7 +70,7 @@ class MatrixPdu(CausalPdu, frozen=True, gc=False):
 
 
 def encode_group(sender: int, stamp: int, group: Entries) -> bytes:
-    """Return the entries of one sender on the wire, for a message with this stamp."""
+    """Return the entries of one sender on the wire, for a message with this timestamp."""
     if len(group) == 1:
         ((entry_stamp, mask),) = group
         return encode_varint(sender << 1) + encode_varint(stamp - entry_stamp) + encode_set(mask)
@@ -84,12 +84,12 @@ def encode_group(sender: int, stamp: int, group: Entries) -> bytes:
 
 
 def encode_entries(stamp: int, entries: Mapping[int, Entries]) -> bytes:
-    """Return entries on the wire, for a message with this stamp."""
+    """Return entries on the wire, for a message with this timestamp."""
     return join_parts([encode_group(sender, stamp, group) for sender, group in entries.items()])
 
 
 def encode_pairs(stamp: int, pairs: Iterable[Wait]) -> bytes:
-    """Return pairs on the wire, for a message with this stamp."""
+    """Return pairs on the wire, for a message with this timestamp."""
     return join_parts([encode_varint(k) + encode_varint(stamp - wait) for k, wait in pairs])
 
 
@@ -109,7 +109,7 @@ def join_parts(parts: list[bytes]) -> bytes:
 
 
 def turned_round(barriers: Mapping[int, Iterable[Wait]]) -> dict[int, Entries]:
-    """Return (sender, stamp) pairs per destination as entries per sender."""
+    """Transpose (sender, timestamp) pairs per destination into entries per sender."""
     masks: dict[int, dict[int, int]] = {}
     for process, barrier in barriers.items():
         bit = 1 << process
@@ -137,7 +137,7 @@ def waits_for(entries: Mapping[int, Entries], bit: int) -> list[Wait]:
 
 
 def _read_sender(data: bytes, at: int, shift: int, allowed: int) -> tuple[int, int]:
-    """Return a head, with its sender above `shift` bits, and the offset behind it."""
+    """Return a varint that has a sender id above `shift` bits, and the offset after it."""
     head, at = read_varint(data, at)
     sender = head >> shift
     if sender >= allowed.bit_length() or not allowed >> sender & 1:
@@ -148,7 +148,7 @@ def _read_sender(data: bytes, at: int, shift: int, allowed: int) -> tuple[int, i
 
 
 def _read_age(data: bytes, at: int, newer: int) -> tuple[int, int]:
-    """Return the stamp of what is this much older, and the offset behind its age."""
+    """Read an age; return the timestamp that much older than `newer`, and the next offset."""
     age = data[at] if at < len(data) else 0x80
     if age < 0x80:
         at += 1
@@ -162,7 +162,7 @@ def _read_age(data: bytes, at: int, newer: int) -> tuple[int, int]:
 def read_entries(
     data: bytes, at: int, stamp: int, members: int
 ) -> tuple[Mapping[int, Entries], int]:
-    """Parse entries.  Raises RemoteProtocolError; returns them and the offset behind them."""
+    """Parse entries. Raises RemoteProtocolError; returns them and the offset after them."""
     count, at = read_varint(data, at)
     entries: dict[int, Entries] = {}
     allowed = (1 << members) - 1
@@ -206,7 +206,7 @@ def read_entries(
 
 
 def read_pairs(data: bytes, at: int, stamp: int, members: int) -> tuple[tuple[Wait, ...], int]:
-    """Parse pairs.  Raises RemoteProtocolError; returns them and the offset behind them."""
+    """Parse pairs. Raises RemoteProtocolError; returns them and the offset after them."""
     count, at = read_varint(data, at)
     pairs: list[Wait] = []
     allowed = (1 << members) - 1
@@ -221,7 +221,7 @@ def read_pairs(data: bytes, at: int, stamp: int, members: int) -> tuple[tuple[Wa
 def read_rows(
     data: bytes, at: int, stamp: int, members: int, parsed: ParsedRows
 ) -> tuple[Mapping[int, Row], int]:
-    """Parse a matrix.  Raises RemoteProtocolError; returns its rows and the offset behind them.
+    """Parse a matrix. Raises RemoteProtocolError; returns its rows and the offset after them.
 
     Most rows are the same as in the message before: what is in `parsed` is not parsed again.
     """

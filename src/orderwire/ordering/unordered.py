@@ -1,8 +1,8 @@
-"""No order at all: every message is delivered when it arrives.  The control group.
+"""No order at all: every message is delivered when it arrives. The baseline.
 
-Keeps what every order keeps: stamps, lifetimes, at most one delivery of a message.  Late messages
-are discarded, so that the same traffic can be compared with and without order.
-Cost: control information O(1), no waiting.
+Like every ordering, it has timestamps, lifetimes and at-most-once delivery. Late messages are
+discarded, so that the same traffic can be compared with and without order. Cost: control
+information O(1), no waiting.
 """
 
 import msgspec
@@ -34,11 +34,11 @@ from orderwire.ordering.stamps import StampClock
 from orderwire.ordering.wire import HeadedCodec, decode_head, encode_head, payload_of
 
 STAMPS_REMEMBERED = 8_192
-"""Per sender: a copy older than so many newer ones is taken for a duplicate."""
+"""Per sender, a copy that is older than this many others may be treated as a duplicate."""
 
 
 class UnorderedPdu(msgspec.Struct, frozen=True, gc=False):
-    """A message without control information beyond its head."""
+    """A message without control information beyond its header."""
 
     number: int
     stamp: int
@@ -49,7 +49,7 @@ class UnorderedPdu(msgspec.Struct, frozen=True, gc=False):
 
 
 class UnorderedCodec(HeadedCodec[UnorderedPdu]):
-    """The head, then the payload."""
+    """The header, then the payload."""
 
     def _parse(self, front: bytes, data: bytes | memoryview) -> UnorderedPdu:
         stamp, number, destinations, at = decode_head(front, self._members)
@@ -66,7 +66,7 @@ class Unordered:
         self.upcoming = self._clock.upcoming
         self._seen: list[set[int]] = [set() for _ in range(settings.members)]
         self._forgotten = [-1] * settings.members
-        """Per sender, the largest stamp that `_seen` no longer remembers."""
+        """Per sender, the largest timestamp that `_seen` no longer remembers."""
 
     def submit(self, command: OrderingCommand, now: Instant) -> Effects:
         """Send a message.  Raises LocalProtocolError for an impossible destination set."""
@@ -81,7 +81,7 @@ class Unordered:
                 self._clock.next_number += command.count - 1
                 return effects
             case Lost() | Restarted():
-                return []  # Nobody waits for copies, and they are not numbered.
+                return []  # No message waits for another, and copies have no sequence numbers.
         raise LocalProtocolError(f"unordered does not support command {command!r}")
 
     def _multicast(self, payload: bytes, destinations: Destinations, now: Instant) -> Effects:
@@ -102,7 +102,7 @@ class Unordered:
         return effects
 
     def receive(self, source: ProcessId, pdu: UnorderedPdu, now: Instant) -> Effects:
-        """Deliver the message, unless it is late or has been here before."""
+        """Deliver the message, unless it is late or a duplicate."""
         clock = self._clock
         arrived = clock.advance(now)
         if not 0 <= source < len(self._seen) or source == self._me:
@@ -150,9 +150,9 @@ class Unordered:
         ]
 
     def _is_duplicate(self, source: ProcessId, stamp: int) -> bool:
-        """Remember this stamp; say whether it had been remembered, or is too old to tell.
+        """Record a timestamp; return whether it was seen before, or is too old to check.
 
-        A sender that restarts counts its messages from 0 again, but its stamps go on.
+        A restarted sender numbers its messages from 0 again, but its timestamps keep increasing.
         """
         seen = self._seen[source]
         if stamp in seen or stamp <= self._forgotten[source]:

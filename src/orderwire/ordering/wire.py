@@ -1,8 +1,8 @@
 """What the PDUs of all ordering algorithms have in common on the wire.
 
-Head: stamp (8 bytes, little endian, in ticks), number (varint), destination set.
+Header: timestamp (8 bytes, little endian, in ticks), number (varint), destination set.
 
-A destination set begins with a varint h.  Its low bits say how it goes on:
+A destination set begins with a varint h. Its low bits select the encoding:
 
     …0   the bit mask itself is h >> 1 (masks below 2⁶⁹)
     …01  a list: h >> 2 process ids follow, ascending, as varints
@@ -26,18 +26,18 @@ from orderwire.kernel import (
 from orderwire.ordering.settings import OrderingSettings
 
 INTEGER_BYTES = 4
-"""Every integer of the layout that the papers count with."""
+"""The size of every integer in the layout that the papers use to count bytes."""
 STAMP_BYTES = 8
 INLINE_MASK_BITS = 69
-"""A varint carries 70 bits, one of which says that the rest is a mask."""
+"""A varint carries 70 bits, one of which marks the rest as a mask."""
 CACHED_SETS_MAX = 4_096
 FRONT_BYTES = 4_096
-"""How much of a large PDU is taken to hold all of its control information."""
+"""The prefix of a large PDU that is expected to hold all its control information."""
 COPIED_BYTES_MAX = 64 << 10
 
 _STAMP = struct.Struct("<Q")
 _encoded: dict[int, bytes] = {0: b"\x00"}
-"""Encoded destination sets: the same ones come again and again."""
+"""Cache of encoded destination sets, which recur often."""
 _number_heads: list[bytes] = [bytes((n,)) for n in range(128)]
 
 
@@ -83,7 +83,7 @@ def _encode_set(mask: int) -> bytes:
 
 
 def decode_set(data: bytes, at: int, members: int) -> tuple[Destinations, int]:
-    """Return the destination set at this offset and the offset behind it.
+    """Return the destination set at this offset and the offset after it.
 
     Raises RemoteProtocolError when it is malformed or names a process outside 0 … members-1.
     """
@@ -119,12 +119,12 @@ def decode_set(data: bytes, at: int, members: int) -> tuple[Destinations, int]:
 
 
 def encode_head(stamp: int, number: int, destinations: Destinations) -> bytes:
-    """Return the head of a message: its stamp in ticks, its number and its destinations."""
+    """Return a message's header: its timestamp in ticks, its number and its destinations."""
     return _STAMP.pack(stamp) + encode_varint(number) + encode_set(destinations)
 
 
 def decode_head(data: bytes, members: int) -> tuple[int, int, Destinations, int]:
-    """Return stamp, number and destinations of a message, and the offset behind them.
+    """Return stamp, number and destinations of a message, and the offset after them.
 
     Raises RemoteProtocolError when they are malformed or the destination set is empty.
     """
@@ -180,7 +180,7 @@ PduT = TypeVar("PduT", bound=HeadedPdu)
 
 
 class HeadedCodec(Generic[PduT]):
-    """Head, control information, payload; an algorithm's codec adds `_parse`."""
+    """Header, control information, payload; an algorithm's codec adds `_parse`."""
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         self._members = settings.members
@@ -210,7 +210,7 @@ class HeadedCodec(Generic[PduT]):
 
 
 def payload_of(front: bytes, data: bytes | memoryview, at: int) -> bytes:
-    """Return what stands behind this offset of a PDU, of which `front` is the front.
+    """Return a PDU's bytes from this offset on. `front` is a prefix of `data`.
 
     From a read-only view of more than `COPIED_BYTES_MAX` bytes it returns a view, not a copy.
     """

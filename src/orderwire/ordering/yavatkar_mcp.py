@@ -3,9 +3,9 @@
 Source: [Y92], of which only the abstract is known; its role in [S001:sec.3.2] is that of the
 algorithm without a bound, MAX_CB = ∞.  The sets are those of `yoshimoto_maxcb`, never cut.
 
-Promises what `jang_delta` promises and delivers at the same instants, at the price of larger tags.
-Cost: what was sent in the last Δ, once per destination.  Without a lifetime nothing expires, so
-each sender's newest message to a destination stands for its older ones, for which it waits; with
+It has the guarantees of `jang_delta` and delivers at the same instants, at the price of larger
+tags. Cost: what was sent in the last Δ, once per destination. Without a lifetime nothing expires,
+so each sender's newest message to a destination replaces its older ones, for which it waits; with
 one, only in sets beyond `SET_MESSAGES_MAX`.
 """
 
@@ -39,7 +39,7 @@ class YavatkarMcp(CausalNode[PredecessorSetsPdu]):
         super().__init__(me, settings)
         self._set_max = set_max(settings)
         self._sets = PredecessorSets()
-        """CB, without what is addressed to me: that has been delivered here or has expired."""
+        """CB, without the messages to this member, which are delivered or have expired."""
 
     def _send_copies(
         self,

@@ -1,22 +1,22 @@
 """Δ-causal multicast with bounded tags: at most MAX_CB messages named per destination.
 
-Source: [S001:sec.3.2].  Symbols: TS(m) → stamp, Δ → lifetime, CB → sets ("these messages of my
+Source: [S001:sec.3.2]. Symbols: TS(m) → stamp, Δ → lifetime, CB → sets ("these messages of the
 causal past may still be undelivered there"), MAX_CB → `OrderingSettings.max_cb`.
 
-A set of fewer than MAX_CB messages is complete: dead ones aside, none has ever been cut from it.
-One of MAX_CB may have lost older ones; what they were is unknown, but all expire.
+A set of fewer than MAX_CB messages is complete: apart from expired ones, none has ever been cut
+from it. One of MAX_CB may have lost older ones; what they were is unknown, but all expire.
 
 `YoshimotoMaxCb` is the paper's algorithm: a set is all live messages of the past, cut to the newest
-MAX_CB; behind a full set, a message waits until its newest has expired.
+MAX_CB; with a full set, a message waits until its newest has expired.
 
-`YoshimotoMaxCbOldest` has tags of the same size and far shorter waits: of each sender the newest
-message stands for the older ones, a message sent to a destination stands for all that it waits for
-there, and a full set is waited for as usual, and until its oldest has expired: what was cut is not
-newer.  [S001:dec.1]
+`YoshimotoMaxCbOldest` has tags of the same size and far shorter waits: each sender's newest message
+replaces its older ones, and a message sent to a destination replaces all its dependencies there.
+With a full set, a message waits for the listed messages and until the oldest has expired, because
+no cut message is newer. [S001:dec.1]
 
-Both promise what `jang_delta` promises; they need a lifetime.  Cost: n · MAX_CB pairs at most, in
-state and on the wire.  The sets forget only what has expired, or what newer messages replace: a
-set from which anything else is taken would look complete.
+Both have the guarantees of `jang_delta`, and need a lifetime. Cost: n · MAX_CB pairs at most, in
+state and on the wire. The sets forget only what has expired, or what newer messages replace: a set
+from which anything else is taken would look complete.
 """
 
 from collections.abc import Iterable
@@ -75,7 +75,7 @@ class YoshimotoMaxCb(CausalNode[PredecessorSetsPdu]):
         return [(sender, stamp) for stamp, sender in pdu.sets.get(self._me, ())]
 
     def _held_until(self, pdu: PredecessorSetsPdu) -> int:
-        """[S001:sec.3.2] Behind a full set, until everything that may be missing has expired."""
+        """[S001:sec.3.2] With a full set, hold until all messages that may be cut have expired."""
         sendings = pdu.sets.get(self._me, ())
         if len(sendings) < self._max_cb:
             return 0
@@ -103,7 +103,7 @@ class YoshimotoMaxCb(CausalNode[PredecessorSetsPdu]):
         return True
 
     def _with_own(self, sendings: Sendings, stamp: int) -> Sendings:
-        """Return a set after a message of my own."""
+        """Return a destination's set after this member has sent a message to it."""
         return self._cut(((stamp, int(self._me)), *sendings))
 
     def _cut(self, sendings: Sendings) -> Sendings:
@@ -111,17 +111,17 @@ class YoshimotoMaxCb(CausalNode[PredecessorSetsPdu]):
         return sendings[: self._max_cb]
 
     def _newest_cut(self, sendings: Sendings) -> int:
-        """Return a stamp that no message cut from this full set exceeds."""
+        """Return a timestamp that no message cut from this full set exceeds."""
         return sendings[0][0]
 
 
 class YoshimotoMaxCbOldest(YoshimotoMaxCb):
-    """The same tags, waited for less: the oldest-kept rule.  [S001:dec.1]"""
+    """The same tags with shorter waits: the oldest-kept rule. [S001:dec.1]"""
 
     NAME = "yoshimoto-maxcb-oldest"
 
     def _addressed(self, source: ProcessId, pdu: PredecessorSetsPdu) -> int:
-        # What was for me has been delivered here or has expired: nobody needs to tell me.
+        # Messages to this member are delivered or have expired, so it needs no set for itself.
         return pdu.destinations & ~(1 << source) & ~self._me_bit
 
     def _keeps(self, process: int) -> bool:

@@ -104,7 +104,7 @@ _WHERE = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import what is used when it is: Arrow and NumPy cost a process half a second and 40 MB."""
+    """Import lazily, because Arrow and NumPy cost a process half a second and 40 MB."""
     if name in _WHERE:
         return getattr(import_module(f"{__name__}.{_WHERE[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

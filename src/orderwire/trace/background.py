@@ -1,6 +1,6 @@
-"""A sink behind a thread: compressing, disks and brokers do not hold up the protocol.
+"""A sink with a worker thread, so that compression and I/O do not block the protocol.
 
-The thread takes batches from a bounded queue; a full queue holds the caller up until there is room.
+The thread reads batches from a bounded queue. The caller blocks while that is full.
 """
 
 import queue

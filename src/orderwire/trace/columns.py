@@ -1,7 +1,7 @@
 """A bounded, columnar buffer of events: one packed row each, turned into Arrow in bulk.
 
 Appending an event packs its integers into preallocated memory (about 0.25 µs); everything else
-happens once a batch, on whole columns.
+happens once per batch, on whole columns.
 """
 
 import struct
@@ -81,10 +81,10 @@ def mask_bytes(mask: int) -> bytes:
 
 
 class EventColumns:
-    """Room for `rows` events of one process, refilled after each batch.
+    """A buffer for `rows` events of one process, refilled after each batch.
 
     The frequent kinds have a method each, since a call with eleven arguments that forwards to
-    another one would double the price.
+    another one would double the cost.
     """
 
     def __init__(self, run_id: str, process: int, rows: int) -> None:
@@ -99,7 +99,7 @@ class EventColumns:
         self._details: dict[int, str] = {}
         self._vector_clocks: dict[int, list[int]] = {}
         self._clocks: dict[int, int] = {}
-        """Own clock of the events whose time is another one."""
+        """Row → local time, for the events where it differs from the global time."""
         self._lifetimes: dict[int, int] = {}
         self._peer_ids: dict[int, int] = {}
         self._incarnations: dict[int, int] = {}
@@ -250,7 +250,8 @@ class EventColumns:
             _KIND_CODES[event.kind],
             reason,
         )
-        row = self.waiting  # Noted once it is packed: the next event may get an unpacked one's row.
+        # Store these only after packing succeeds, or the next event would inherit them.
+        row = self.waiting
         if event.detail:
             self._details[row] = event.detail
         if event.vector_clock is not None:
@@ -270,7 +271,7 @@ class EventColumns:
             self.flush()
 
     def flush(self) -> None:
-        """Hand what waits to where it belongs."""
+        """Write the buffered events to the sink."""
         raise NotImplementedError
 
     def take(self, first_position: int) -> pa.RecordBatch:
@@ -340,7 +341,7 @@ class EventColumns:
         return pa.array([self._vector_clocks.get(row) for row in range(count)], _VECTOR)
 
     def _number_column(self, told: dict[int, int], count: int) -> pa.Array:
-        """Return the numbers told of some rows, null in the others."""
+        """Return a column with these values by row, and null in the other rows."""
         if not told:
             return self._no_numbers.slice(0, count)
         rows = list(told)

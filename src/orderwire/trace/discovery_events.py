@@ -1,8 +1,8 @@
-"""What one participant of a domain does and knows, as events of the trace.
+"""Trace events of one participant's discovery: its actions and its membership view.
 
 A `DiscoveryTimeline` is one participant's timeline; it counts positions and fills in the columns.
-Participants are numbered 0, 1, 2 … in the run; a restarted one may go on in its old timeline or be
-a new number.  Times are the run's; `clock` is the participant's own where that is another one.
+Participants are numbered 0, 1, 2 … in the run; a restarted one may continue its old timeline or get
+a new number. Times are global, and `clock` is the local time where that differs.
 
     settings = RunSettings(algorithm=NO_ORDER, members=64, discovery=DiscoveryRun(fail_ns=6 * S))
     line = DiscoveryTimeline("fdp-17", 3, events.append)
@@ -14,20 +14,20 @@ a new number.  Times are the run's; `clock` is the participant's own where that 
     line.hear(12, "JOIN", 368, hop=2, peer_id=3)
     line.update(15, version=2)
     line.expire(20, peer_id=3, incarnation=1, reason=SILENT, age_ns=6 * S)
-    line.leave(30)                                 # or it is killed: gone alone
+    line.leave(30)                                 # or it is killed: only gone
     line.gone(32)
     line.end(40)                                   # its trace is complete, also when it was killed
 
 On a tracer: `DiscoveryTimeline.on(tracer)`, whose START and END are the tracer's own.
 
-What the audit takes these to mean:
+The audit interprets the events as follows:
 
 *   A participant lives from `boot` to the first of `leave`, `gone` and the next `boot`.  It is a
-    member from `adopt` on; a later `adopt` in the same life gives the old id up.
-*   Its view lists one entry an id: `learn` replaces what it listed of that id, `expire` removes it
+    member from `adopt` on; a later `adopt` before the next `boot` releases the old id.
+*   Its view lists one entry per id: `learn` replaces the entry of that id, `expire` removes it
     if it listed that incarnation.  `boot` empties the view.  Record `learn` when the entry's
     incarnation or the version of the MAP held changes, or when it comes back after `expire`; not
-    for evidence that only makes it younger.
+    for evidence that only refreshes it.
 *   Version 0 is an entry without a MAP (a contact); versions of MAPs count from 1.
 *   `age_ns` is the age of the newest evidence when the event happens.
 """
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
 SILENT = "silent"
 """No evidence for T_fail."""
 LEFT = "left"
-"""It said that it leaves: final for this incarnation."""
+"""The peer announced its departure, which is final for this incarnation."""
 REPLACED = "replaced"
 """Another participant is at its address or has its id."""
 SUSPECTED = "suspected"
-"""It does not answer; not listed until newer evidence comes."""
+"""The peer does not respond, and is not listed until newer evidence arrives."""
 
 
 class DiscoveryTimeline:

@@ -1,4 +1,4 @@
-"""What can be wrong with a trace."""
+"""Exceptions for invalid traces."""
 
 from orderwire.kernel import OrderwireError
 

@@ -1,6 +1,6 @@
-"""What happened: one typed event stream for simulator, runtime, oracles, pipeline and figures.
+"""One typed event stream for simulator, runtime, oracles, pipeline and figures.
 
-A run is an ordering group, or the discovery of a domain, or both; `process` numbers who takes part.
+A run is an ordering group, or the discovery of a domain, or both; `process` numbers its members.
 Events of discovery are written by `discovery_events.DiscoveryTimeline`.
 """
 

@@ -16,19 +16,19 @@ RECORD_BYTES_MAX = 900_000
 """Largest record value; brokers take 1 MiB by default.  A larger batch is cut in halves."""
 
 QUEUED_KIB_MAX = 64 * 1024
-"""Memory of records on their way to the broker, in KiB."""
+"""Most memory for unacknowledged records, in KiB."""
 
 SEND_TIMEOUT_S = 30.0
-"""How long a write waits for room, and `close` for the last acknowledgement."""
+"""How long a write waits for buffer space, and `close` for the last acknowledgement."""
 
 _POLL_S = 0.05
 
 
 class TopicSink(Closing):
-    """Publish batches to a topic, acknowledged by the broker; nothing is lost in silence.
+    """Publish batches to a topic, and report any that the broker does not acknowledge.
 
-    A record that the broker refuses, or that finds no room within `timeout_s`, raises TraceError at
-    the next `write` or `close`, with the count.
+    A record that the broker refuses, or that finds no buffer space within `timeout_s`, raises
+    TraceError at the next `write` or `close`, with the count.
     """
 
     def __init__(
@@ -41,9 +41,9 @@ class TopicSink(Closing):
     ) -> None:
         self.topic = topic
         self.sent = 0
-        """Records on their way, or there."""
+        """Records passed to the producer, whether acknowledged or not."""
         self.acknowledged = 0
-        """Records that the broker has confirmed."""
+        """Records that the broker has acknowledged."""
         self.failed = 0
         self._timeout_s = timeout_s
         self._failure = ""
@@ -62,7 +62,7 @@ class TopicSink(Closing):
         )
 
     def write(self, batch: pa.RecordBatch) -> None:
-        """Send the batch; waits for room when the broker is slow.  Raises TraceError."""
+        """Send the batch, waiting for buffer space when the broker is slow. Raises TraceError."""
         if not self._open:
             raise TraceError(f"the trace sink for topic {self.topic!r} is already closed")
         self._producer.poll(0)
@@ -82,12 +82,12 @@ class TopicSink(Closing):
         self._produce(key.encode(), value)
 
     def poll(self) -> None:
-        """Take note of what the broker has confirmed by now.  Raises TraceError."""
+        """Process the acknowledgements received so far. Raises TraceError."""
         self._producer.poll(0)
         self._refuse_failed()
 
     def close(self) -> None:
-        """Wait until the broker has confirmed every record.  Raises TraceError."""
+        """Wait until the broker has acknowledged every record. Raises TraceError."""
         if not self._open:
             return
         self._open = False

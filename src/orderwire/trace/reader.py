@@ -176,7 +176,7 @@ def read_ipc(path: Location, check: Callable[[pa.Schema, str], None]) -> pa.Tabl
 
 
 def _read_headless(path: Location, check: Callable[[pa.Schema, str], None]) -> pa.Table:
-    """Read an IPC file without its footer: behind the magic it is a stream."""
+    """Read an IPC file without its footer: after the magic it is a stream."""
     content = pa.py_buffer(path.read_bytes())
     try:
         reader = pa.ipc.open_stream(content[len(_IPC_MAGIC) :])

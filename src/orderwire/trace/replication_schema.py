@@ -1,11 +1,11 @@
 """Histories of replicated partitions as an Arrow table, with a version of its own.
 
-A row is an event of one partition, or a part of one: what an event holds of batches and messages is
-a list, and a long list goes over several rows with the same position.  `verify.replicated.history`
-says which event fills which columns.
+A row is an event of one partition, or a part of one: an event's batches and messages are lists, and
+a long list spans several rows with the same position. `verify.replicated.history` defines which
+event fills which columns.
 
-    1   as `verify.replicated.invariants` has its events
-    2   + writer, time_ns: several write about one partition, each with positions of its own
+    1   the events of `verify.replicated.invariants`
+    2   + writer, time_ns: several writers per partition, each with its own positions
     3   + log, key, transaction: the events of `verify.replicated.visibility`
 """
 
@@ -14,12 +14,12 @@ import pyarrow as pa
 from orderwire.trace.errors import TraceError, TraceVersionError
 
 HISTORY_VERSION = "3"
-"""What this release writes."""
+"""The history schema version that this release writes."""
 READABLE_HISTORIES = ("1", "2", HISTORY_VERSION)
 _SINCE = {"writer": 2, "time_ns": 2, "log": 3, "key": 3, "transaction": 3}
 HISTORY_KEY = b"orderwire.replication.version"
 PARTITION_COLUMNS = ("run_id", "topic", "partition")
-"""Together they name a partition's history: sorted by position, then part, of each writer."""
+"""The key of a partition's history. Each writer's rows are sorted by position, then part."""
 LISTS: dict[str, pa.DataType] = {
     "messages": pa.string(),
     "offsets": pa.int64(),
@@ -74,7 +74,7 @@ def is_history(schema: pa.Schema) -> bool:
 
 
 def check_history(schema: pa.Schema, origin: str) -> None:
-    """Refuse what is no history that this release reads.
+    """Check that a schema is a supported history schema.
 
     Raises TraceVersionError on an unknown version and TraceError on other columns.
     """

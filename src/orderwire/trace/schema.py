@@ -1,12 +1,12 @@
 """The trace as an Arrow table: one column per field of `Event`, in its order.
 
-The version is in the schema's metadata.  A reader refuses a version that it does not know, by name,
-and fills in what an older one does not tell.
+The version is in the schema's metadata. A reader rejects an unknown version, and fills the columns
+that an older one lacks with nulls.
 
-    1   without `lifetime_ns`: all messages of a run live as long
+    1   without `lifetime_ns`: all messages of a run have the same lifetime
     2   without `peer_id`, `incarnation` and the kinds of discovery
     3   without `channel_number` and the kind `install`
-    4   as `Event` says
+    4   all fields of `Event`
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,7 +22,7 @@ SCHEMA_VERSION = "4"
 READABLE_VERSIONS = ("1", "2", "3", SCHEMA_VERSION)
 VERSION_KEY = b"orderwire.trace.version"
 KEY_COLUMNS = ("run_id", "process", "position")
-"""A trace is sorted by them.  Unique together within one life of a process."""
+"""A trace's sort key, which is unique within one incarnation of a process."""
 IDENTITY_COLUMNS = (*KEY_COLUMNS, "time_ns")
 """Unique together: a process that is started again counts its positions from 0."""
 
@@ -49,7 +49,7 @@ _FIELDS: tuple[tuple[str, pa.DataType, bool], ...] = (
     ("channel_number", pa.int64(), True),
 )
 SINCE = {"lifetime_ns": "2", "peer_id": "3", "incarnation": "3", "channel_number": "4"}
-"""Columns that older versions do not have, and the first that has: null before."""
+"""Column → the first version that has it. It is null in older traces."""
 
 _UNSIGNED = ("peer_id", "incarnation")
 """Columns that hold the 64 bits of a number from 0 to 2⁶⁴−1."""

@@ -1,7 +1,7 @@
 """Where batches of a trace go: an Arrow IPC file, a Parquet file, or memory.
 
-A sink takes batches in order from one thread.  What it took is on its way to the disk when `write`
-returns and readable once `close` has returned.
+A sink takes batches in order from one thread. A batch may still be buffered when `write` returns,
+and is readable once `close` has returned.
 """
 
 from types import TracebackType
@@ -25,7 +25,7 @@ IPC_COMPRESSION = "lz4"
 PARQUET_COMPRESSION = "zstd"
 
 FILE_BUFFER_BYTES = 1 << 18
-"""Of an Arrow file, emptied after each batch: a batch is then one or two writes."""
+"""An Arrow file's write buffer. It is flushed after each batch, which takes one or two writes."""
 
 
 class Sink(Protocol):
@@ -49,7 +49,7 @@ class Sink(Protocol):
 
 
 class Closing:
-    """What `with` closes at its end."""
+    """A context manager that calls `close` on exit."""
 
     def __enter__(self) -> Self:
         return self
@@ -63,7 +63,7 @@ class Closing:
         self.close()
 
     def close(self) -> None:
-        """Finish; twice is once."""
+        """Close. Closing twice has no effect."""
         raise NotImplementedError
 
 
@@ -101,7 +101,7 @@ class IpcFileSink(Closing):
 
     def __init__(self, path: Location | str, *, compression: str | None = IPC_COMPRESSION) -> None:
         self.path = locate(path)
-        # Arrow's own file: a Python one would take the interpreter for each of a hundred buffers.
+        # A native Arrow file: a Python one would take the GIL for each of a hundred buffers.
         self._file = pa.BufferedOutputStream(open_output(self.path), FILE_BUFFER_BYTES)
         options = pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
         self._writer = pa.ipc.new_file(self._file, arrow_schema(), options=options)

@@ -1,8 +1,8 @@
-"""Recording what one process does, at a cost that can stay switched on.
+"""Records one process's events, cheaply enough to stay enabled.
 
-A `Tracer` is one process in one run.  Positions count from 0 without holes, START is first and END
-last.  An event costs a few tenths of a microsecond; batches go to the sink when they are full, or
-on `flush`.
+A `Tracer` is one process in one run. Positions count from 0 without gaps, START is first and END
+last. An event costs a few tenths of a microsecond; batches go to the sink when they are full, or on
+`flush`.
 """
 
 import msgspec
@@ -14,7 +14,7 @@ from orderwire.trace.log_progress import REASON, LogProgress
 from orderwire.trace.sinks import Sink
 
 BATCH_EVENTS = 16_384
-"""Events that wait in memory at most, for one process in one run.
+"""Most buffered events for one process in one run.
 
 A batch costs 0.3 ms whatever its length, so a quarter of the length costs an event 0.06 µs more.
 """
