@@ -153,8 +153,7 @@ LogEntry: TypeAlias = tuple[int, int, int]
 
 
 class KshemkalyaniSinghalFlat(CausalNode[EntriesPdu]):
-    """The algorithm as published: the log is one list, and a merge compares all pairs of
-    entries."""
+    """The algorithm as published: the log is one list, and a merge compares all entry pairs."""
 
     NAME = "kshemkalyani-singhal-flat"
 

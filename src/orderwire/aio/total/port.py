@@ -63,8 +63,7 @@ _INCARNATIONS_MAX = 16
 
 
 class Deaf(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A simulated outage: the port receives nothing in this interval, in seconds since it
-    opened."""
+    """A simulated outage, in seconds since the port opened, during which it receives nothing."""
 
     from_s: float
     until_s: float
@@ -351,8 +350,7 @@ class ChannelPort:
         return *joined, None
 
     async def _connect(self, relay: Address) -> bool:
-        """Join the relay and use one connection until it ends; return whether it was
-        established."""
+        """Join the relay and use one connection until it ends; return whether it connected."""
         welcome, identity, credentials = await self._join(relay)
         self._plaintext = credentials is None
         if self._wanted not in (None, welcome.relay):

@@ -58,8 +58,7 @@ class TotalTrace:
     def received(
         self, source: ProcessId, pdu: Pdu, incarnation: int, csn: int, now: Instant
     ) -> None:
-        """Record the receipt of a PDU, with the relay's incarnation and the CSN that it
-        assigned."""
+        """Record the receipt of a PDU, with the relay's incarnation and its CSN."""
         if not self._runs(now):
             return
         number, kind = -1, traced_kind(pdu)

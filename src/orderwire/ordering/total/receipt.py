@@ -22,8 +22,7 @@ class Place:
         """The view in which the message was sent."""
         self.message = message
         self.is_settled = False
-        """Whether it precedes a failure line: all destinations have it, even if its source
-        fails."""
+        """Whether it precedes a failure line, and so survives a failure of its source."""
         self.awaited: list[tuple[int, int, int]] = []
         """(k, l, w): member l has not yet acknowledged k's stream up to TSEQ w."""
 

@@ -43,8 +43,7 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     pending_max: int = 65_536
     """Most application messages that wait for the window."""
     future_max: int = 65_536
-    """Most buffered PDUs of an epoch that has not begun here. Further ones are dropped as if
-    lost."""
+    """Most buffered PDUs of an epoch that has not begun here; more are dropped as if lost."""
     ack_delay_ns: int = ms(2)
     """T_ack: how long an acknowledgement may wait to be piggybacked on a message."""
     heartbeat_ns: int = ms(10)
@@ -61,8 +60,7 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     guard_ns: int = ms(5)
     """T_guard: the least interval between retransmissions of a PDU."""
     fail_ns: int | None = None
-    """T_fail: a member that sends no PDU for this long after a request is suspected; None:
-    never."""
+    """T_fail: a member that ignores requests for this long is suspected; None: never."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= GROUP_SIZE_MAX:

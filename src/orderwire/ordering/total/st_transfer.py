@@ -492,8 +492,7 @@ class DataTransferBase:
     # ------------------------------------------------------------------ progress  [S003:sec.3.3]
 
     def _progress(self, effects: Effects, raised: int, now: Instant) -> None:
-        """Advance SL, stability and delivery after new acknowledgements for the `raised`
-        sources."""
+        """Advance SL, stability and delivery for the sources in the mask `raised`."""
         streams = self._streams
         moved = self._purge_sent() if raised >> self.me & 1 else False
         advanced = False

@@ -131,8 +131,7 @@ class TwoPhase(Flushing):
             self._send_offer(effects, message, need, now)
 
     def _later(self, wait_ns: int) -> int:
-        """Double a timeout up to a limit, because on a busy channel retries outrun the
-        responses."""
+        """Double a timeout up to a limit: on a busy channel, retries outrun the responses."""
         return min(2 * wait_ns, max(self._settings.heartbeat_max_ns, wait_ns))
 
     def _receive_reply(
