@@ -31,7 +31,7 @@ def find_java(user: str) -> tuple[str, int]:
     if program is None:
         raise JavaMissingError(f"no `java` on the PATH and no JAVA_HOME. {hint}")
     try:
-        told = subprocess.run(
+        output = subprocess.run(
             [program, "-version"],
             capture_output=True,
             text=True,
@@ -40,9 +40,9 @@ def find_java(user: str) -> tuple[str, int]:
         ).stderr
     except (OSError, subprocess.TimeoutExpired) as error:
         raise JavaMissingError(f"{program} does not run ({error}). {hint}") from error
-    major = java_major(told)
+    major = java_major(output)
     if major is None:
-        raise JavaMissingError(f"{program} -version printed no version: {told.strip()!r}. {hint}")
+        raise JavaMissingError(f"{program} -version printed no version: {output.strip()!r}. {hint}")
     if major < JAVA_MAJOR_MIN:
         raise JavaMissingError(f"{program} is Java {major}. {hint}")
     return program, major

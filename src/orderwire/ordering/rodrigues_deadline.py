@@ -126,15 +126,15 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
                 )
         effects = super().submit(command, now)
         if effects and self._own_lifetime != self._lifetime:
-            self._tell_lifetime(effects, len(effects) - 1, self._own_lifetime)
+            self._set_delivered_lifetime(effects, len(effects) - 1, self._own_lifetime)
         return effects
 
-    def _tell_lifetime(self, effects: Effects, at: int, lifetime: int) -> None:
+    def _set_delivered_lifetime(self, effects: Effects, at: int, lifetime: int) -> None:
         """Add a message's own lifetime, in ticks, to its delivery, if that is the effect here."""
         effect = effects[at]
         if isinstance(effect, Indicate) and isinstance(effect.indication, Delivered):
-            told = replace(effect.indication, lifetime_ns=lifetime * self._tick_ns)
-            effects[at] = Indicate(told)
+            delivered = replace(effect.indication, lifetime_ns=lifetime * self._tick_ns)
+            effects[at] = Indicate(delivered)
 
     def _accept_lifetime(self, lifetime_ns: int) -> None:
         ticks, rest = divmod(lifetime_ns, self._tick_ns)
@@ -307,7 +307,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
         at = len(effects)
         super()._deliver(source, pdu, arrived, effects)
         if pdu.lifetime != self._lifetime:
-            self._tell_lifetime(effects, at, pdu.lifetime)
+            self._set_delivered_lifetime(effects, at, pdu.lifetime)
         self._remember(source, pdu)
         delivered = self._delivered
         for stamp, sender in named:

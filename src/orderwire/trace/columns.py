@@ -340,12 +340,12 @@ class EventColumns:
             return self._no_vectors.slice(0, count)
         return pa.array([self._vector_clocks.get(row) for row in range(count)], _VECTOR)
 
-    def _number_column(self, told: dict[int, int], count: int) -> pa.Array:
+    def _number_column(self, by_row: dict[int, int], count: int) -> pa.Array:
         """Return a column with these values by row, and null in the other rows."""
-        if not told:
+        if not by_row:
             return self._no_numbers.slice(0, count)
-        rows = list(told)
+        rows = list(by_row)
         values, known = np.zeros(count, np.int64), np.zeros(count, np.bool_)
-        values[rows], known[rows] = list(told.values()), True
+        values[rows], known[rows] = list(by_row.values()), True
         valid = pa.py_buffer(np.packbits(known, bitorder="little"))
         return pa.Array.from_buffers(pa.int64(), count, [valid, pa.py_buffer(values)])

@@ -170,12 +170,12 @@ def read_ipc(path: Location, check: Callable[[pa.Schema, str], None]) -> pa.Tabl
     try:
         reader = pa.ipc.open_file(open_input(path))
     except pa.ArrowInvalid:
-        return _read_headless(path, check)
+        return _read_without_footer(path, check)
     check(reader.schema, str(path))
     return reader.read_all()
 
 
-def _read_headless(path: Location, check: Callable[[pa.Schema, str], None]) -> pa.Table:
+def _read_without_footer(path: Location, check: Callable[[pa.Schema, str], None]) -> pa.Table:
     """Read an IPC file without its footer: after the magic it is a stream."""
     content = pa.py_buffer(path.read_bytes())
     try:

@@ -78,12 +78,12 @@ def check_history(schema: pa.Schema, origin: str) -> None:
 
     Raises TraceVersionError on an unknown version and TraceError on other columns.
     """
-    told = (schema.metadata or {}).get(HISTORY_KEY)
-    if told is None:
+    declared = (schema.metadata or {}).get(HISTORY_KEY)
+    if declared is None:
         raise TraceError(
             f"{origin} is not a replication history: its metadata lacks {HISTORY_KEY.decode()!r}"
         )
-    version = told.decode(errors="replace")
+    version = declared.decode(errors="replace")
     if version not in READABLE_HISTORIES:
         raise TraceVersionError(
             f"{origin} is a replication history of version {version!r}; this release reads "

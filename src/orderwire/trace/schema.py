@@ -111,15 +111,15 @@ def check_schema(schema: pa.Schema, origin: str) -> None:
         TraceVersionError: The version is not supported.
         TraceError: A column is missing or has the wrong type.
     """
-    told = (schema.metadata or {}).get(VERSION_KEY)
-    if told is None and {*_SCHEMA.names} - {*SINCE} <= {*schema.names}:
-        told = min(READABLE_VERSIONS).encode()  # Spark and pandas drop the metadata.
-    if told is None:
+    declared = (schema.metadata or {}).get(VERSION_KEY)
+    if declared is None and {*_SCHEMA.names} - {*SINCE} <= {*schema.names}:
+        declared = min(READABLE_VERSIONS).encode()  # Spark and pandas drop the metadata.
+    if declared is None:
         raise TraceError(
             f"{origin} is not an Orderwire trace: its Arrow metadata has no "
             f"{VERSION_KEY.decode()!r} (columns: {', '.join(schema.names[:6])} …)"
         )
-    version = told.decode(errors="replace")
+    version = declared.decode(errors="replace")
     if version not in READABLE_VERSIONS:
         raise TraceVersionError(
             f"{origin} is a trace of schema version {version!r}; this release reads versions"

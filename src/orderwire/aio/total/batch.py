@@ -120,7 +120,7 @@ class Repeater:
         """Restart the delay, because a datagram was sent."""
         self._due_s = self._loop.time() + self._after_s
         if self._timer is None:
-            self._timer = self._loop.call_at(self._due_s, self._look)
+            self._timer = self._loop.call_at(self._due_s, self._repeat_if_due)
 
     def stop(self) -> None:
         """Cancel the repetition until another datagram is sent."""
@@ -128,9 +128,9 @@ class Repeater:
             self._timer.cancel()
             self._timer = None
 
-    def _look(self) -> None:
+    def _repeat_if_due(self) -> None:
         self._timer = None
         if self._loop.time() < self._due_s:  # More datagrams were sent meanwhile.
-            self._timer = self._loop.call_at(self._due_s, self._look)
+            self._timer = self._loop.call_at(self._due_s, self._repeat_if_due)
         else:
             self._repeat()

@@ -167,7 +167,7 @@ class ChannelPort:
         self._told = told
         self._now = now
         self._loop = asyncio.get_running_loop()
-        self._began_s = self._heard_s = self._loop.time()
+        self._began_s = self._last_response_s = self._loop.time()
         self._address: Address | None = None
         self._wanted: int | None = None
         """The only relay incarnation to accept; None: the first that responds."""
@@ -176,7 +176,7 @@ class ChannelPort:
         self._connection: _Connection | None = None
         self._task: asyncio.Task[None] | None = None
         self._watch_timer: asyncio.TimerHandle | None = None
-        self._is_missed = self._plaintext = False
+        self._relay_unresponsive = self._plaintext = False
         self._holders: dict[int, dict[int, Identity]] = {}
 
     def identity(self, member: int, incarnation: int) -> Identity | None:
@@ -231,7 +231,7 @@ class ChannelPort:
         self._stop()
         self.relay = None
         self.present = self.last_csn = 0
-        self._heard_s = self._loop.time()
+        self._last_response_s = self._loop.time()
         self._task = self._loop.create_task(self._run(relay, self._task))
         self._watch(relay)
 
@@ -244,7 +244,7 @@ class ChannelPort:
         connection = self._connection
         if connection is None or not connection.started.is_set():
             return True
-        return bool(connection.in_flight) and self._loop.time() - self._heard_s > STALLED_S
+        return bool(connection.in_flight) and self._loop.time() - self._last_response_s > STALLED_S
 
     def send(
         self, pdu: bytes, destinations: int = 0, header_bytes: int = 0, key: Hashable = None
@@ -267,7 +267,7 @@ class ChannelPort:
                     return
                 connection.keys.add(key)
             if not connection.in_flight:
-                self._heard_s = self._loop.time()
+                self._last_response_s = self._loop.time()
             connection.in_flight.append(key)
         connection.up.add(encode_pdu(self.me, with_route(pdu, destinations, header_bytes)))
 
@@ -433,7 +433,7 @@ class ChannelPort:
         connection = self._connection
         assert connection is not None
         lost = not connection.lossless and (
-            connection.chance.random() < connection.welcome.loss or self._is_deaf()
+            connection.chance.random() < connection.welcome.loss or self._is_in_outage()
         )
         try:
             data = bytes(view)
@@ -452,7 +452,7 @@ class ChannelPort:
         return False
 
     def _deliver(self, connection: _Connection) -> None:
-        self._heard_s, arrived = self._loop.time(), self._now()
+        self._last_response_s, arrived = self._loop.time(), self._now()
         for csn, source, routed in connection.down.ready():
             pdu = routed[read_route(routed, 0, len(routed))[1] :]
             self.last_csn = csn
@@ -466,7 +466,7 @@ class ChannelPort:
                     connection.repeater.stop()
             self._received(ProcessId(source), pdu, csn, arrived)
 
-    def _is_deaf(self) -> bool:
+    def _is_in_outage(self) -> bool:
         at_s = self._loop.time() - self._began_s
         return any(outage.from_s <= at_s < outage.until_s for outage in self.settings.outages)
 
@@ -474,19 +474,19 @@ class ChannelPort:
         """Log when the relay stops responding, which blocks the group without any other error."""
         connection, now_s = self._connection, self._loop.time()
         if connection is not None and connection.started.is_set() and not connection.in_flight:
-            self._heard_s = now_s
-        silent_s = now_s - self._heard_s
-        is_missed = silent_s >= self.settings.silence_ns / NS_PER_S and self.refused is None
-        if is_missed and not self._is_missed:
+            self._last_response_s = now_s
+        silent_s = now_s - self._last_response_s
+        unresponsive = silent_s >= self.settings.silence_ns / NS_PER_S and self.refused is None
+        if unresponsive and not self._relay_unresponsive:
             _LOG.warning(
                 "the relay at %s has not responded for %.1f s; sending and delivery are blocked. "
                 "Check that it runs and that firewalls pass TCP to its port",
                 join_address(*relay),
                 silent_s,
             )
-        elif self._is_missed and not is_missed and self.refused is None:
+        elif self._relay_unresponsive and not unresponsive and self.refused is None:
             _LOG.warning("the relay at %s is responding again", join_address(*relay))
-        self._is_missed = is_missed
+        self._relay_unresponsive = unresponsive
         self._watch_timer = self._loop.call_later(
             self.settings.hello_ns / NS_PER_S, self._watch, relay
         )

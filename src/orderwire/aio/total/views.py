@@ -223,9 +223,9 @@ class GroupViews(_Registered):
     def installed(self, number: int) -> None:
         """Publish that this process has installed a view."""
         self._installed = number
-        self.scope.spawn(self._tell_installed())
+        self.scope.spawn(self._publish_installed())
 
-    async def _tell_installed(self) -> None:
+    async def _publish_installed(self) -> None:
         while True:
             assert self.me is not None
             number = self._installed
@@ -500,10 +500,10 @@ class RelayPlace(_Registered):
     async def enter(self) -> None:
         """Register this relay. Raises ZookeeperUnavailable, ZookeeperRefused."""
         await self._open()
-        await self._stand()
+        await self._register_relay()
         self.scope.live = True
 
-    async def _stand(self) -> None:
+    async def _register_relay(self) -> None:
         data = msgspec.json.encode(_RelayData(self.address))
         path = await self.client.create(
             f"{self.path}/relays/r-", data, ephemeral=True, sequence=True
@@ -512,12 +512,12 @@ class RelayPlace(_Registered):
 
     def _on_session(self, session: Session) -> None:
         if session is Session.LOST and self.scope.live:
-            self.scope.spawn(self._stand_again())
+            self.scope.spawn(self._register_relay_again())
 
-    async def _stand_again(self) -> None:
+    async def _register_relay_again(self) -> None:
         while True:
             try:
-                await self._stand()
+                await self._register_relay()
             except _FAILED as error:
                 self.scope.failed(error)
                 await asyncio.sleep(0.2)

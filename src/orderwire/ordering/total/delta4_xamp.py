@@ -64,9 +64,9 @@ class Delta4Xamp(TwoPhase):
                     accepted.add(key)
             for message in state.waiting:
                 messages.setdefault((int(message.source), message.number), message)
-        for key, told in attempts.items():
+        for key, attempt_of in attempts.items():
             live = [k for k in members_of(messages[key].destinations) if k in states]
-            if len(told) == len(live) and len(set(told.values())) == 1:
+            if len(attempt_of) == len(live) and len(set(attempt_of.values())) == 1:
                 accepted.add(key)
         chains = [
             [(int(m.source), m.number) for m, _, _ in state.frames] for state in states.values()

@@ -139,11 +139,11 @@ class FixedSequencer(Flushing):
         size = max(self._ids, default=self.me) + 1
         self._history: dict[int, _Entry] = {}
         """By position."""
-        self._mine: dict[int, int] = {}
+        self._position_by_gseq: dict[int, int] = {}
         """This member's GSEQ → position, for undelivered messages."""
         self._bodies: dict[tuple[int, int], Message] = {}
         """Messages whose `Stamp` has not arrived, by (source, serial)."""
-        self._where: dict[tuple[int, int], int] = {}
+        self._position_of: dict[tuple[int, int], int] = {}
         """(source, serial) → position."""
         self._next = self._announced = 0
         """The GSEQ to deliver next, and the next GSEQ that the sequencer has announced for us."""
@@ -156,7 +156,7 @@ class FixedSequencer(Flushing):
         self._levels = [0] * size
         self._holds = dict.fromkeys(self._backups, 0)
         self._unstamped: list[Message] = []
-        self._unsaid: list[Stamp] = []
+        self._unsent_stamps: list[Stamp] = []
         self._due = False
         self._sync_ns = self._settings.heartbeat_ns
 
@@ -188,7 +188,7 @@ class FixedSequencer(Flushing):
         elif source == self._sequencer and not self._leads:
             if isinstance(pdu, Stamped):
                 self._enter(effects, pdu.stamp, pdu.message, now)
-                self._learn(effects, pdu.floors, now)
+                self._apply_floors(effects, pdu.floors, now)
             elif isinstance(pdu, Notice):
                 for stamp in pdu.stamps:
                     key = (stamp.source, stamp.serial)
@@ -198,14 +198,14 @@ class FixedSequencer(Flushing):
                     self._enter(effects, stamp, body, now)
                 self._announced = max(self._announced, number_at(pdu.gseq, self.me))
                 self._placed = max(self._placed, pdu.placed)
-                self._learn(effects, pdu.floors, now)
+                self._apply_floors(effects, pdu.floors, now)
                 if pdu.need >> self.me & 1:
                     self._tell(effects, now)
 
     def _body(self, effects: Effects, message: Message, now: Instant) -> None:
         """Attach a message to its `Stamp`, or keep it until that arrives."""
         key = (message.source, message.serial)
-        place = self._where.get(key)
+        place = self._position_of.get(key)
         if place is not None:
             entry = self._history[place]
             if entry.message is None:
@@ -230,9 +230,9 @@ class FixedSequencer(Flushing):
         entry = self._history.get(stamp.place)
         if entry is None:
             entry = self._history[stamp.place] = _Entry(stamp, message)
-            self._where[key] = stamp.place
+            self._position_of[key] = stamp.place
             if mine and gseq >= self._next:
-                self._mine[gseq] = stamp.place
+                self._position_by_gseq[gseq] = stamp.place
         elif entry.message is None:
             entry.message = message
         if entry.message is not None:
@@ -241,14 +241,14 @@ class FixedSequencer(Flushing):
                 self._sent.pop(stamp.serial, None)
         self._advance(effects, now)
 
-    def _learn(self, effects: Effects, floors: Floors, now: Instant) -> None:
+    def _apply_floors(self, effects: Effects, floors: Floors, now: Instant) -> None:
         """Apply the sequencer's watermarks, and drop settled messages."""
         old = self._floors
         if floors.settled > old.settled or floors.accepted > old.accepted:
             for place in range(old.settled, floors.settled):
                 entry = self._history.pop(place, None)
                 if entry is not None:
-                    self._where.pop((entry.stamp.source, entry.stamp.serial), None)
+                    self._position_of.pop((entry.stamp.source, entry.stamp.serial), None)
             self._floors = floors
             done = number_at(floors.done, self.me)
             for serial in [serial for serial in self._sent if serial < done]:
@@ -260,13 +260,13 @@ class FixedSequencer(Flushing):
     def _advance(self, effects: Effects, now: Instant) -> None:
         """Deliver the ready messages, and schedule any acknowledgement or retransmission
         request."""
-        while (place := self._mine.get(self._next)) is not None:
+        while (place := self._position_by_gseq.get(self._next)) is not None:
             entry = self._history.get(place)
             if entry is None or entry.message is None or not self._is_accepted(place):
                 break
-            del self._mine[self._next]
+            del self._position_by_gseq[self._next]
             self._next += 1
-            self._hand_out(effects, entry.message, now)
+            self._deliver_or_hold(effects, entry.message, now)
         if self._leads:
             self._levels[self.me] = self._next
             return
@@ -288,7 +288,7 @@ class FixedSequencer(Flushing):
         """Return the GSEQs of this member's missing messages, ascending."""
         found = []
         for gseq in range(self._next, self._announced):
-            place = self._mine.get(gseq)
+            place = self._position_by_gseq.get(gseq)
             if place is None or self._history[place].message is None:
                 found.append(gseq)
                 if len(found) == ASKED_MAX:
@@ -334,16 +334,19 @@ class FixedSequencer(Flushing):
             self._sync_ns = min(self._sync_ns * 3 // 2, self._settings.heartbeat_max_ns)
             self._set("sync", now + self._sync_ns)
 
-    def _say(self, effects: Effects, now: Instant) -> None:
+    def _send_deferred(self, effects: Effects, now: Instant) -> None:
         if not self._leads:
             if self._due:
                 self._tell(effects, now)
             return
-        unsaid, self._unsaid = self._unsaid[:STAMPS_MAX], self._unsaid[STAMPS_MAX:]
-        if unsaid or self._due:
+        stamps, self._unsent_stamps = (
+            self._unsent_stamps[:STAMPS_MAX],
+            self._unsent_stamps[STAMPS_MAX:],
+        )
+        if stamps or self._due:
             self._due = False
-            effects.append(Broadcast(self._notice(tuple(unsaid), 0)))
-        if self._unsaid:
+            effects.append(Broadcast(self._notice(tuple(stamps), 0)))
+        if self._unsent_stamps:
             self._want_turn(effects)
 
     # ------------------------------------------------------------------ the sequencer
@@ -352,7 +355,7 @@ class FixedSequencer(Flushing):
         """Number a message and its buffered successors, or respond to a duplicate."""
         source, serial = message.source, message.serial
         if serial < self._taken[source]:
-            place = self._where.get((source, serial))
+            place = self._position_of.get((source, serial))
             if place is None:
                 effects.append(Send(source, self._notice((), 0)))
             elif source != self.me:
@@ -380,7 +383,7 @@ class FixedSequencer(Flushing):
             if message.destinations >> k & 1:
                 self._gseq[k] += 1
         if self._to_all and message.source != self.me:
-            self._unsaid.append(stamp)
+            self._unsent_stamps.append(stamp)
             self._want_turn(effects)
         else:
             effects.append(Broadcast(Stamped(self._view.number, stamp, message, self._floors)))
@@ -410,7 +413,7 @@ class FixedSequencer(Flushing):
             if not self._is_accepted(settled) or self._lacking(stamp):
                 break
             del self._history[settled]
-            self._where.pop((stamp.source, stamp.serial), None)
+            self._position_of.pop((stamp.source, stamp.serial), None)
             done[stamp.source] = stamp.serial + 1
             settled += 1
         if settled > floors.settled:
@@ -466,7 +469,7 @@ class FixedSequencer(Flushing):
     # ------------------------------------------------------------------ view changes
 
     def _undelivered(self) -> Iterable[Message]:
-        for place in self._mine.values():
+        for place in self._position_by_gseq.values():
             entry = self._history.get(place)
             if entry is not None and entry.message is not None:
                 yield entry.message

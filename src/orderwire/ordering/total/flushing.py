@@ -103,10 +103,10 @@ class Flushing(ABC):
         self._early: dict[ProcessId, Flush] = {}
         self._own_flush: Flush | None = None
         self._kept: tuple[Message, ...] = ()
-        self._unheard = 0
+        self._unconfirmed_members = 0
         self._confirmed = True
         self._held_back: list[Message | ChangeView] = []
-        self._told_members = self._mask
+        self._indicated_members = self._mask
         self._flush_ns = settings.control_ns
         self._answered_at = Instant(-(1 << 62))
         self._reset()
@@ -132,7 +132,7 @@ class Flushing(ABC):
         if isinstance(pdu, Flush):
             self._receive_flush(effects, source, pdu, now)
         elif self._target is None and pdu.view == self._view.number and self._mask >> source & 1:
-            self._heard(effects, source, now)
+            self._confirm_member(effects, source, now)
             if not isinstance(pdu, Flushed):
                 self._take(effects, source, pdu, now)
             elif pdu.need >> self.me & 1 and source != self.me:
@@ -146,7 +146,7 @@ class Flushing(ABC):
         if self._turn_wanted:
             self._turn_wanted = False
             if self._target is None and not self._stopped:
-                self._say(effects, now)
+                self._send_deferred(effects, now)
         return effects
 
     def wake(self, now: Instant) -> Effects:
@@ -190,7 +190,7 @@ class Flushing(ABC):
             and not self._pending
             and not self._sent
             and not self._held_back
-            and not self._unheard
+            and not self._unconfirmed_members
             and not any(True for _ in self.waiting())
         )
 
@@ -230,7 +230,7 @@ class Flushing(ABC):
     def _on_timer(self, effects: Effects, name: str, now: Instant) -> None:
         """Handle an expired protocol timer, which has already been removed."""
 
-    def _say(self, effects: Effects, now: Instant) -> None:  # noqa: B027
+    def _send_deferred(self, effects: Effects, now: Instant) -> None:  # noqa: B027
         """Send the PDUs for which `_want_turn` was called."""
 
     @abstractmethod
@@ -263,7 +263,7 @@ class Flushing(ABC):
         """Start the failure-detection timeouts of these members."""
         self._asked.ask(members_of(mask), now)
 
-    def _hand_out(self, effects: Effects, message: Message, now: Instant) -> None:
+    def _deliver_or_hold(self, effects: Effects, message: Message, now: Instant) -> None:
         """Deliver a new message for this member, or hold it until the view is confirmed."""
         if self._confirmed:
             self._deliver(effects, message, now)
@@ -379,9 +379,11 @@ class Flushing(ABC):
         self._set("flush", now + self._settings.control_ns)
 
     def _repeat_flushed(self, effects: Effects, now: Instant) -> None:
-        if self._unheard:
-            self._ask(self._unheard, now)
-            effects.append(Broadcast(Flushed(self._view.number, Destinations(self._unheard))))
+        if self._unconfirmed_members:
+            self._ask(self._unconfirmed_members, now)
+            effects.append(
+                Broadcast(Flushed(self._view.number, Destinations(self._unconfirmed_members)))
+            )
             self._flush_ns = min(2 * self._flush_ns, self._settings.heartbeat_max_ns)
             self._set("flushed", now + self._flush_ns)
 
@@ -391,9 +393,9 @@ class Flushing(ABC):
         if view is None or len(self._flushes) < len(view.members) or view.number < 0:
             return
         top = max(flush.installed for flush in self._flushes.values())
-        those = {k: f for k, f in sorted(self._flushes.items()) if f.installed == top}
-        kept = max((flush.kept for flush in those.values()), key=len)
-        states = {k: flush.state for k, flush in those.items() if flush.state is not None}
+        newest = {k: f for k, f in sorted(self._flushes.items()) if f.installed == top}
+        kept = max((flush.kept for flush in newest.values()), key=len)
+        states = {k: flush.state for k, flush in newest.items() if flush.state is not None}
         merged: list[Message] = []
         seen: set[tuple[int, int]] = set()
         for message in (*kept, *self._merge(states)):
@@ -426,19 +428,19 @@ class Flushing(ABC):
         first = {(m.source, m.number): m for m in reversed((*held, *merged))}
         order = dict.fromkeys((m.source, m.number) for m in (*held, *merged))
         self._held_back = [*(first[key] for key in order), view]
-        self._unheard = self._mask
+        self._unconfirmed_members = self._mask
         self._confirmed = False
         effects.append(Broadcast(Flushed(view.number, Destinations(0))))
         self._set("flushed", now + self._settings.control_ns)
-        self._heard(effects, self.me, now)
+        self._confirm_member(effects, self.me, now)
         self._begin(effects, now)
 
-    def _heard(self, effects: Effects, source: ProcessId, now: Instant) -> None:
+    def _confirm_member(self, effects: Effects, source: ProcessId, now: Instant) -> None:
         """Record that `source` is in this view. Once all members are, deliver the held messages."""
-        if not self._unheard >> source & 1:
+        if not self._unconfirmed_members >> source & 1:
             return
-        self._unheard &= ~(1 << source)
-        if not self._unheard:
+        self._unconfirmed_members &= ~(1 << source)
+        if not self._unconfirmed_members:
             self._kept = ()
             self._clear("flushed")
             self._confirmed = True
@@ -450,8 +452,8 @@ class Flushing(ABC):
                     self._indicate_view(effects, what)
 
     def _indicate_view(self, effects: Effects, view: ChangeView) -> None:
-        old, new = self._told_members, sum(1 << m.process for m in view.members)
-        self._told_members = new
+        old, new = self._indicated_members, sum(1 << m.process for m in view.members)
+        self._indicated_members = new
         joined, departed = tuple(members_of(new & ~old)), tuple(members_of(old & ~new))
         effects.append(Indicate(Installed(view.number, view.members, joined, departed)))
 

@@ -69,8 +69,10 @@ class Collection:
         if not self.changes_view:
             return True
         if own is None:
-            told = [known.record.epoch for known in self.paks.values() if known.record is not None]
-            return len(set(told)) <= 1
+            epochs = [
+                known.record.epoch for known in self.paks.values() if known.record is not None
+            ]
+            return len(set(epochs)) <= 1
         return all(
             member in self.joined
             if (record := self.paks[member].record) is None
@@ -81,8 +83,8 @@ class Collection:
     def missing(self, known: Mapping[int, Known], pseq: Numbers) -> dict[int, frozenset[int]]:
         """Return, for each member, the PSEQs that it lacks of this member's messages."""
         return {
-            k: frozenset(has_of(told, self._me).missing(number_at(pseq, k)))
-            for k, told in known.items()
+            k: frozenset(has_of(state, self._me).missing(number_at(pseq, k)))
+            for k, state in known.items()
         }
 
     def line(self, sent: Iterable[Data], pseq: Numbers, tseq: int) -> int:
@@ -97,16 +99,16 @@ class Collection:
 
     def record(self) -> Record:
         """Compute the record. All members have the same RST_ACKs, and so get the same result."""
-        told = {k: self.acks[k].known for k in self.members}
-        old = [k for k in self.members if not self.changes_view or told[k].record is not None]
+        states = {k: self.acks[k].known for k in self.members}
+        old = [k for k in self.members if not self.changes_view or states[k].record is not None]
         lines = tuple(
-            (j, max(self.acks[j].line, min((number_at(told[k].ack, j) for k in old), default=0)))
+            (j, max(self.acks[j].line, min((number_at(states[k].ack, j) for k in old), default=0)))
             for j in self.members
         )
-        sent = tuple((j, told[j].tseq, told[j].pseq) for j in self.members)
-        headers = [header for k in self.members for header in told[k].headers]
+        sent = tuple((j, states[j].tseq, states[j].pseq) for j in self.members)
+        headers = [header for k in self.members for header in states[k].headers]
         departed = tuple(
-            (source, _departed_line(source, headers, {k: told[k] for k in old}))
+            (source, _departed_line(source, headers, {k: states[k] for k in old}))
             for source in sorted({header.source for header in headers})
         )
         return Record(self.epoch, lines, departed, sent, self.acks[self.members[0]].order)
@@ -118,13 +120,13 @@ def _is_missed(data: Data, missing: Mapping[int, frozenset[int]]) -> bool:
     )
 
 
-def _departed_line(source: ProcessId, headers: list[Header], told: Mapping[int, Known]) -> int:
+def _departed_line(source: ProcessId, headers: list[Header], states: Mapping[int, Known]) -> int:
     """Return the first TSEQ of a departed source whose header shows that a member lacks a message.
 
     A header's PSEQ for k, plus one if k is a destination, is the number of messages that k should
     have.
     """
-    has = {k: has_of(known, source).first_missing() for k, known in told.items()}
+    has = {k: has_of(known, source).first_missing() for k, known in states.items()}
     own = sorted((h for h in headers if h.source == source), key=lambda header: header.tseq)
     for header in own:
         for k, first_missing in has.items():

@@ -67,10 +67,12 @@ class SkeenAgreement(TwoPhase):
                 messages[(message.source, message.number)] = message
         for key, message in messages.items():
             if key not in decided:
-                told = proposed.get(key, {})
-                who = [message.source, *members_of(message.destinations)]
+                proposals = proposed.get(key, {})
+                involved = [message.source, *members_of(message.destinations)]
                 stamp = max(
-                    told.get(k, (states[k].clock + 1, k)) for k in who if k in states or k in told
+                    proposals.get(k, (states[k].clock + 1, k))
+                    for k in involved
+                    if k in states or k in proposals
                 )
                 decided[key] = (stamp, message)
         return [message for _, (_, message) in sorted(decided.items(), key=_by_stamp)]

@@ -107,11 +107,11 @@ class StCsn(TachikawaST):
         self._attempt = 0
         """The number of retries, which selects the member that responds."""
         self._place_kept = self._ask_due = self._nak_due = False
-        self._owed: dict[int, bool] = {}
+        self._responses_due: dict[int, bool] = {}
         """CSN that awaits our response → whether to send our whole message, not just a header."""
-        self._passed: set[int] = set()
+        self._skipped_csns: set[int] = set()
         """Requested CSNs that this member has skipped."""
-        self._owed_again: set[int] = set()
+        self._retransmissions_due: set[int] = set()
         """TSEQs of own messages to retransmit for a destination's empty slot."""
         self._asked_below = 0
         """All CSNs below this are settled here or have been requested."""
@@ -148,7 +148,7 @@ class StCsn(TachikawaST):
             self._top = max(self._top, csn)
         effects += self.receive(source, pdu, now)
         if max(self._next, self._asked_below) < self._top and not self._is_recovering():
-            self._want_to_tell(effects)
+            self._request_send_slot(effects)
         return effects
 
     def fill_place(self, now: Instant) -> Effects:
@@ -156,7 +156,7 @@ class StCsn(TachikawaST):
         effects: Effects = []
         self._place_kept = False
         if not self._is_recovering():
-            self._tell_due(effects, now)
+            self._send_next_due(effects, now)
             self._rearm(now)
         return effects
 
@@ -167,7 +167,7 @@ class StCsn(TachikawaST):
             self._blank_at = Instant(now + self._ask_again_ns)
             self._ask_due = True
             self._asked.ask(self._streams.ids, now)
-            self._want_to_tell(effects)
+            self._request_send_slot(effects)
         return effects + super().wake(now)
 
     def next_deadline(self) -> Instant | None:
@@ -179,7 +179,7 @@ class StCsn(TachikawaST):
 
     # ------------------------------------------------------------------ requests and responses
 
-    def _want_to_tell(self, effects: Effects) -> None:
+    def _request_send_slot(self, effects: Effects) -> None:
         """Request a call of `fill_place`. CSNs that are settled by then need no PDU.
 
         A PDU that is queued for a busy channel goes stale. Meanwhile requests and responses would
@@ -189,42 +189,52 @@ class StCsn(TachikawaST):
             self._place_kept = True
             effects.append(Indicate(KeepPlace()))
 
-    def _tell_due(self, effects: Effects, now: Instant) -> None:
+    def _send_next_due(self, effects: Effects, now: Instant) -> None:
         """Send one PDU, and request another call of `fill_place` if more are due."""
-        for tell in (self._tell_message, self._tell_names, self._tell_gaps, self._tell_passed):
-            tell(effects, now)
+        for send in (
+            self._send_retransmission,
+            self._send_named,
+            self._request_gaps,
+            self._report_skipped_csns,
+        ):
+            send(effects, now)
             if effects:
                 break
-        if self._owed or self._owed_again or self._passed or self._has_gaps_to_tell():
-            self._want_to_tell(effects)
+        if (
+            self._responses_due
+            or self._retransmissions_due
+            or self._skipped_csns
+            or self._has_gaps_to_report()
+        ):
+            self._request_send_slot(effects)
 
-    def _has_gaps_to_tell(self) -> bool:
+    def _has_gaps_to_report(self) -> bool:
         return self._ask_due or self._nak_due or max(self._next, self._asked_below) < self._top
 
-    def _tell_message(self, effects: Effects, now: Instant) -> None:
+    def _send_retransmission(self, effects: Effects, now: Instant) -> None:
         """Retransmit one own message: one requested by CSN, or else one requested by NAK."""
-        for number in sorted(number for number, whole in self._owed.items() if whole):
+        for number in sorted(number for number, whole in self._responses_due.items() if whole):
             _, header = self._names.get(number, (self.epoch, None))
             data = None if header is None else self._sent.get(header.tseq)
             if data is None:  # All its destinations have it by now.
-                self._owed[number] = False
+                self._responses_due[number] = False
                 continue
-            del self._owed[number]
+            del self._responses_due[number]
             self._answered[number] = now, True
             self._repeated_at[data.tseq] = now
-            self._owed_again.discard(data.tseq)
+            self._retransmissions_due.discard(data.tseq)
             effects.append(Broadcast(NumberedRtx.of(data, number)))
             return
-        while self._owed_again and not effects:
-            tseq = min(self._owed_again)
-            self._owed_again.discard(tseq)
+        while self._retransmissions_due and not effects:
+            tseq = min(self._retransmissions_due)
+            self._retransmissions_due.discard(tseq)
             if tseq in self._sent:
                 super()._repeat(effects, self._sent[tseq], now)
 
-    def _tell_names(self, effects: Effects, now: Instant) -> None:
+    def _send_named(self, effects: Effects, now: Instant) -> None:
         names = []
-        for number in sorted(number for number, whole in self._owed.items() if not whole):
-            del self._owed[number]
+        for number in sorted(number for number, whole in self._responses_due.items() if not whole):
+            del self._responses_due[number]
             if self._base <= number < self._floor:
                 continue
             epoch, header = self._names.get(number, (self.epoch, None))
@@ -233,7 +243,7 @@ class StCsn(TachikawaST):
         if names:
             effects.append(Broadcast(Named(self.epoch, tuple(names))))
 
-    def _tell_gaps(self, effects: Effects, now: Instant) -> None:
+    def _request_gaps(self, effects: Effects, now: Instant) -> None:
         is_again, self._ask_due = self._ask_due, False
         self._attempt += is_again
         numbers = self._gaps(0 if is_again else self._asked_below)
@@ -242,28 +252,28 @@ class StCsn(TachikawaST):
             self._blank_at = Instant(now + self._ask_again_ns)
         self._asked_below = self._top
         if numbers:
-            self._tell_blank(effects, numbers, self._attempt if is_again else 0)
+            self._send_blank(effects, numbers, self._attempt if is_again else 0)
         elif self._nak_due:
             self._nak_due = False
             self._nak_at = Instant(now + self._ask_again_ns)
             effects += super().nak()
 
-    def _tell_passed(self, effects: Effects, now: Instant) -> None:
-        passed = sorted(n for n in self._passed if n not in self._names)
-        self._passed.clear()
+    def _report_skipped_csns(self, effects: Effects, now: Instant) -> None:
+        passed = sorted(n for n in self._skipped_csns if n not in self._names)
+        self._skipped_csns.clear()
         if passed:
-            self._tell_blank(effects, tuple(passed), -1)
+            self._send_blank(effects, tuple(passed), -1)
 
     def nak(self) -> Effects:
         """Request the messages of the empty slots, once the channel is free."""
         effects: Effects = []
         self._nak_due = True
-        self._want_to_tell(effects)
+        self._request_send_slot(effects)
         return effects
 
     def _repeat(self, effects: Effects, data: Data, now: Instant) -> None:
-        self._owed_again.add(data.tseq)
-        self._want_to_tell(effects)
+        self._retransmissions_due.add(data.tseq)
+        self._request_send_slot(effects)
 
     def _gaps(self, low: int = 0) -> Numbers:
         """Return the lowest CSNs from `low` on that are neither settled nor identified."""
@@ -305,8 +315,8 @@ class StCsn(TachikawaST):
         self, number: int, header: Header | None, now: Instant, *, whole: bool = False
     ) -> None:
         self._answered[number] = now, whole or self._is_answered(number, now, whole=True)
-        if not self._owed.get(number, True):
-            del self._owed[number]
+        if not self._responses_due.get(number, True):
+            del self._responses_due[number]
         if self._next <= number < self._top and number not in self._names:
             self._names[number] = (self.epoch, header)
             if header is not None and header.destinations >> self.me & 1:
@@ -319,13 +329,13 @@ class StCsn(TachikawaST):
             if number >= self._base and number not in self._names:
                 self._note_blank(number, asker)
                 if number < self._next and pdu.attempt >= 0:
-                    self._passed.add(number)
+                    self._skipped_csns.add(number)
             elif pdu.attempt >= 0 and asker != self.me:
-                self._owe(number, asker, pdu.attempt, now)
-        if self._owed or self._passed:
-            self._want_to_tell(effects)
+                self._schedule_response(number, asker, pdu.attempt, now)
+        if self._responses_due or self._skipped_csns:
+            self._request_send_slot(effects)
 
-    def _owe(self, number: int, asker: ProcessId, attempt: int, now: Instant) -> None:
+    def _schedule_response(self, number: int, asker: ProcessId, attempt: int, now: Instant) -> None:
         """Schedule a response for this CSN, if this member is responsible for it."""
         _, header = self._names.get(number, (self.epoch, None))
         is_mine = header is not None and header.source == self.me
@@ -337,7 +347,7 @@ class StCsn(TachikawaST):
             if not others or others[(number + attempt) % len(others)] != self.me:
                 return
         if not self._is_answered(number, now, whole=whole):
-            self._owed[number] = whole or self._owed.get(number, False)
+            self._responses_due[number] = whole or self._responses_due.get(number, False)
 
     def _is_answered(self, number: int, now: Instant, *, whole: bool) -> bool:
         """Whether this CSN had a response within T_guard; if `whole`, one with the message."""
@@ -354,9 +364,9 @@ class StCsn(TachikawaST):
         if not self._streams.members & ~(mask | 1 << self.me):
             self._names[number] = (self.epoch, None)
             if not mask >> self.me & 1:
-                self._owed[number] = False
+                self._responses_due[number] = False
 
-    def _tell_blank(self, effects: Effects, numbers: Numbers, attempt: int) -> None:
+    def _send_blank(self, effects: Effects, numbers: Numbers, attempt: int) -> None:
         for number in numbers:
             self._blank[number] = self._blank.get(number, 0) | 1 << self.me
         effects.append(Broadcast(Blank(self.epoch, numbers, attempt)))
@@ -406,13 +416,13 @@ class StCsn(TachikawaST):
                     self._receipt.ahead -= self._is_mine(pdu)
                     self._next = max(self._next, csn + 1)
                 super()._receive_data(effects, source, pdu, now)
-                self._note_taken(effects, source, pdu)
+                self._record_processed(effects, source, pdu)
             elif self._next < self._top and self._next in self._names:
                 epoch, header = self._names[self._next]
                 self._blank.pop(self._next, None)
                 self._next += 1
                 if header is not None and epoch == self.epoch:
-                    self._take_name(effects, self._next - 1, header, now)
+                    self._process_header(effects, self._next - 1, header, now)
             elif not self._pass_over():
                 break
         if sum(map(len, self._receipt.holes)) > empty:
@@ -435,7 +445,7 @@ class StCsn(TachikawaST):
         self._next = self._waiting[0][0]
         return True
 
-    def _take_name(self, effects: Effects, number: int, header: Header, now: Instant) -> None:
+    def _process_header(self, effects: Effects, number: int, header: Header, now: Instant) -> None:
         """Process a missed message by its header, and fill its slot if a copy is available."""
         source = header.source
         copy: Data | Rtx | None = self._copies.pop(number, None)
@@ -452,10 +462,10 @@ class StCsn(TachikawaST):
                 self._receipt.fill(source, copy)
             self._ack_due(now)
         if source == self.me:
-            self._note_placed(header.tseq)
+            self._record_own_csn(header.tseq)
         self._progress(effects, 1 << source, now)
 
-    def _note_taken(self, effects: Effects, source: ProcessId, pdu: Data) -> None:
+    def _record_processed(self, effects: Effects, source: ProcessId, pdu: Data) -> None:
         """Update what is known of a sender's progress, after its PDU is processed in order."""
         numbered = self._numbered[source]
         if type(pdu) is Data and (not numbered or numbered[-1][1] < self._next):
@@ -473,11 +483,11 @@ class StCsn(TachikawaST):
                 self._forget_below(low)
         if source == self.me:
             if pdu.destinations:
-                self._note_placed(pdu.tseq)
+                self._record_own_csn(pdu.tseq)
             else:
                 self._put_again(effects, pdu.tseq)
 
-    def _note_placed(self, tseq: int) -> None:
+    def _record_own_csn(self, tseq: int) -> None:
         """Record that an own message has a CSN, which also orders all earlier own messages."""
         self._placed_below = max(self._placed_below, tseq + 1)
         self._put = {t: put for t, put in self._put.items() if t > tseq}
@@ -496,9 +506,9 @@ class StCsn(TachikawaST):
 
     def _tell_again(self, effects: Effects, now: Instant) -> None:
         """Mark a repeated NULL as `PutAgain`, because its CSN is not its original position."""
-        told: Effects = []
-        super()._tell_again(told, now)
-        for effect in told:
+        repeated: Effects = []
+        super()._tell_again(repeated, now)
+        for effect in repeated:
             assert isinstance(effect, Broadcast)
             effects.append(Broadcast(PutAgain(*msgspec.structs.astuple(effect.pdu))))
 
@@ -525,9 +535,9 @@ class StCsn(TachikawaST):
         receipt.is_stopped = True
         receipt.ahead = 0
         self._copies.clear()
-        self._owed.clear()
-        self._owed_again.clear()
-        self._passed.clear()
+        self._responses_due.clear()
+        self._retransmissions_due.clear()
+        self._skipped_csns.clear()
         self._ask_due = self._nak_due = False
         waiting, self._waiting = self._waiting, deque()
         for entry in waiting:

@@ -47,7 +47,7 @@ class StGoBack(TachikawaST):
 
     def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
         super().__init__(me, settings, joining=joining)
-        self._told_by_all: dict[int, Data] = {}
+        self._acked_by_all: dict[int, Data] = {}
         """Messages that left SL but may still fall after a line, if an earlier one is missing."""
 
     def _told_by_one(self, tseq: int) -> bool:
@@ -55,9 +55,9 @@ class StGoBack(TachikawaST):
         if not super()._told_by_one(tseq):
             return False
         stable = self._streams.stable[self.me]
-        if any(old < stable for old in self._told_by_all):
-            self._told_by_all = {t: d for t, d in self._told_by_all.items() if t >= stable}
-        self._told_by_all[tseq] = data
+        if any(old < stable for old in self._acked_by_all):
+            self._acked_by_all = {t: d for t, d in self._acked_by_all.items() if t >= stable}
+        self._acked_by_all[tseq] = data
         return True
 
     def _final(self, collection: Collection) -> RstAck:
@@ -78,7 +78,7 @@ class StGoBack(TachikawaST):
     def _to_repeat(self, collection: Collection) -> list[Data]:
         return []
 
-    def _take_levels(self, collection: Collection) -> None:
+    def _apply_ack_vectors(self, collection: Collection) -> None:
         """Ignore the acknowledgements, which are void for messages that will be resent."""
 
     def _install(self, effects: Effects, record: Record, now: Instant) -> None:
@@ -92,8 +92,8 @@ class StGoBack(TachikawaST):
         for source, sent, pseq in record.sent:
             if source != self.me:
                 continue
-            gone = self._sent | self._told_by_all
-            self._told_by_all.clear()
+            gone = self._sent | self._acked_by_all
+            self._acked_by_all.clear()
             for tseq in sorted((tseq for tseq in gone if tseq >= sent), reverse=True):
                 data = gone[tseq]
                 self._sent.pop(tseq, None)

@@ -250,7 +250,7 @@ class TachikawaST(DataTransfer):
         self._ctl_at = NEVER
         self._install(effects, record, now)
         raised = self._streams.members
-        self._take_levels(collection)
+        self._apply_ack_vectors(collection)
         self._told = ()
         for data in again:
             self._repeat(effects, self._sent.get(data.tseq, data), now)
@@ -267,7 +267,7 @@ class TachikawaST(DataTransfer):
         """Return this member's messages that a destination lacks."""
         return collection.to_repeat(self._sent.values(), tuple(self._pseq))
 
-    def _take_levels(self, collection: Collection) -> None:
+    def _apply_ack_vectors(self, collection: Collection) -> None:
         """Apply the ACK vectors of the RST_ACKs like those of any PDU."""
         for process, ack in collection.acks.items():
             known = ack.known

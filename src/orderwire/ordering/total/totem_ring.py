@@ -82,7 +82,7 @@ class TotemRing(Flushing):
         """Messages that a member may still lack, by sequence number."""
         self._aru = self._next = 0
         """The number below which all messages have arrived, and the number to deliver next."""
-        self._safe = self._told_aru = 0
+        self._safe = self._previous_aru = 0
         """The aru confirmed by two visits of the token, and the aru of the last visit."""
         self._hop = -1
         self._token = None
@@ -107,7 +107,7 @@ class TotemRing(Flushing):
     def _begin(self, effects: Effects, now: Instant) -> None:
         if self._leads:
             self._token = self._first_token()
-            self._work(effects, now)
+            self._use_token(effects, now)
 
     def _may_send(self) -> bool:
         return False
@@ -118,7 +118,7 @@ class TotemRing(Flushing):
     def _fill(self, effects: Effects, now: Instant) -> None:
         """Send queued messages if this member is holding an idle token."""
         if self._pending and self._token is not None and self._target is None:
-            self._work(effects, now)
+            self._use_token(effects, now)
 
     # ------------------------------------------------------------------
 
@@ -126,10 +126,10 @@ class TotemRing(Flushing):
         passed = self._passed
         if isinstance(pdu, Regular):
             if passed is not None and pdu.seq >= passed.seq and source != self.me:
-                self._seen_on()
+                self._stop_resending_token()
             self._store_one(effects, pdu.seq, pdu.message, now)
         elif isinstance(pdu, Token) and pdu.hop > self._hop:
-            self._seen_on()
+            self._stop_resending_token()
             self._hop = pdu.hop
             self._token = pdu
             idle = pdu.fcc == 0 and pdu.aru == pdu.seq and not pdu.rtr and not self._pending
@@ -139,9 +139,9 @@ class TotemRing(Flushing):
             else:
                 if not idle:
                     self._idle_ns = self._hold_ns
-                self._work(effects, now)
+                self._use_token(effects, now)
 
-    def _seen_on(self) -> None:
+    def _stop_resending_token(self) -> None:
         """Stop resending the token, because the successor has received it."""
         self._passed = None
         self._clear("resend")
@@ -157,12 +157,12 @@ class TotemRing(Flushing):
     def _advance(self, effects: Effects, now: Instant) -> None:
         end = min(self._aru, self._safe) if self._is_safe else self._aru
         while self._next < end:
-            self._hand_out(effects, self._store[self._next], now)
+            self._deliver_or_hold(effects, self._store[self._next], now)
             self._next += 1
         for seq in [seq for seq in self._store if seq < min(self._safe, self._next)]:
             del self._store[seq]
 
-    def _work(self, effects: Effects, now: Instant) -> None:
+    def _use_token(self, effects: Effects, now: Instant) -> None:
         """Retransmit and send as the token allows, and pass it on."""
         token = self._token
         assert token is not None
@@ -207,8 +207,8 @@ class TotemRing(Flushing):
             lowered_by = self.me if aru < seq else _NOBODY
         fcc = token.fcc + sent - self._broadcast
         self._broadcast = sent
-        self._safe = max(self._safe, min(self._told_aru, token.aru))
-        self._told_aru = aru
+        self._safe = max(self._safe, min(self._previous_aru, token.aru))
+        self._previous_aru = aru
         self._advance(effects, now)
         index = self._ids.index(self.me)
         successor = self._ids[(index + 1) % len(self._ids)]
@@ -222,7 +222,7 @@ class TotemRing(Flushing):
 
     def _on_timer(self, effects: Effects, name: str, now: Instant) -> None:
         if name == "hold" and self._token is not None:
-            self._work(effects, now)
+            self._use_token(effects, now)
         elif name == "resend" and self._passed is not None:
             index = self._ids.index(self.me)
             successor = self._ids[(index + 1) % len(self._ids)]

@@ -121,7 +121,7 @@ class TwoPhase(Flushing):
         self._set("retry", now + self._retry_ns)
 
     def _retry(self, effects: Effects, now: Instant) -> None:
-        self._retry_ns = self._later(self._retry_ns)
+        self._retry_ns = self._backed_off(self._retry_ns)
         for message in self._sent.values():
             self._attempt += 1
             if self._all_reply_at_once:
@@ -130,7 +130,7 @@ class TwoPhase(Flushing):
             self._ask(need, now)
             self._send_offer(effects, message, need, now)
 
-    def _later(self, wait_ns: int) -> int:
+    def _backed_off(self, wait_ns: int) -> int:
         """Double a timeout up to a limit: on a busy channel, retries outrun the responses."""
         return min(2 * wait_ns, max(self._settings.heartbeat_max_ns, wait_ns))
 
@@ -252,7 +252,7 @@ class TwoPhase(Flushing):
             if message.source == self.me:
                 self._levels[self.me] = message.serial + 1
                 self._raise_settled()
-            self._hand_out(effects, message, now)
+            self._deliver_or_hold(effects, message, now)
 
     def _drop_settled(self, source: ProcessId, settled: int) -> None:
         if any(h.message.source == source and h.message.serial < settled for h in self._log):
@@ -270,7 +270,7 @@ class TwoPhase(Flushing):
                     self._reply(
                         effects, ProcessId(source), serial, held.attempt, held.proposal, now
                     )
-            self._remind_ns = self._later(self._remind_ns)
+            self._remind_ns = self._backed_off(self._remind_ns)
             self._set("remind", now + self._remind_ns)
         elif name == "settle" and self._decisions and self._pending and not self._sent:
             serial = min(self._decisions)
