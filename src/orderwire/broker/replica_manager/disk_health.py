@@ -35,9 +35,9 @@ class DiskHealth:
         self._broker = broker
         self._replicas = replicas
         self.states: Mapping[BrokerId, str | None] = {}
-        """Of every registered broker; None for release 0.3.0 and older."""
+        """The disk state of every registered broker; None for release 0.3.0 and older."""
         self.hung = False
-        """Whether our own disk is."""
+        """Whether this broker's disk is hung."""
         self._full_since: Instant | None = None
         self._recovered_at: dict[BrokerId, Instant] = {}
 

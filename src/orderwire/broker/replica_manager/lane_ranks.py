@@ -1,4 +1,4 @@
-"""Assigns the clients of a topic to replication lanes in turn.  [S004:6.2.2]
+"""Assigns the clients of a topic to replication lanes round-robin.  [S004:6.2.2]
 
 A client, identified by its id and host, gets the topic's next rank when it first requests metadata.
 The rank selects its lane. Every broker must report the same lane, or a metadata refresh would move

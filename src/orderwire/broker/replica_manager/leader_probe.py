@@ -1,8 +1,9 @@
-"""Whether brokers that lead are still there, asked when a client wants to know who leads.
+"""Probes partition leaders for liveness before the broker reports them to a client.
 
-A client asks when its connection to a leader has just broken; that ours to it breaks, too, may be
-seen a moment later.  Who would be told of the dead leader then asks again only after its own pause,
-a second in librdkafka.  So a leader is named once it has answered since, or has not for a moment.
+A client requests metadata as soon as its connection to a leader breaks, and this broker may notice
+the failure a moment later. A client that is sent to the dead leader retries only after its backoff,
+which is 1 s in librdkafka. A leader is therefore reported only after it has responded to a new
+probe, or that probe has timed out.
 """
 
 from collections.abc import Callable
@@ -16,37 +17,37 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
 
 HEAR_NS = 100 * NS_PER_MS
-"""How long a broker's answer is waited for."""
+"""The timeout of a probe."""
 
 
 class _Call(msgspec.Struct):
-    """A broker is to be asked, about any partition that it should lead."""
+    """A probe of one broker, which names any partition that the broker should lead."""
 
     topic: Topic
     index: int
     heard: list[Callable[[], None]]
     asked_at: Instant
-    """By the last who shares it."""
+    """When the last request joined this probe."""
 
 
 class Hearing:
-    """At most one question to each broker is open; who comes meanwhile shares the next."""
+    """Liveness probes: at most one in flight per broker. Later requests share the next one."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._since: dict[BrokerId, Instant] = {}
-        """Since when a question has been open."""
+        """The start time of each probe in flight."""
         self._next: dict[BrokerId, _Call] = {}
 
     def is_silent(self, broker: BrokerId, now: Instant) -> bool:
-        """Whether it does not answer: nobody waits for it, until it does."""
+        """Whether a broker's probe has timed out. No request waits for it until it responds."""
         since = self._since.get(broker)
         return since is not None and now >= since + HEAR_NS
 
     def ask(
         self, broker: BrokerId, topic: Topic, index: int, heard: Callable[[], None], now: Instant
     ) -> None:
-        """Call back once a broker has answered a question asked from now on, or is out of reach."""
+        """Call `heard` once a broker responds to a probe sent from now on, or is unreachable."""
         if broker not in self._since:
             self._ask(broker, _Call(topic, index, [heard], now))
         elif broker in self._next:
@@ -59,7 +60,7 @@ class Hearing:
     def _ask(self, broker: BrokerId, call: _Call) -> None:
         self._since[broker] = call.asked_at
 
-        def told(result: int | Refused) -> None:  # whatever it says, it lives
+        def told(result: int | Refused) -> None:  # any result ends the probe, even an error
             self._since.pop(broker, None)
             then = self._next.pop(broker, None)
             if then is not None:

@@ -1,7 +1,7 @@
 """Lets a leader continue without ZooKeeper while all its in-sync replicas follow it.
 
 Only an in-sync replica can succeed a leader. So while each of them has promised not to contend,
-the leader is as certain of its office as it is with a live session.
+the leader is as certain of its leadership as it is with a live session.
 """
 
 from collections import defaultdict
@@ -26,7 +26,7 @@ RENEW_NS = 500 * NS_PER_MS
 LEASE_NS = 2_000 * NS_PER_MS
 """Counted by the leader from before its request."""
 PROMISE_NS = 2_200 * NS_PER_MS
-"""Counted by the follower from after it. The margin covers different clock rates."""
+"""Counted by the follower from the request's arrival. The margin covers clock drift."""
 _CLAIM = Struct("<16sIi?")
 
 _Key: TypeAlias = tuple[bytes, int]
@@ -148,7 +148,7 @@ class Leases:
     # -- as follower ------------------------------------------------------------------------
 
     def grant(self, leader: BrokerId, claims: Sequence[Claim], now: Instant) -> int:
-        """Promise not to contend, up to the first claim that is over. Returns how many."""
+        """Promise not to contend, up to the first outdated claim. Return the number granted."""
         for count, (topic_id, index, epoch, holds) in enumerate(claims):
             topic = self._broker.topics.by_id(topic_id)
             view = None if topic is None else self._replicas.cluster.view(topic, index)

@@ -1,8 +1,8 @@
-"""Replicas whose files do not read as they were written: closed, repaired and reopened.  [R8]
+"""Closes, repairs and reopens replicas whose files are corrupt. [R8]
 
-The repair is the same as at a start of the broker.  Before it, every link to other brokers is
-broken: messages in flight were meant for the closed replica, whose promises the new one does not
-know.  [R3]
+The repair is the same as at broker startup. All links to other brokers are closed first, because
+messages in flight were meant for the closed replica, whose promises the reopened one does not know.
+[R3]
 """
 
 from collections import Counter
@@ -25,24 +25,25 @@ Key = tuple[bytes, int]
 
 
 class LostReplicas:
-    """Those of one broker."""
+    """The replicas of one broker that are closed and wait to be reopened."""
 
     def __init__(self, broker: PartitionOwner, replicas: LocalReplicas) -> None:
         self._broker = broker
         self._replicas = replicas
         self._reasons: dict[Key, str | None] = {}
-        """What is wrong with the log; None when only something beside it is, which is left out."""
+        """The corruption of each log. None if the log is intact; reopening then only drops any
+        corrupt part of the replica's other files."""
         self._unclosed: dict[Key, Partition] = {}
         """Closing a log records its end and its producers, which the repair then keeps."""
         self._ready: set[Key] = set()
-        """Of those: nothing is on its way to them any more."""
+        """The closed replicas to which no message is in flight any more."""
         self._syncing: Counter[Key] = Counter()
-        """What is being put on disk in another thread, and how often."""
+        """The number of worker-thread jobs that are using each replica's files."""
         self.count = 0
-        """So many were given up since the start."""
+        """The number of replicas closed for corruption since the broker started."""
 
     def give_up(self, partition: Partition, damage: LogDamaged) -> None:
-        """Let go of a replica; it is opened anew as soon as nothing is under way for it."""
+        """Close a corrupt replica. It is reopened as soon as nothing is in flight for it."""
         self.count += 1
         self.repair(partition, None if isinstance(damage, BesideDamaged) else str(damage))
 
@@ -62,25 +63,25 @@ class LostReplicas:
         self._replicas.cluster.break_links()
 
     def waits(self, topic_id: bytes, index: int) -> bool:
-        """Whether it cannot be opened yet."""
+        """Whether a replica is closed and must not be reopened yet."""
         key = (topic_id, index)
         return key in self._reasons and (
             key not in self._ready or key in self._syncing or key in self._unclosed
         )
 
     def take_reason(self, topic_id: bytes, index: int) -> str | None:
-        """Why it was given up, once: it is being opened."""
+        """Forget a closed replica, and return the reason for its repair."""
         self._ready.discard((topic_id, index))
         self._unclosed.pop((topic_id, index), None)
         return self._reasons.pop((topic_id, index), None)
 
     def links_broken(self, now: Instant) -> None:
-        """Nothing comes any more that was sent to those that are given up by now."""
+        """Reopen the replicas closed so far, now that no earlier message can reach them."""
         self._ready.update(self._reasons)
         self._open(now)
 
     def syncing(self, partition: Partition) -> None:
-        """Another thread is at work with its files."""
+        """Record that a worker thread has started to use the replica's files."""
         self._syncing[_key(partition)] += 1
 
     def is_syncing(self, topic_id: bytes, index: int) -> bool:
@@ -88,7 +89,7 @@ class LostReplicas:
         return (topic_id, index) in self._syncing
 
     def synced(self, partition: Partition, now: Instant) -> None:
-        """It is done."""
+        """Record the end of a `syncing` job, and reopen the replica if it waited for that."""
         key = _key(partition)
         self._syncing[key] -= 1
         if not self._syncing[key]:

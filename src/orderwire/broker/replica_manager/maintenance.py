@@ -1,5 +1,7 @@
-"""What a cluster's brokers do by themselves: add missing replicas, finish reassignments, return
-partitions to their preferred leaders, and hold unclean elections where a topic allows them.
+"""Background maintenance of a cluster's partitions.
+
+Brokers add missing replicas, finish reassignments, return partitions to their preferred leaders,
+and hold unclean elections where a topic allows them.
 """
 
 from collections import Counter
@@ -26,15 +28,15 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 SETTLE_NS = NS_PER_S
-"""Brokers and topics that have just come are left in peace for so long."""
+"""The delay between a change of brokers or topics and the check that it triggers."""
 FINISH_NS = 100 * NS_PER_MS
 """Moves that switch within this time are finished by one change of their topic."""
 PERIOD_NS = 5 * NS_PER_S
-"""How often is looked, whatever is told."""
+"""The longest interval between checks, even without metadata updates."""
 HAND_OVERS_MAX = 20
-"""Partitions that are given to their preferred originals at a time."""
+"""The most leadership transfers to preferred replicas in one check."""
 UNCLEAN_AFTER_NS = 10 * NS_PER_S
-"""So long a partition of a topic that allows unclean elections is without an original before."""
+"""How long a partition is leaderless before an unclean election, if its topic allows one."""
 
 
 class UpkeepOwner(LocalReplicas, Protocol):
@@ -45,7 +47,7 @@ class UpkeepOwner(LocalReplicas, Protocol):
 
 
 class Upkeep:
-    """Looks after partitions, now and then."""
+    """Runs the periodic maintenance checks of one broker."""
 
     def __init__(self, broker: PartitionLookup, replicas: UpkeepOwner) -> None:
         self._broker = broker
@@ -55,14 +57,14 @@ class Upkeep:
         self._finishing: set[bytes] = set()
         """Topics whose moves are being finished."""
         self._changing = False
-        """Whether a change of a topic is under way."""
+        """Whether a topic update that adds replicas is in flight."""
         self._elsewhere: dict[Partition, Instant] = {}
-        """Since when we are original of what another should be, and could be."""
+        """Since when this broker has led each partition whose preferred replica could lead it."""
         self._bereft: dict[tuple[bytes, int], Instant] = {}
-        """Since when nobody is original of what may be elected uncleanly."""
+        """Since when each partition that allows unclean elections has had no leader."""
 
     def look_soon(self, now: Instant) -> None:
-        """Something has changed: look when it has settled."""
+        """Schedule a check within `SETTLE_NS`, after a metadata change."""
         due = Instant(now + SETTLE_NS)
         if self._look_at is None or due < self._look_at:
             self._look_at = due
@@ -79,7 +81,7 @@ class Upkeep:
         return min(self._finish_at, self._look_at)
 
     def wake(self, now: Instant) -> None:
-        """Look, when it is time."""
+        """Run the checks that are due."""
         if self._finish_at is not None and now >= self._finish_at:
             self._finish_at = None
             self._finish_moves(now)
@@ -94,8 +96,11 @@ class Upkeep:
             self._give_back(now, after_ns)
 
     def _give_back(self, now: Instant, after_ns: int) -> None:
-        """Let originals be where they should: who has been in sync, and reached, for so long takes
-        its partitions back, some at a time.  Who comes and goes gets nothing."""
+        """Transfer a limited number of partitions to their preferred leaders.
+
+        The preferred replica must have been in sync and reachable for `after_ns`, so a flapping
+        broker gets no partitions.
+        """
         replicas = self._replicas
         before, self._elsewhere = self._elsewhere, {}
         given, bad = 0, replicas.disks.bad()
@@ -113,19 +118,19 @@ class Upkeep:
             since = self._elsewhere[partition] = before.get(partition, now)
             if now - since >= after_ns and given < HAND_OVERS_MAX:
                 given += 1
-                self._elsewhere[partition] = now  # should it stay, it is asked as much later
+                self._elsewhere[partition] = now  # a failed transfer is retried after `after_ns`
                 replicas.questions.hand_over(partition, now)
 
     def _is_first(self) -> bool:
-        """Whether we are the first broker that lives, as far as we know."""
+        """Whether this is the live broker with the lowest id, and its session is not in doubt."""
         cluster = self._replicas.cluster
         alive = [one.broker_id for one in cluster.brokers()]
         return bool(alive) and alive[0] == self._replicas.me and cluster.is_sure()
 
     def _go_on_without(self, now: Instant) -> None:
-        """Where a topic allows it, put another in the place of an in-sync set that is gone.
+        """Hold unclean elections for leaderless partitions whose topic allows them.
 
-        Whoever is in sync, lives and has what is committed is elected long before.
+        A live in-sync replica with all committed records is elected long before this applies.
         """
         before, self._bereft = self._bereft, {}
         if not self._is_first():
@@ -163,11 +168,11 @@ class Upkeep:
             self.finish_soon(now)
 
     def _fill_up(self, now: Instant) -> None:
-        """Give one topic the copies that it lacks.
+        """Add the missing replicas of one topic.
 
-        The first broker that lives does it for all; should another think that it is the first, the
-        topic's version decides.  Each new replica takes what is committed before it is in sync
-        [S004:R8], and the others go on meanwhile.
+        The live broker with the lowest id does this for the cluster. If two brokers try, the
+        topic's version decides. Each new replica copies the committed records before it joins the
+        ISR [S004:R8], and the partition stays available meanwhile.
         """
         replicas, topics = self._replicas, self._broker.topics
         if self._changing or not self._is_first():
@@ -191,7 +196,7 @@ class Upkeep:
 
 
 def _later(refusal: Refusal | None) -> None:
-    """What cannot be done now may be at the next look."""
+    """Ignore the outcome of an election, because a later check retries it."""
 
 
 def filled_up(
@@ -202,8 +207,10 @@ def filled_up(
     *,
     one_per_rack: bool = False,
 ) -> Topic | None:
-    """Return the topic with more replicas, at those that live and have fewest; None: it lacks
-    none, or nobody could take one. A topic that is being reassigned is left as it is."""
+    """Return the topic with its missing replicas added, on the least loaded live brokers.
+
+    Returns None if it lacks none, no broker can take one, or it is being reassigned.
+    """
     free = partial(free_brokers, alive, racks=racks or {}, one_per_rack=one_per_rack)
     if topic.moves or all(
         len(members) >= topic.replication or not free(list(map(BrokerId, members)))

@@ -1,10 +1,11 @@
-"""Requests that come sooner than news: held for a moment, until this broker has heard.
+"""Delays requests briefly while a metadata update that they depend on is pending.
 
-A client asks who leads as soon as its connection to an original breaks, and an administrator goes
-on with a new topic before every broker has heard of it.  Refused, a client pauses, some for a whole
-second.  So what names a topic that is not known here waits until ZooKeeper has been asked; who asks
-for leaders, until they have been heard; and what names a partition that nobody leads, or that we
-lead and still recover, until somebody does.
+A client requests metadata as soon as its connection to a leader breaks, and may use a new topic
+before every broker knows it. After an error, some clients back off for a whole second.
+
+A request therefore waits in up to three steps. If it names an unknown topic, the broker refreshes
+its topics from ZooKeeper. If it looks up leaders, the broker probes them. If a partition has no
+leader, or this broker leads it and is still recovering, the request waits until a leader is ready.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -23,41 +24,41 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 HOLD_NS = NS_PER_S
-"""A partition that nobody leads is waited for until so long after it was first missed: not once
-more by each request.  ZooKeeper is waited for as long."""
+"""The longest wait for ZooKeeper, and for a leader. The wait for a leader counts from when the
+partition was first found leaderless, and does not restart with each request."""
 HELD_MAX = 10_000
-"""What may wait at once; more is served as it comes."""
+"""The most requests that wait at once. Further ones are served without delay."""
 HELD_BYTES_MAX = 64 << 20
-"""And its bytes."""
+"""The limit on the total size of the waiting requests."""
 _LOOK_NS = 25 * NS_PER_MS
-"""How often it is looked at without news: whether a process lives is not told."""
+"""The polling interval while requests wait, since no event reports a peer's liveness."""
 
 _LANES = Mode.ACTIVE_ACTIVE_LANES.value
 
 _Key: TypeAlias = tuple[bytes, int, bool]
-"""A topic's id, a partition, and whether it is to be led here."""
+"""A topic id, a partition index and the value of `Named.here`."""
 
 
 class Named(msgspec.Struct, frozen=True, gc=False):
-    """A topic that somebody names, by its name or id, and the partitions that it is about."""
+    """A topic that a request refers to, by name or id, and the partitions concerned."""
 
     topic: str | bytes
     indexes: Collection[int] | None = ()
-    """None: all that it has."""
+    """None means all partitions."""
     anew: bool = False
-    """ZooKeeper is asked even if the topic is known: it may have changed meanwhile."""
+    """Whether to refresh the topic from ZooKeeper even if it is known, as it may have changed."""
     here: bool = True
-    """Whether it is this broker that is to lead, should it be among those that do; False: its
-    client only wants to know who does."""
+    """True if the request is for the leader, so a local leader must be ready to serve it. False if
+    the client only looks up the leader."""
 
 
 def has_lanes(topics: TopicStore, topic: Topic) -> bool:
-    """Whether every replica in sync of a topic's partitions is a leader of some clients."""
+    """Whether a topic uses replication lanes, where each in-sync replica leads some clients."""
     return topics.config(topic, "orderwire.mode") == _LANES
 
 
 class Lack:
-    """What is to be waited for before something that was named is served."""
+    """The metadata and leaders that a request must wait for. False if there are none."""
 
     __slots__ = ("bytes_held", "leaders", "leading", "missing", "named", "news", "unknown")
 
@@ -67,22 +68,22 @@ class Lack:
         self.named = named
         self.bytes_held = bytes_held
         self.leading = leading
-        """Brokers that could lead when we looked."""
+        """The brokers that were alive at the time of the check."""
         self.news = news
-        """And how much we had heard of partitions."""
+        """The count of partition updates at the time of the check."""
         self.unknown = False
-        """ZooKeeper is to be asked."""
+        """Whether topics must be refreshed from ZooKeeper."""
         self.leaders: dict[BrokerId, tuple[Topic, int]] = {}
-        """Who is to be heard, and something that it should lead."""
+        """The leaders to probe, each with one partition that it should lead."""
         self.missing: set[_Key] = set()
-        """The partitions that are worth waiting for."""
+        """The partitions without a ready leader whose `HOLD_NS` has not expired."""
 
     def __bool__(self) -> bool:
         return self.unknown or bool(self.leaders) or bool(self.missing)
 
 
 class _Waiting:
-    """What goes on once nothing is missing."""
+    """A delayed request, with the callback that resumes it."""
 
     __slots__ = ("is_over", "lack", "missing", "silent", "then", "until")
 
@@ -90,7 +91,7 @@ class _Waiting:
         self.lack = lack
         self.then = then
         self.until = until
-        """So long it waits for what it waits for now."""
+        """The deadline of the current refresh or probes."""
         self.silent: set[BrokerId] = set()
         """Leaders that have not answered yet."""
         self.missing: set[_Key] = set()
@@ -98,30 +99,30 @@ class _Waiting:
 
 
 class Settling:
-    """Who waits for news at this broker."""
+    """The requests that wait for a metadata update at this broker."""
 
     def __init__(self, broker: PartitionLookup, replicas: ClusterMember) -> None:
         self._broker = broker
         self._replicas = replicas
         self._missed: dict[_Key, Instant] = {}
-        """Since when a partition has been missed that nobody leads."""
+        """When each partition was first found without a ready leader."""
         self._waiting: dict[_Key, list[_Waiting]] = {}
         self._to_learn: list[_Waiting] = []
-        """Who waits for the next question to ZooKeeper."""
+        """The requests that wait for the next refresh from ZooKeeper."""
         self._learning: list[_Waiting] = []
-        """Who waits for the answer to this one."""
+        """The requests that wait for the refresh in flight."""
         self._asked_at: Instant | None = None
         self._hearing = Hearing(replicas.cluster)
         self._unheard: dict[_Waiting, None] = {}
-        """Who waits for leaders' answers."""
+        """The requests that wait for leader probes."""
         self._count = 0
         self._bytes = 0
         self._look_at: Instant | None = None
         self._news = 0
-        """Counts what we have heard of partitions."""
+        """Counts the partition updates received."""
 
     def lack(self, named: Sequence[Named], now: Instant, bytes_held: int = 0) -> Lack | None:
-        """What there is to wait for, if there is room for who does."""
+        """Return what a request must wait for; None if nothing, or if a limit is reached."""
         if self._count >= HELD_MAX or self._bytes + bytes_held > HELD_BYTES_MAX:
             return None
         return self._look_for(named, now, bytes_held) or None
@@ -133,10 +134,10 @@ class Settling:
         now: Instant,
         bytes_held: int = 0,
     ) -> bool:
-        """Call back once what is named is known and led, or has been waited for long enough.
+        """Call `then` once the topics are known and their partitions have leaders, or on timeout.
 
-        False: there is nothing to wait for, or no room; it is not called then.  It may be called
-        before this returns.
+        `then` may run before this returns. Returns False, and never calls it, if there is nothing
+        to wait for or a limit on waiting requests is reached.
         """
         lack = self.lack(named, now, bytes_held)
         if lack is not None:
@@ -144,7 +145,7 @@ class Settling:
         return lack is not None
 
     def wait_for(self, lack: Lack, then: Callable[[Instant], None], now: Instant) -> None:
-        """As `wait`, for what was lacking in this moment."""
+        """Like `wait`, with a result that `lack` has just returned."""
         waiting = _Waiting(lack, then, Instant(now + HOLD_NS))
         self._take(waiting, now)
         if not lack.unknown:
@@ -179,11 +180,11 @@ class Settling:
         return all(index < topic.partitions for index in one.indexes)
 
     def _may_ask(self, now: Instant) -> bool:
-        """Whether ZooKeeper is there: a question that is open for long says no."""
+        """Whether ZooKeeper seems available: no refresh has been in flight for `HOLD_NS`."""
         return self._asked_at is None or now < self._asked_at + HOLD_NS
 
     def _ask(self, now: Instant) -> None:
-        """Find out what there is by now; who comes meanwhile asks again."""
+        """Start a refresh from ZooKeeper. Requests that arrive meanwhile need the next one."""
         self._asked_at = now
         self._learning, self._to_learn = self._to_learn, []
         names = {
@@ -196,7 +197,7 @@ class Settling:
         self._replicas.cluster.learn(sorted(names), self._learnt)
 
     def _learnt(self, now: Instant) -> None:
-        """What ZooKeeper has was told before."""
+        """Continue after a refresh, whose topic updates have already been applied."""
         self._asked_at = None
         learning, self._learning = self._learning, []
         if self._to_learn:
@@ -209,7 +210,7 @@ class Settling:
     # -- brokers ----------------------------------------------------------------------------
 
     def _hear(self, waiting: _Waiting, now: Instant) -> None:
-        """Have those answer who would be named as leaders."""
+        """Probe the brokers that the response would report as leaders."""
         lack = waiting.lack
         if not lack.leaders:
             self._await(waiting, lack.missing, now)
@@ -228,7 +229,7 @@ class Settling:
             self._hearing.ask(broker, topic, index, heard, now)
 
     def _settle(self, waiting: _Waiting, now: Instant) -> None:
-        """Wait for what nobody leads by now; nearly always nothing has changed meanwhile."""
+        """Wait for the leaderless partitions. Usually nothing has changed, which saves a check."""
         lack = waiting.lack
         if lack.missing or lack.news != self._news or lack.leading != self._leading():
             lack = self._look_again(lack, now)
@@ -237,7 +238,7 @@ class Settling:
     # -- partitions -------------------------------------------------------------------------
 
     def _look_for(self, named: Sequence[Named], now: Instant, bytes_held: int = 0) -> Lack:
-        """One look at everything: refreshes name hundreds of topics."""
+        """Check all topics in one pass, since a Metadata request can name hundreds."""
         leading = self._leading()
         lack = Lack(named, bytes_held, leading, self._news)
         leaders: dict[BrokerId, tuple[Topic, int]] = {}
@@ -279,7 +280,7 @@ class Settling:
     def _leaders(
         self, topic: Topic, index: int, leading: set[BrokerId], *, lanes: bool
     ) -> Sequence[BrokerId]:
-        """Whom clients may be told as leader."""
+        """Return the live brokers that may be reported to clients as the leader."""
         view = self._replicas.cluster.view(topic, index)
         if view is None or view.original is None:
             return ()
@@ -290,7 +291,7 @@ class Settling:
     def _is_ready(
         self, topic: Topic, index: int, leaders: Sequence[BrokerId], *, here: bool
     ) -> bool:
-        """Whether clients can be told who leads; `here`: that we do only if we are ready to."""
+        """Whether a partition has a leader. With `here`, a local leader must accept writes."""
         if not here or self._replicas.me not in leaders:
             return bool(leaders)
         partition = self._broker.partition(topic.name, index)
@@ -315,16 +316,16 @@ class Settling:
 
     @property
     def holds_any(self) -> bool:
-        """Whether somebody waits."""
+        """Whether any request is waiting."""
         return self._count > 0
 
     @property
     def misses_any(self) -> bool:
-        """Whether `look` may find something."""
+        """Whether any partition is tracked as leaderless, so that `look` has work to do."""
         return bool(self._missed)
 
     def look(self, topic_id: bytes, index: int, now: Instant) -> None:
-        """There may be news of this partition."""
+        """Check a partition whose leader may have changed, and resume its requests."""
         self._news += 1
         for here in (False, True):
             self._look((topic_id, index, here), now)
@@ -352,7 +353,7 @@ class Settling:
         return self._look_at
 
     def wake(self, now: Instant) -> None:
-        """Look at everything that is missed, and go on with what has waited long enough."""
+        """Poll the leaderless partitions, and resume the requests that have timed out."""
         if self._look_at is None or now < self._look_at:
             return
         for key in list(self._missed):

@@ -1,4 +1,4 @@
-"""What brokers ask each other of a partition, beside what its replicas tell each other."""
+"""Requests between brokers about a partition, outside the replication protocols."""
 
 import heapq
 from typing import Protocol
@@ -17,9 +17,9 @@ from orderwire.broker.replica_manager.unclean_election import standing
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 ASK_AGAIN_NS = 25 * NS_PER_MS
-"""After so long a member that has not heard of a new log start is told, and asked, again."""
+"""The retry interval for a member that has not confirmed a new log start offset."""
 SPREAD_MAX_NS = 60 * NS_PER_S
-"""Longest that members are waited for."""
+"""The longest wait for all members to confirm it."""
 _OF_THE_ORIGINAL = (Question.DELETE_RECORDS, Question.END, Question.HAND_OVER)
 _NOT_ORIGINAL = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
 _NOT_IN_TIME = Refused(
@@ -28,7 +28,7 @@ _NOT_IN_TIME = Refused(
 
 
 class _Spreading:
-    """A new log start, until every in-sync member has it."""
+    """A new log start offset that is being propagated to the in-sync replicas."""
 
     __slots__ = ("asked_at", "done", "knowing", "partition", "start", "until", "waiting")
 
@@ -38,9 +38,9 @@ class _Spreading:
         self.done = done
         self.until = until
         self.knowing: set[int] = set()
-        """Members that have it: a log's start only grows."""
+        """The members that have confirmed it. That is final, since a log's start only grows."""
         self.waiting = 0
-        """Questions that are not answered."""
+        """The number of requests in flight."""
         self.asked_at = Instant(0)
 
 
@@ -55,7 +55,7 @@ class QuestionsOwner(LocalReplicas, Protocol):
 
 
 class Questions:
-    """Asks other brokers, and answers them."""
+    """Sends and serves inter-broker requests; see `Question`."""
 
     def __init__(self, broker: PartitionOwner, replicas: QuestionsOwner) -> None:
         self._broker = broker
@@ -63,12 +63,12 @@ class Questions:
         self._again: list[tuple[Instant, int, _Spreading]] = []
         self._count = 0
 
-    # -- asked ------------------------------------------------------------------------------
+    # -- incoming requests ------------------------------------------------------------------
 
     def answer(
         self, question: Question, topic_id: bytes, index: int, value: int, done: Told, now: Instant
     ) -> None:
-        """Answer what another broker asks: once we have heard that we are original, if we are."""
+        """Serve another broker's request. One for the leader first waits for a pending election."""
         if question in (Question.KNOWN_RANK, Question.ALLOCATE_RANK):
             ranks = self._replicas.ranks
             find = ranks.known if question is Question.KNOWN_RANK else ranks.allocate
@@ -103,7 +103,7 @@ class Questions:
                 done(standing(partition, question))
 
     def _assigned_end(self, partition: Partition) -> int | Refused:
-        """Where the log ends, if nobody can have taken over from us without our knowing."""
+        """Return the next offset to assign, if this broker is the confirmed leader."""
         replicas, replica = self._replicas, partition.replica
         if (
             replica is None
@@ -115,7 +115,7 @@ class Questions:
         return replica.assigned_end
 
     def hand_over(self, partition: Partition, now: Instant) -> Refused | None:
-        """As original, give a partition up to who is preferred; None: it has begun."""
+        """As leader, start a transfer to the preferred replica, or return why it is refused."""
         replicas, replica = self._replicas, partition.replica
         if replica is None or replica.view is None or not replicas.is_original(partition):
             return _NOT_ORIGINAL
@@ -133,10 +133,10 @@ class Questions:
         replicas.carry_out(partition, replica.hand_over(preferred, now), now)
         return None
 
-    # -- asking -----------------------------------------------------------------------------
+    # -- outgoing requests ------------------------------------------------------------------
 
     def end_of(self, partition: Partition, done: Told, now: Instant) -> None:
-        """Ask a partition's original where its log ends; once we have heard who that is."""
+        """Request the log end offset from a partition's leader, once a leader is known."""
         named = [Named(partition.topic_id, (partition.index,))]
         if not self._replicas.settling.wait(named, lambda _: self._end_of(partition, done), now):
             self._end_of(partition, done)
@@ -153,8 +153,11 @@ class Questions:
     # -- a new log start --------------------------------------------------------------------
 
     def delete_records(self, partition: Partition, before: int, done: Told, now: Instant) -> None:
-        """As original, forget records; done when every in-sync member that lives has forgotten
-        them, too: whoever is elected later does not show them again."""
+        """As leader, delete the records below an offset.
+
+        `done` is called when every live in-sync replica has deleted them too, so that a later
+        leader does not serve them again.
+        """
         broker, offset = self._broker, partition.high_watermark if before == -1 else before
 
         def delete(later: Instant) -> None:
@@ -170,7 +173,7 @@ class Questions:
         broker.store_start(partition, offset, delete, now)
 
     def _spread(self, spreading: _Spreading, now: Instant) -> None:
-        """Ask who is not known to have it; over the same connection it was told before."""
+        """Query the unconfirmed members. The new start precedes the query on each connection."""
         partition = spreading.partition
         replicas = self._replicas
         if not (self._broker.has(partition) and replicas.is_original(partition)):
@@ -214,7 +217,7 @@ class Questions:
         return self._again[0][0] if self._again else None
 
     def wake(self, now: Instant) -> None:
-        """Tell and ask again those that did not know."""
+        """Send the new start again, and query the members that have not confirmed it."""
         due = []
         while self._again and self._again[0][0] <= now:
             due.append(heapq.heappop(self._again)[2])

@@ -1,9 +1,9 @@
-"""Idempotent producers whose batch was refused here, and has to come again before a later one.
+"""Makes an idempotent producer retry a refused batch before a later one is accepted.
 
-A log that does not know a producer takes any sequence: it may be new, or expired.  Clients send
-several requests at once.  When the first is refused, because nobody is original yet or the replica
-is not open, and the second comes a moment later and is taken, a client believes, rightly, that the
-first is stored as well: it would be lost.
+A log accepts any sequence number from an unknown producer, which may be new or expired. Clients
+pipeline their requests. Suppose the first is refused, because there is no leader yet or the replica
+is not open, and the second is accepted a moment later. The client would rightly conclude that the
+first is stored too, and that batch would be lost.
 """
 
 from struct import Struct
@@ -14,25 +14,25 @@ from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import NS_PER_S, Instant
 
 REFUSED_MAX = 10_000
-"""Producers that are remembered; the oldest go."""
+"""The most producers that are remembered. The oldest is dropped first."""
 PATIENCE_NS = 60 * NS_PER_S
-"""A client that has tried so long to go on without the refused batch has given it up."""
+"""A client that has sent only later batches for this long has abandoned the refused one."""
 _WHO = Struct(">qhi")
 _WHO_AT = 43
 Topic: TypeAlias = bytes | str
-"""Its id; of one that is not known here yet, what a client named it by."""
+"""The topic id or, for a topic that is not known here yet, the name or id in the request."""
 Batch = tuple[int, int, int]
 """Producer id, epoch, first sequence."""
 
 
 class RefusedProducers:
-    """One broker's memory of them, for all partitions."""
+    """The refused batches that one broker expects again, for all partitions."""
 
     def __init__(self) -> None:
         self._waits: dict[tuple[Topic, int, int], tuple[int, int]] = {}
-        """Topic, partition, producer → epoch and first sequence that have to come."""
+        """The expected epoch and first sequence, by topic, partition and producer id."""
         self._tried: dict[tuple[Topic, int, int], Instant] = {}
-        """When the producer first tried to go on without."""
+        """When each producer first sent a later batch instead."""
 
     @property
     def has_any(self) -> bool:
@@ -41,14 +41,14 @@ class RefusedProducers:
 
     @staticmethod
     def batch_of(records: Buffer) -> Batch | None:
-        """Who sent this; None: nobody that counts."""
+        """Read the first batch's producer fields; None unless the producer is idempotent."""
         if len(records) < _WHO_AT + _WHO.size:
             return None
         producer_id, epoch, sequence = _WHO.unpack_from(records, _WHO_AT)
         return (producer_id, epoch, sequence) if producer_id >= 0 and sequence >= 0 else None
 
     def refused(self, topic: Topic, index: int, batch: Batch) -> None:
-        """Remember the first of its batches that was not taken."""
+        """Record a refused batch, unless an earlier one of that producer and epoch is expected."""
         producer_id, epoch, sequence = batch
         key = topic, index, producer_id
         known = self._waits.get(key)
@@ -60,7 +60,7 @@ class RefusedProducers:
             self._forget(next(iter(self._waits)))
 
     def absent(self, topic: Topic, index: int, records: Buffer | None) -> None:
-        """The same of what came for a partition that is not here, or not yet."""
+        """Like `refused`, for encoded records, such as those for a partition that is not open."""
         batch = None if records is None else self.batch_of(records)
         if batch is not None:
             self.refused(topic, index, batch)
@@ -72,7 +72,7 @@ class RefusedProducers:
     def is_too_early(
         self, topic: Topic, index: int, batch: Batch, log: PartitionLog, now: Instant
     ) -> bool:
-        """Whether a refused one has to come before this."""
+        """Whether the producer must retry a refused batch before this one."""
         if not self._waits:
             return False
         producer_id, epoch, sequence = batch
@@ -80,7 +80,7 @@ class RefusedProducers:
         known = self._waits.get(key)
         if known is None:
             return False
-        # The log's own check is as good once it knows the producer; a new epoch begins anew.
+        # The log checks the sequences of a producer that it knows. A new epoch restarts them.
         if sequence in (0, known[1]) or epoch != known[0] or producer_id in log.producers:
             self._forget(key)
             return False

@@ -1,6 +1,6 @@
-"""The replicas at one broker: who asks them, when they are due, and what becomes of their effects.
+"""Drives a broker's replicas: passes them requests, messages and time, and applies their effects.
 
-A broker that is alone has none of this.
+A standalone broker does not use this module.
 """
 
 import heapq
@@ -69,7 +69,7 @@ from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.time import earliest
 
 ELECTIONS_MAX = 100
-"""Requests that wait for one partition's original."""
+"""The most requests that wait for one partition's election."""
 _REPAIRING = Refused(
     ErrorCode.NOT_ENOUGH_REPLICAS, "the end of this replica's log is being repaired"
 )
@@ -91,21 +91,21 @@ class ReplicaOf(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode
     settings: ReplicationSettings
     damage: str | None = None
-    """What was found wrong with it while it was open: to be repaired."""
+    """The corruption to repair, which was found while the replica was last open."""
 
 
 OpenReplica: TypeAlias = Callable[[ReplicaOf], Replica]
-"""Opens (or makes) this broker's replica of one partition.  Raises StorageError."""
+"""Opens or creates this broker's replica of one partition. Raises StorageError."""
 
 
 CLOSED_MAX = 1_000_000
-"""Offline replicas that are remembered of one broker; further ones time out instead."""
+"""The most offline replicas remembered per broker; further ones time out instead."""
 HELD_MAX = 1_000
 """Messages that wait for a replica to be open; more are dropped."""
 
 
 class _Opening:
-    """A replica that is about to be there."""
+    """A replica that is being opened, or waits to be."""
 
     def __init__(self, topic: Topic, index: int) -> None:
         self.topic = topic
@@ -114,14 +114,14 @@ class _Opening:
         self.gone = False
         """The topic was deleted meanwhile."""
         self.held: list[tuple[BrokerId, msgspec.Struct]] = []
-        """What came for it."""
+        """The messages that have arrived for it, with their senders."""
 
 
 class Asker(Protocol):
-    """A request that waits for replicas' answers."""
+    """A produce request that waits for results from replicas."""
 
     def answered(self, position: int, result: Appended | Refused) -> None:
-        """Take the answer that was asked for under this position."""
+        """Receive the result of the `Replicas.produce` call that passed this `position`."""
         ...
 
 
@@ -135,30 +135,30 @@ class Replicas:
         self._open = open_replica
         self._asked: dict[int, tuple[Asker, int, Partition, Batch | None]] = {}
         self.refused = broker.refused
-        """Whose batches were not taken here, and have to come again."""
+        """The producers that must retry a refused batch."""
         self._next_number = count(1).__next__
         self._due: list[tuple[Instant, int, Partition]] = []
         self._touched: dict[Partition, None] = {}
-        """Whose next deadline may be another than is noted."""
+        """The partitions whose next deadline may differ from the scheduled one."""
         self._connected: set[BrokerId] = set()
         self._in_doubt = False
         self._is_current = False
-        """Whether the replicas were told that every broker has this release's feature level."""
+        """Whether every broker has this release's feature level, as the replicas are configured."""
         self._opening: dict[tuple[bytes, int], _Opening] = {}
         self.has_seen_peers = False
         """Whether another broker is known to have joined the cluster."""
         self.creating: set[str] = set()
-        """Topics that are being made because somebody asked for them."""
+        """The topics that are being auto-created."""
         self.questions = Questions(broker, self)
-        """What brokers ask each other."""
+        """Inter-broker requests."""
         self.settling: Settling = Settling(broker, self)
-        """Who waits for news."""
+        """The requests that wait for a metadata update."""
         self.ranks = LaneRanks(cluster)
         """Which lane each client is sent to."""
         self.upkeep = Upkeep(broker, self)
-        """What is done without anybody asking."""
+        """Background maintenance."""
         self.lost = LostReplicas(broker, self)
-        """Replicas whose files are damaged, until they are open again."""
+        """Replicas whose files are corrupt, until they are open again."""
         self.disks = DiskHealth(broker, self)
         self._suspended = SuspendedReplicas(cluster, self.lost.reopen, self.disks)
         self.leases = Leases(broker, self)
@@ -168,14 +168,14 @@ class Replicas:
         self._progress = PeerProgress()
         self._throttle = Throttle(broker, self.me)
         self._making = 0
-        """Partitions of topics that are being made."""
+        """The number of partitions in the topics that are being created."""
         self._unready: dict[bytes, list[Callable[[], None]]] = {}
         self._elections: dict[tuple[bytes, int], list[tuple[Fits, Done]]] = {}
-        """Who waits until another is original."""
+        """The callbacks that wait for a leader change, by partition."""
         self._later: list[Callable[[Instant], None]] = []
         self._depth = 0
         self.on_advance: Callable[[Partition, int], None] | None = None
-        """Told of every high watermark before it holds: of the partition and what it will be."""
+        """Called with a partition and its new high watermark, before that takes effect."""
 
     # -- requests ---------------------------------------------------------------------------
 
@@ -189,7 +189,7 @@ class Replicas:
         acks: int,
         now: Instant,
     ) -> int:
-        """Hand batches to a replica; returns the number to `forget` them by.
+        """Pass batches to a replica; returns the number to `forget` them by.
 
         `asker.answered` may be called before this returns.
         """
@@ -225,7 +225,7 @@ class Replicas:
         return number
 
     def forget(self, partition: Partition, number: int) -> None:
-        """Nobody waits for this answer any more."""
+        """Stop waiting for the result of a `produce` call."""
         asked = self._asked.pop(number, None)
         if asked is not None:
             self._note_refused(asked[2], asked[3])
@@ -237,12 +237,12 @@ class Replicas:
             self.refused.refused(partition.of.topic_id, partition.index, batch)
 
     def wanted(self, partition: Partition, now: Instant) -> None:
-        """A fetch waits at this partition's high watermark."""
+        """Notify the replica that a fetch waits at its high watermark."""
         if partition.replica is not None:
             self.have(partition, lambda it: it.wanted(now), now)
 
     def have(self, partition: Partition, act: Callable[[Replica], Effects], now: Instant) -> None:
-        """Call a replica and do what it asks for; one that finds damage is given up."""
+        """Call `act` on a replica and apply the effects. Corruption or a full disk closes it."""
         if partition.replica is None or partition.given_up:
             return
         try:
@@ -387,14 +387,14 @@ class Replicas:
             self._begin_opening(topic_id, index, now)
 
     def refuse_asked(self, partition: Partition, result: Refused) -> None:
-        """Answer everything that a replica was asked and will not answer any more."""
+        """Fail the produce requests that wait for a closed replica."""
         for number, asked in list(self._asked.items()):
             if asked[2] is partition and self._asked.pop(number, None) is not None:
                 self._note_refused(asked[2], asked[3])
                 asked[0].answered(asked[1], result)
 
     def carry_out(self, partition: Partition, effects: Effects, now: Instant) -> None:
-        """Do what a replica asks for, in its order."""
+        """Apply a replica's effects in order."""
         broker = self._broker
         if (flushes := partition.log.must_flush) or partition in broker.gate.held:
             effects = broker.gate.filter(partition, effects, flushes=flushes)
@@ -452,14 +452,13 @@ class Replicas:
             send(now)
 
     def later(self, work: Callable[[Instant], None]) -> None:
-        """Do something when the effects that are being carried out are done: what a replica is
-        asked meanwhile would overtake them."""
+        """Defer work until the current effects are applied, so that it cannot overtake them."""
         self._later.append(work)
 
     # -- time -------------------------------------------------------------------------------
 
     def _arm(self) -> None:
-        """Note when replicas are due that were asked anything: once a turn, not at each message."""
+        """Schedule the deadlines of replicas once per event-loop iteration, not per message."""
         for partition in self._touched:
             if partition.replica is None or not self._broker.has(partition):
                 continue
@@ -509,11 +508,14 @@ class Replicas:
                         self.have(partition, methodcaller("congested", at), now)
                 self.have(partition, lambda it: it.wake(now), now)
 
-    # -- what the cluster tells -------------------------------------------------------------
+    # -- cluster events ---------------------------------------------------------------------
 
     def open(self, topic: Topic, index: int, now: Instant) -> None:
-        """Open this broker's replica of a partition, should it have one: aside, as soon as there is
-        a view.  That says which epochs are over: only then are others heard.  [R2]"""
+        """Open this broker's replica of a partition, if it has one, in a worker thread.
+
+        This waits for the partition's view: the replica must know which epochs have ended before it
+        receives messages. [R2]
+        """
         if self.me not in topic.replicas[index] or self.lost.waits(topic.topic_id, index):
             return
         if (topic.topic_id, index) in self._suspended or (topic.topic_id, index) in self._removed:
@@ -579,7 +581,7 @@ class Replicas:
         effects: Effects | LogDamaged,
         now: Instant,
     ) -> None:
-        """Tell a replica that is open what is known, and what came meanwhile."""
+        """Pass a newly opened replica its view, its connections and the queued messages."""
         topic, index = opening.topic, opening.index
         del self._opening[topic.topic_id, index]
         if opening.gone:
@@ -622,7 +624,7 @@ class Replicas:
         return True
 
     def is_opening(self, topic_id: bytes) -> bool:
-        """Whether a partition's files are being opened: what is there must stay until then."""
+        """Whether a replica of the topic is being opened, so its files must not be deleted yet."""
         return any(key[0] == topic_id for key in self._opening)
 
     def _settings(self, topic: Topic, index: int) -> ReplicationSettings:
@@ -635,7 +637,7 @@ class Replicas:
         )
 
     def configure(self, partition: Partition, now: Instant) -> None:
-        """A partition's topic is configured otherwise than before, or has more partitions."""
+        """Apply the current replication settings to a partition's replica."""
         assert partition.replica is not None
         settings = self._settings(partition.of, partition.index)
         self.have(partition, lambda it: it.configure(settings, now), now)
@@ -648,7 +650,7 @@ class Replicas:
                     self.configure(partition, now)
 
     def topic_changed(self, before: Topic | None, topic: Topic, now: Instant) -> None:
-        """A topic is there, or its partitions have other replicas than before."""
+        """Handle a new or changed topic, including changes of its replica assignment."""
         self.upkeep.look_soon(now)
         self._throttle.configure(topic)
         self._removed.topic_changed(before, topic, now)
@@ -669,7 +671,7 @@ class Replicas:
         self.have(partition, methodcaller(event, other, now), now)
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView, now: Instant) -> None:
-        """Take the view of a partition, here or elsewhere."""
+        """Apply a partition's view, whether or not it has a replica on this broker."""
         partition = self.found(topic_id, index)
         if partition is not None and partition.replica is not None:
             self.have(partition, lambda it: it.viewed(view, now), now)
@@ -688,14 +690,14 @@ class Replicas:
                 done(None)
 
     def _go_back(self, partition: Partition) -> None:
-        """Consumers read no further than before what was lost; who waits there is told."""
+        """Lower the high watermark after a loss of committed records, and retry parked fetches."""
         replica = partition.replica
         if replica is not None and replica.high_watermark < partition.high_watermark:
             partition.high_watermark = replica.high_watermark
             self._broker.parked.look_again(partition.waiting)
 
     def when(self, topic: Topic, index: int, fits: Fits, done: Done) -> None:
-        """Call back when a partition's next view is such a one."""
+        """Call `done` when a new view of the partition satisfies `fits`."""
         waiting = self._elections.setdefault((topic.topic_id, index), [])
         if len(waiting) >= ELECTIONS_MAX:
             done(
@@ -722,12 +724,12 @@ class Replicas:
         return leases.holds(partition) if self.is_original(partition) else leases.follows(partition)
 
     def session_lost(self, now: Instant) -> None:
-        """Stop being original of anything, at once.  [S004:4.6]"""
+        """Stop leading all partitions at once. [S004:4.6]"""
         for partition in self._all():
             self.have(partition, lambda it: it.session_lost(now), now)
 
     def connected(self, other: BrokerId, now: Instant) -> None:
-        """A connection to another broker is there."""
+        """Handle a new connection to another broker."""
         self._follow_feature_level(now)
         self._connected.add(other)
         for topic, index in self._suspended:
@@ -737,11 +739,11 @@ class Replicas:
                 self.have(partition, lambda it: it.connected(other, now), now)
 
     def reaches(self, broker: BrokerId) -> bool:
-        """Whether this is us, or there is a connection."""
+        """Whether `broker` is this broker or is connected to it."""
         return broker == self.me or broker in self._connected
 
     def disconnected(self, other: BrokerId, now: Instant) -> None:
-        """It broke, or the broker has gone."""
+        """Handle a broken connection, or a broker that has left the cluster."""
         self._connected.discard(other)
         self._closed_at.pop(other, None)
         self.leases.disconnected(other)
@@ -767,13 +769,13 @@ class Replicas:
                 partition.replica.sender.saturated(now)
 
     def process_ended(self, other: BrokerId, now: Instant) -> None:
-        """Its process is known to have ended: who waits for it can go on."""
+        """Notify the replicas that a broker's process has exited, so they stop waiting for it."""
         for partition in self._all():
             if other in partition.of.replicas[partition.index]:
                 self.have(partition, lambda it: it.ended(other, now), now)
 
     def locked(self, topic_id: bytes, index: int, now: Instant) -> None:
-        """Somebody asks for a round by `lock/<id>`."""
+        """Handle a replica's request for a round, made through the znode `lock/<id>`."""
         partition = self.found(topic_id, index)
         if partition is not None and partition.replica is not None:
             self.have(partition, lambda it: it.locked(now), now)
@@ -789,11 +791,11 @@ class Replicas:
     def receive(
         self, topic_id: bytes, index: int, source: BrokerId, message: msgspec.Struct, now: Instant
     ) -> None:
-        """Take a message of another broker's replica.  Raises RemoteProtocolError.
+        """Handle a message from another broker's replica. Raises RemoteProtocolError.
 
-        Of a topic that we do not know (yet, or any more) it is dropped: the sender is told of us
-        when we have opened it, by a new connection or by its own time limits.  While it is
-        being opened the message waits.
+        The message is queued while the local replica is being opened. It is dropped if the topic is
+        unknown or deleted; the sender recovers when the replica opens, on a new connection or by
+        its own timeouts.
         """
         partition = self.found(topic_id, index)
         if partition is not None and partition.replica is not None:
@@ -829,7 +831,7 @@ class Replicas:
         self.have(partition, lambda it: it.receive(source, message, now), now)
 
     def make(self, topic: Topic, done: Done) -> None:
-        """Have the cluster make a topic, unless that would be too many at once."""
+        """Create a topic in the cluster, unless all pending creations would exceed the limit."""
         refusal = self._broker.topics.room_for(self._making + topic.partitions)
         if refusal is not None:
             done(refusal)
@@ -843,7 +845,7 @@ class Replicas:
         self.cluster.create(topic, made)
 
     def gone(self, topic_id: bytes) -> None:
-        """A topic was deleted: nobody waits for it any more."""
+        """Drop the state and the callbacks of a deleted topic."""
         self._unready.pop(topic_id, None)
         self._throttle.forget(topic_id)
         self.ranks.forget(topic_id)
@@ -858,7 +860,7 @@ class Replicas:
                     del self._opening[key]
 
     def when_ready(self, topic: Topic, then: Callable[[], None]) -> None:
-        """Call back when a new topic is known here and each partition has an original."""
+        """Call back when a new topic is known here and each partition has a leader."""
         self._unready.setdefault(topic.topic_id, []).append(then)
         self._look_ready(topic.topic_id)
 
@@ -876,12 +878,12 @@ class Replicas:
             then()
 
     def is_original(self, partition: Partition) -> bool:
-        """Whether we are original, as far as we know."""
+        """Whether this broker leads the partition, according to its latest view."""
         replica = partition.replica
         return replica is not None and replica.view is not None and replica.view.original == self.me
 
     def readers(self, partition: Partition) -> list[BrokerId]:
-        """In-sync members that live, ascending."""
+        """Return the live members of the ISR, ascending."""
         replica = partition.replica
         if replica is None or replica.view is None:
             return []
@@ -889,7 +891,7 @@ class Replicas:
         return [member for member in replica.view.isr if member in alive]
 
     def found(self, topic_id: bytes, index: int) -> Partition | None:
-        """Return a partition that is here, by its topic's id."""
+        """Return a local partition by topic id."""
         topic = self._broker.topics.by_id(topic_id)
         return None if topic is None else self._broker.partition(topic.name, index)
 
@@ -907,12 +909,12 @@ def _trim_lane(partition: Partition) -> None:
 
 
 def mode_of(topics: TopicStore, topic: Topic) -> Mode:
-    """Which protocol a topic's replicas keep."""
+    """Return a topic's replication mode."""
     return Mode(topics.config(topic, "orderwire.mode"))
 
 
 def replication_settings(topics: TopicStore, topic: Topic, replicas: int) -> ReplicationSettings:
-    """Return what a topic's configuration means to its replicas."""
+    """Derive the replication settings from a topic's configuration."""
 
     def text(name: str) -> str:
         return topics.config(topic, f"orderwire.{name}")

@@ -1,7 +1,8 @@
-"""When a whole in-sync set is gone for ever: one of the others is put in its place.  [S004:4.8]
+"""Unclean leader election: replaces an ISR that is permanently lost by one replica. [S004:4.8]
 
-Whose log is the latest.  What was committed behind its S is lost but for what that log has, which
-its replica tells before it goes on.  Somebody has to want it: Kafka's unclean election.
+The replica with the most recent log is chosen. Committed records beyond its high watermark are
+lost, except those in its log, and it records the loss before it serves clients. As in Kafka, an
+operator or the topic's configuration must request this.
 """
 
 from functools import partial
@@ -28,9 +29,9 @@ _RESTORING = Refused(ErrorCode.OFFSET_NOT_AVAILABLE, "restoring a quarantined lo
 def put_in_place(
     broker: PartitionLookup, topic: Topic, index: int, done: Done, *, waits: bool = True
 ) -> None:
-    """Find a successor and put it in place; done when somebody is original, if it `waits`.
+    """Hold an unclean election. With `waits`, call `done` once the partition has a leader.
 
-    Refused when somebody is, or can be elected as usual, and when nobody lives who could.
+    It is refused if there is a leader, a clean election is possible, or no candidate is alive.
     """
     replicas = broker.replicas
     view = None if replicas is None else replicas.cluster.view(topic, index)
@@ -46,8 +47,11 @@ def put_in_place(
 
 
 def standing(partition: Partition, question: Question) -> int | Refused:
-    """Which log is later shows by the epoch of its last batch, then by where it ends, as anywhere
-    where logs are compared: what we have of an earlier epoch others may have gone on without."""
+    """Return a replica's response to `Question.EPOCH` or `Question.LOG_END`.
+
+    Logs are compared by the epoch of their last batch first and by their end offset second, because
+    a later leader may have discarded the tail of an earlier epoch.
+    """
     replica = partition.replica
     if replica is None or replica.view is None or partition.given_up:
         return _NOT_OPEN
@@ -72,7 +76,7 @@ def has_later_quarantined_log(partition: Partition) -> bool:
 
 
 class _Search:
-    """Asks every candidate what it has."""
+    """One unclean election: queries every candidate's log, and chooses the most recent."""
 
     def __init__(
         self,
@@ -89,14 +93,14 @@ class _Search:
         self._topic = topic
         self._index = index
         self._view = view
-        """As it was before anybody was asked: should it change, nothing is done."""
+        """The view before the queries. If it has changed since, the ISR is not replaced."""
         self._candidates = candidates
         self._done = done
         self._waits = waits
         self._told: dict[tuple[BrokerId, Question], int | Refused] = {}
 
     def begin(self) -> None:
-        """Ask them."""
+        """Query each candidate for its last epoch and its end offset."""
         replicas, topic, index = self._replicas, self._topic, self._index
         for one, question in product(self._candidates, _QUESTIONS):
             if one == replicas.me:
