@@ -82,4 +82,4 @@ HANDLERS: Mapping[int, Handler] = {
     ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: access.describe_users,
     ApiKey.ALTER_USER_SCRAM_CREDENTIALS: access.alter_users,
 }
-"""What answers each API key."""
+"""The handler for each API key."""

@@ -1,4 +1,4 @@
-"""Who clients are and what they may: SASL, and the administration of users and rules."""
+"""Handlers for SASL authentication, and for the administration of users and ACLs."""
 
 from functools import partial
 
@@ -69,7 +69,7 @@ _NUMBERS = dict(enumerate(SCRAM, 1))
 
 
 def sasl_handshake(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Choose how the client says who it is."""
+    """Select the connection's SASL mechanism."""
     login = request.client.login
     if login is None:
         error = ErrorCode.UNSUPPORTED_SASL_MECHANISM
@@ -79,7 +79,7 @@ def sasl_handshake(broker: BrokerState, request: Request, now: Instant) -> Reply
 
 
 def sasl_authenticate(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Take the client's next message; a password is checked aside."""
+    """Handle the client's next SASL message. A PLAIN password is checked in a worker thread."""
     login = request.client.login
     if login is None:
         message = "SASL is not enabled on this listener"
@@ -111,11 +111,11 @@ def _login_reply(request: Request, result: Challenge | LoggedIn | LoginRefusal) 
     return reply(request, SaslAuthenticateResponse(error_message=None, auth_bytes=result.data))
 
 
-# -- rules ----------------------------------------------------------------------------------
+# -- ACLs -----------------------------------------------------------------------------------
 
 
 def describe_acls(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """List the rules that a filter matches."""
+    """List the ACLs that a filter matches."""
     refusal = _refusal(broker, request, Operation.DESCRIBE)
     wanted = refusal or _filter(request.body)
     if isinstance(wanted, Refusal):
@@ -250,7 +250,7 @@ def _filter(ask: DescribeAclsRequest | DeleteAclsFilter) -> Filter | Refusal:
 
 
 def describe_users(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Tell which mechanisms users have; nothing of their keys."""
+    """List the SCRAM mechanisms and iteration counts of users, but never their keys."""
     refusal = _refusal(broker, request, Operation.DESCRIBE, users=True)
     if refusal is not None:
         response = DescribeUserScramCredentialsResponse(
@@ -278,7 +278,7 @@ def describe_users(broker: BrokerState, request: Request, now: Instant) -> Reply
 
 
 def alter_users(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Set and remove credentials; a user without any is gone."""
+    """Set and remove credentials. A user without any is deleted."""
     body = request.body
     named = [(one.name, one.mechanism) for one in (*body.deletions, *body.upsertions)]
     names = sorted({name for name, _ in named})

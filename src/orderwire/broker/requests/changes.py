@@ -1,4 +1,4 @@
-"""Changes that the cluster carries out: a request waits until each of its parts is done."""
+"""Asynchronous metadata changes: a request waits until each of its parts has finished."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -28,13 +28,13 @@ _AWAITED_PARTITIONS_MAX = 128
 _TIMED_OUT = Refusal(ErrorCode.REQUEST_TIMED_OUT, "the change timed out; it may still be applied")
 
 Step: TypeAlias = Callable[[Done], None]
-"""Begins a change; what it is given is called once it is carried out, or refused."""
+"""Starts a change, and calls its argument once the change is applied or refused."""
 Part: TypeAlias = Step | Refusal | None
-"""One of a request's parts: to be done, refused already, or done already."""
+"""One part of a request: a step to run, a refusal, or None if it has already succeeded."""
 
 
 class Changing:
-    """A request whose parts are being carried out."""
+    """A parked request whose changes are in progress."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class Changing:
 
     @property
     def token(self) -> int:
-        """The runtime's name for the request."""
+        """The runtime's id for the request."""
         return self._request.token
 
     def reply(self) -> Reply | None:
@@ -82,13 +82,13 @@ class Changing:
             self._broker.parked.finish(self, done)
 
     def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
-        """Answer what is not done with a timeout."""
+        """Return the reply if it is ready. At the deadline, unfinished parts time out."""
         if at_deadline:
             self._missing.clear()
         return self.reply()
 
     def leave(self) -> None:
-        """What was begun goes on."""
+        """The changes in progress continue."""
 
 
 def carried_out(
@@ -99,7 +99,7 @@ def carried_out(
     timeout_ms: int,
     now: Instant,
 ) -> Reply | Outcome:
-    """Answer when every part is carried out, or the time is over."""
+    """Run the parts of a request, and respond when all have finished or the timeout expires."""
     changing = Changing(broker, request, parts, respond)
     done = changing.reply()
     if done is not None:
@@ -110,7 +110,7 @@ def carried_out(
 
 
 def creation(broker: BrokerState, topic: Topic) -> Step:
-    """Make a topic in the cluster; done when it is known here and, if it is small, has leaders."""
+    """Return the step that creates a topic in the cluster and, if it is small, awaits leaders."""
     replicas = broker.replicas
     assert replicas is not None
 
@@ -129,11 +129,14 @@ def creation(broker: BrokerState, topic: Topic) -> Step:
 def with_replicas(
     broker: BrokerState, topic: Topic, replication: int, assigned: Sequence[Sequence[int]] = ()
 ) -> Topic | Refusal:
-    """Say where the partitions of a topic go, as many copies as asked for (−1: the default, or as
-    many as brokers live; the rest follows when others come).  The default is refused while too
-    few brokers are alive for `min.insync.replicas`.
+    """Assign replicas to a topic's new partitions.
 
-    What replicas must agree on is written into the topic: brokers may have other defaults.
+    A `replication` of −1 means the default, capped at the number of live brokers; the rest is added
+    as brokers join. The default is refused while too few brokers are alive for
+    `min.insync.replicas`.
+
+    Settings that replicas must agree on are stored in the topic, since brokers' defaults may
+    differ.
     """
     assert broker.replicas is not None
     sets_minimum = "min.insync.replicas" in topic.configs and not topic.replicas
@@ -205,7 +208,7 @@ def warn_of_single_replica(broker: BrokerState, topic: Topic, now: Instant) -> N
 
 
 def of_the_cluster(broker: BrokerState, name: str) -> Refusal | None:
-    """Refuse what a client wants to do to the topic that keeps the groups: they would be lost."""
+    """Refuse a client's change to an internal topic, which could lose the coordinators' state."""
     topic = broker.topics.get(name)
     if not (name in INTERNAL_TOPICS if topic is None else topic.is_internal):
         return None
@@ -213,9 +216,9 @@ def of_the_cluster(broker: BrokerState, name: str) -> Refusal | None:
 
 
 def made_by_itself(broker: BrokerState, name: str, now: Instant) -> Topic | Refusal:
-    """Make a topic because somebody asks for it.
+    """Auto-create a topic.
 
-    In a cluster that takes time: it is begun, and the client is told to ask again.
+    In a cluster this only starts the creation, and returns an error that makes the client retry.
     """
     replicas = broker.replicas
     if replicas is None and name in INTERNAL_TOPICS:

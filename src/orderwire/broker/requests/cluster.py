@@ -1,4 +1,4 @@
-"""Who is there and what is understood: ApiVersions, Metadata, coordinators, producer ids."""
+"""ApiVersions, Metadata, DescribeCluster, FindCoordinator and InitProducerId."""
 
 from collections.abc import Callable, Sequence
 from struct import Struct
@@ -79,7 +79,7 @@ _ALL = tuple(
     for api in sorted(APIS, key=lambda api: api.key)
 )
 _ADVERTISED = tuple(one for one in _ALL if one.api_key not in _SASL_KEYS)
-"""Where nobody is asked who it is."""
+"""The APIs of a listener without authentication."""
 _TRANSACTION_VERSION = "transaction.version"
 
 
@@ -97,11 +97,11 @@ def api_versions(broker: BrokerState, request: Request, now: Instant) -> Reply |
 
 
 def unsupported_version(api: Api, version: int, correlation_id: int) -> Reply:
-    """Answer a version that is not served.
+    """Respond to a request with an unsupported version.
 
-    ApiVersions is answered in version 0 with the list, so that the client can choose again.  Of
-    Produce, versions 0-2 are announced for the sake of old librdkafka (KAFKA-18659) and refused.
-    Raises RemoteProtocolError for the rest: without a common version there is no answer.
+    ApiVersions gets the supported versions in a version 0 response, so that the client can retry.
+    Raises RemoteProtocolError for other APIs, which have no response without a common version. That
+    includes Produce 0 to 2, which are advertised only for old librdkafka (KAFKA-18659).
     """
     if api.key != ApiKey.API_VERSIONS:
         raise RemoteProtocolError(
@@ -115,9 +115,9 @@ def unsupported_version(api: Api, version: int, correlation_id: int) -> Reply:
 
 
 def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Describe the broker and the topics that were asked for, making them when allowed.
+    """Describe the brokers and the requested topics, auto-creating topics if that is allowed.
 
-    Version 0 asks for all topics by an empty list, later ones by null.
+    Version 0 requests all topics with an empty list, and later versions with null.
     """
     body = request.body
     wanted = body.topics
@@ -187,8 +187,11 @@ def brokers_told(broker: BrokerState, request: Request) -> Sequence[BrokerAddres
 
 
 def _controller(broker: BrokerState, request: Request) -> int:
-    """The first broker that we reach: any does, but clients wait in vain for one that has just
-    been killed and whose session is not over yet."""
+    """Return the first reachable broker, to be reported as the controller.
+
+    Any broker can serve as one, but clients would wait in vain for a broker that has just been
+    killed and whose session has not expired yet.
+    """
     if broker.replicas is None:
         return broker.settings.node_id
     replicas = broker.replicas
@@ -236,7 +239,7 @@ def _wanted(
 
 
 def description(broker: BrokerState, request: Request) -> _Described:
-    """How this client is told of a topic, in this moment."""
+    """Return a function that describes a topic's current state to this client."""
     if broker.replicas is not None:
         return _Replicated(broker, broker.replicas, request).described
     node = broker.settings.node_id
@@ -264,10 +267,10 @@ def description(broker: BrokerState, request: Request) -> _Described:
 
 
 class _Replicated:
-    """Every partition with its original as leader; with lanes each client has one of its own.
+    """Describes a cluster's topics to one client. With replication lanes, leaders vary by client.
 
-    One that has just been killed is none, though its session lasts a while: Java's administrator
-    asks the leader that it was told until a minute is over.
+    A broker that has just been killed is not reported as leader, although its session lasts a
+    while: Java's admin client would keep retrying it for a minute.
     """
 
     def __init__(self, broker: BrokerState, replicas: Replicas, request: Request) -> None:
@@ -399,7 +402,7 @@ def _coordinator(
 def _original_for(
     broker: BrokerState, replicas: Replicas, name: str, key: str, now: Instant
 ) -> int | None:
-    """Return who coordinates a key; the first question makes the internal topic."""
+    """Return the broker that coordinates a key. The first lookup creates the internal topic."""
     topic = broker.topics.get(name)
     if topic is None:
         made_by_itself(broker, name, now)
@@ -409,7 +412,7 @@ def _original_for(
 
 
 def init_producer_id(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Hand out a producer id for an idempotent producer."""
+    """Allocate a producer id for an idempotent producer."""
     if request.body.transactional_id is not None:
         return init_transactions(broker, request, now)
     if not may_produce_somewhere(broker, request):
@@ -427,7 +430,7 @@ def init_producer_id(broker: BrokerState, request: Request, now: Instant) -> Rep
 
 
 class _ProducerIdWaiting:
-    """An idempotent producer waits for the cluster to give it an id."""
+    """An InitProducerId request that waits for the cluster to allocate an id."""
 
     def __init__(self, broker: BrokerState, request: Request) -> None:
         self._broker = broker

@@ -54,7 +54,7 @@ ALTER_WAIT_MS = 30_000
 
 
 class Resource(IntEnum):
-    """Kafka's numbers for what can have a configuration."""
+    """Kafka's codes for the resource types that have a configuration."""
 
     TOPIC = 2
     BROKER = 4
@@ -64,7 +64,7 @@ class Resource(IntEnum):
 
 
 class Operation(IntEnum):
-    """Kafka's numbers for what to do with one key."""
+    """Kafka's codes for the operations on one key."""
 
     SET = 0
     DELETE = 1

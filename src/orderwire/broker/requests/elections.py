@@ -1,6 +1,4 @@
-"""ElectLeaders: let partitions' preferred replicas be their originals, or go on without those that
-are gone for ever.
-"""
+"""ElectLeaders: preferred and unclean leader elections."""
 
 from functools import partial
 
@@ -27,10 +25,10 @@ _UNCLEAN = 1
 
 
 def elect_leaders(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Have originals give partitions to who is preferred; without a list, all that are elsewhere.
+    """Transfer leadership to preferred replicas, or replace a lost ISR by an unclean election.
 
-    An unclean election puts a replica in the place of an in-sync set that is gone; without a list,
-    in all partitions that have no original.
+    Without a list of partitions, a preferred election covers all that their preferred replica does
+    not lead, and an unclean election all that have no leader.
     """
     body = request.body
     if not may_cluster(broker, request, Operation.ALTER):
@@ -96,7 +94,7 @@ def _as_preferred(view: PartitionView) -> bool:
 
 
 class _Asking:
-    """One partition's original is asked, and waited for."""
+    """The step that transfers one partition's leadership to its preferred replica."""
 
     def __init__(self, broker: BrokerState, topic: Topic, index: int, now: Instant) -> None:
         self._broker = broker
@@ -105,7 +103,7 @@ class _Asking:
         self._now = now
 
     def __call__(self, done: Done) -> None:
-        """Begin."""
+        """Request the transfer from the leader, and call `done` once it succeeds or is refused."""
         replicas = self._broker.replicas
         assert replicas is not None
         view = replicas.cluster.view(self._topic, self._index)

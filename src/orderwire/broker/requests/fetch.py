@@ -1,6 +1,6 @@
-"""Fetch: record batches from a partition, waiting for them when there are too few.
+"""Fetch: reads record batches, and waits if there are too few.
 
-Sessions are not kept: every response carries session id 0, which clients take as "ask in full".
+Fetch sessions are not supported. Every response has session id 0, so clients send full requests.
 """
 
 from msgspec.structs import replace
@@ -37,7 +37,7 @@ _PREFERRED_FROM = 11
 
 
 def fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Send what there is, or wait until there is enough."""
+    """Respond with the available records, or park the request until it has `min_bytes`."""
     if broker.quotas.active:
         allowed = broker.quotas.fetch_bytes_max(request.client, request.client_id, now)
         if not allowed:
@@ -46,7 +46,7 @@ def fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcom
         request = replace(request, body=body)
     plan = FetchPlan(broker, request, now)
     wait_ns = min(request.body.max_wait_ms * NS_PER_MS, broker.settings.fetch_wait_max_ns)
-    if plan.is_beyond(broker):  # the original has to be asked; an error would be delayed anyway
+    if plan.is_beyond(broker):  # allow time to query the leader; an error is delayed anyway
         wait_ns = max(wait_ns, RETRY_DELAY_NS)
     done = plan.attempt(broker, at_deadline=wait_ns <= 0)
     if done is not None:
@@ -58,7 +58,7 @@ def fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcom
 
 
 class FetchPlan:
-    """One fetch request with the partitions that it means."""
+    """One fetch request, with its partitions resolved."""
 
     __slots__ = ("_broker", "_elsewhere", "_ends", "_topics", "request")
 
@@ -66,9 +66,9 @@ class FetchPlan:
         self._broker = broker
         self.request = request
         self._elsewhere: dict[Partition, int] = {}
-        """Partitions that the consumer shall read at another broker."""
+        """The preferred read replica of each partition that is redirected to another broker."""
         self._ends: dict[Partition, int] = {}
-        """Where logs end, as their originals have answered since this request came."""
+        """The log end offsets that leaders have reported since this request arrived."""
         by_id = request.version >= _BY_ID_FROM
         self._topics: list[tuple[str, bytes, list[tuple[FetchPartition, Partition | None]]]] = []
         count = 0
@@ -88,13 +88,14 @@ class FetchPlan:
 
     @property
     def token(self) -> int:
-        """The runtime's name for the request."""
+        """The runtime's id for the request."""
         return self.request.token
 
     def _redirect(self, broker: BrokerState, now: Instant) -> None:
-        """As original of active-active partitions, send consumers to the in-sync members in turn.
+        """As leader of active-active partitions, redirect consumers round-robin over the ISR.
 
-        Once: who comes back over the same connection is served here for a while.  [S004:6.2.3]
+        A consumer that returns on the same connection is served here for `redirect_ns`.
+        [S004:6.2.3]
         """
         redirected = self.request.client.redirected
         replicas = broker.replicas
@@ -117,8 +118,10 @@ class FetchPlan:
                         self._elsewhere[partition] = reader
 
     def is_beyond(self, broker: BrokerState) -> bool:
-        """Whether it begins behind what is committed here, and only another knows if it is behind
-        the end."""
+        """Whether a fetch offset is above the high watermark of a local follower.
+
+        Only the leader knows whether such an offset is out of range.
+        """
         return broker.replicas is not None and any(
             partition is not None
             and ask.fetch_offset > partition.high_watermark
@@ -128,7 +131,7 @@ class FetchPlan:
         )
 
     def _ask_end(self, broker: BrokerState, partition: Partition, now: Instant) -> None:
-        """Find out whether an offset that is not here yet will ever be."""
+        """Request the leader's log end, to decide whether the fetch offset is out of range."""
         assert broker.replicas is not None
 
         def told(end: int | Refused) -> None:
@@ -139,7 +142,7 @@ class FetchPlan:
         broker.replicas.questions.end_of(partition, told, now)
 
     def want(self, broker: BrokerState, now: Instant) -> None:
-        """Tell the replicas whose high watermark this fetch waits at.  [S004:R9]"""
+        """Notify the replicas whose high watermark this fetch waits at.  [S004:R9]"""
         if broker.replicas is None:
             return
         for _, _, asked in self._topics:
@@ -247,8 +250,8 @@ class FetchPlan:
     ) -> PartitionData:
         """Read one partition.
 
-        The first one that has data gives at least one whole batch, whatever the limits say: a
-        consumer whose limit is smaller than a batch must not stand still.
+        The first partition with data returns at least one whole batch, regardless of the limits, so
+        that a consumer whose limit is smaller than a batch still makes progress.
         """
         if topic and not may_topic(broker, self.request, Operation.READ, topic):
             error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
@@ -276,7 +279,7 @@ class FetchPlan:
             upper = certain
         records: Part = b""
         elsewhere = self._elsewhere.get(partition, -1)
-        if elsewhere >= 0:  # records beside it would be dropped by some clients
+        if elsewhere >= 0:  # some clients drop records that come with a redirect
             limit = 0
             first = False
         else:
@@ -323,8 +326,7 @@ def _position_error(
     *,
     at_deadline: bool,
 ) -> ErrorCode:
-    """Say what is wrong with where a fetch begins; `end` is what the original said, if it was
-    asked.  [S004:4.7]"""
+    """Check a fetch's epoch and offset. `end` is the leader's log end, if known. [S004:4.7]"""
     error = partition.epoch_error(ask.current_leader_epoch)
     if error is not ErrorCode.NONE:
         return error

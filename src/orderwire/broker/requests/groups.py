@@ -1,4 +1,4 @@
-"""Consumer groups on the wire: membership, offsets, administration."""
+"""Handlers for consumer groups: membership, offsets and administration."""
 
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, islice
@@ -114,7 +114,7 @@ def warn_of_limit(broker: BrokerState, group_id: str, now: Instant) -> None:
 def coordinator_for(
     broker: BrokerState, request: Request, operation: Operation, group_id: str, now: Instant
 ) -> Coordinator | ErrorCode:
-    """Return who may be asked for a group, or why this client may not, or not here."""
+    """Return a group's coordinator, or an error if it is not here or access is denied."""
     if not may_group(broker, request, operation, group_id):
         return ErrorCode.GROUP_AUTHORIZATION_FAILED
     broker.shards.open_standalone(now)
@@ -122,7 +122,7 @@ def coordinator_for(
 
 
 def _elsewhere(request: Request, response: msgspec.Struct) -> Reply:
-    """Send the client to another coordinator, not at once."""
+    """Delay the response to a failed coordinator lookup, which clients may retry at once."""
     return reply(request, response, delay_ns=RETRY_DELAY_NS)
 
 
@@ -149,7 +149,7 @@ def sync_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
 
 
 def heartbeat(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Note that a member lives."""
+    """Extend a member's session."""
     body = request.body
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if at is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:  # as in Kafka: sessions restart once loaded
@@ -163,7 +163,7 @@ def heartbeat(broker: BrokerState, request: Request, now: Instant) -> Reply | Ou
 
 
 def leave_group(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Take members out of a group."""
+    """Remove members from a group."""
     body = request.body
     leaving: list[tuple[str, str | None]] = [(body.member_id, None)]
     if request.version >= 3:
@@ -180,7 +180,7 @@ def leave_group(broker: BrokerState, request: Request, now: Instant) -> Reply | 
 
 
 def offset_commit(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Store how far a group has read; answered when that is as durable as the data."""
+    """Commit a group's offsets, and respond once they are as durable as produced records."""
     body = request.body
 
     def respond(errors: _Errors, otherwise: ErrorCode) -> OffsetCommitResponse:
@@ -326,7 +326,7 @@ def offset_delete(broker: BrokerState, request: Request, now: Instant) -> Reply 
 
 
 def offset_fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Tell how far groups have read, once that is committed."""
+    """Report the offsets of groups, once the coordinator's writes are committed."""
     body = request.body
     asked = body.groups if request.version >= 8 else [body]
     results: list[_Fetched | ErrorCode] = []

@@ -1,4 +1,4 @@
-"""Requests that are held until this broker has heard of what they name."""
+"""Holds a request until this broker has current metadata for its topics and partitions."""
 
 import msgspec
 
@@ -26,11 +26,11 @@ class _Held:
 
     @property
     def token(self) -> int:
-        """The runtime's name for the request."""
+        """The runtime's id for the request."""
         return self._request.token
 
     def serve(self, now: Instant) -> None:
-        """Do what it asks for, unless its connection is gone."""
+        """Decode and handle the request, unless its connection has closed."""
         if self._is_gone:
             return
         request, broker = self._request, self._broker
@@ -41,11 +41,11 @@ class _Held:
             broker.parked.answer(request.token, outcome)
 
     def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
-        """Who waits for news has time limits of its own."""
+        """Keep waiting: `Settling` and `LaneRanks` have their own timeouts."""
         return None
 
     def leave(self) -> None:
-        """Its connection is gone."""
+        """Cancel the request, because its connection has closed."""
         self._is_gone = True
 
 
@@ -57,7 +57,7 @@ def holds(
     at: int,
     now: Instant,
 ) -> bool:
-    """Whether a request is kept for a moment; its body begins in the frame at `at`."""
+    """Hold a request if it must wait, and return whether it does. Its body is `frame[at:]`."""
     names = named(broker, request)
     lack = replicas.settling.lack(names, now, len(frame)) if names else None
     if lack is None and not _unranked(broker, replicas, request, names):

@@ -1,4 +1,4 @@
-"""What requests name: before they are served, the broker should have heard of it."""
+"""Extracts the topics and partitions whose metadata a request needs before it is served."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeAlias
@@ -20,7 +20,7 @@ _Naming: TypeAlias = Callable[[BrokerState, Request], Iterable[Named]]
 
 
 def named(broker: BrokerState, request: Request) -> list[Named]:
-    """Return what a request names that its client may know of; nothing where it matters not."""
+    """Return the topics that a request may wait for, among those that its client may access."""
     naming = _NAMINGS.get(request.api.key)
     if naming is None:
         return []
@@ -54,8 +54,8 @@ def _metadata(broker: BrokerState, request: Request) -> Iterable[Named]:
 
 
 def _produced(broker: BrokerState, request: Request) -> Iterable[Named]:
-    """Only what replicas here do not take now: the rest is what there is most of."""
-    if not request.body.acks:  # nobody waits for an answer
+    """Return only partitions that cannot accept writes here now, so the usual case is cheap."""
+    if not request.body.acks:  # the producer expects no response
         return []
     found = []
     for topic in request.body.topic_data:
@@ -90,7 +90,7 @@ def _epochs(broker: BrokerState, request: Request) -> Iterable[Named]:
 
 
 def _elections(broker: BrokerState, request: Request) -> Iterable[Named]:
-    """Who asks that another be elected than is in sync finds nobody who leads."""
+    """An unclean election waits only for its topics, since its partitions have no leader."""
     asked = request.body.topic_partitions or ()
     if request.version >= 1 and request.body.election_type != _PREFERRED:
         return [Named(one.topic) for one in asked]

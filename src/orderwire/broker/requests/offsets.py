@@ -43,7 +43,7 @@ LATEST_TIERED = -5
 
 
 def list_offsets(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Find offsets by time, or the first and the next one."""
+    """Find offsets by timestamp, or the earliest and the latest offset."""
     topics = []
     hasty = False
     for topic in request.body.topics:
@@ -128,10 +128,10 @@ def _found(partition: Partition, timestamp_ms: int, offset: int) -> ListOffsetsP
 
 
 def _place_error(broker: BrokerState, partition: Partition) -> ErrorCode:
-    """Say why this replica does not answer for the partition.
+    """Return why this replica cannot report the partition's offsets, or NONE.
 
-    With lanes every client has a leader of its own; otherwise only the original answers, once it
-    knows what is committed.
+    With replication lanes each client has its own leader. In the other modes only the leader
+    responds, once it knows what is committed.
     """
     replica = partition.replica
     if replica is None:
@@ -145,11 +145,11 @@ def _place_error(broker: BrokerState, partition: Partition) -> ErrorCode:
 
 
 def offset_for_leader_epoch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Tell where an epoch ends, from the log's history.
+    """Report the end offset of leader epochs, from the log's epoch history.
 
-    Not cut at the high watermark: an original that has too few members after all brokers were down
-    knows less of what is committed than a consumer has read, and would tell it that its log was
-    truncated.
+    The offset is not capped at the high watermark. After an outage of all brokers, a leader with
+    too few followers can have a high watermark below a consumer's position, and the consumer would
+    wrongly conclude that the log was truncated.
     """
     topics = []
     for topic in request.body.topics:
@@ -183,7 +183,7 @@ def _epoch_end(partition: Partition, epoch: int) -> tuple[int, int]:
 
 
 def delete_records(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Move the start of logs forward; -1 stands for the high watermark."""
+    """Advance the start offset of logs; -1 means the high watermark."""
     asked = [
         (topic.name, one.partition_index, one.offset)
         for topic in request.body.topics
@@ -241,7 +241,7 @@ def _deletion(
         and broker.replicas is not None
         and original is not None
         and original != broker.replicas.me
-    ):  # the client takes us for the leader; the original is who moves the start
+    ):  # this broker leads the client's lane, but only the partition's leader moves the start
         cluster, topic = broker.replicas.cluster, partition.of
 
         def begin(done: Done) -> None:

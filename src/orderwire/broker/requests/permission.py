@@ -1,4 +1,4 @@
-"""Whether a client may: what handlers ask before they do or tell anything."""
+"""The authorisation checks that handlers make before they change or reveal anything."""
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replies import Client, Request
@@ -22,7 +22,7 @@ __all__ = [
 
 
 FORBIDDEN = (ErrorCode.TOPIC_AUTHORIZATION_FAILED,)
-"""What is said of a topic that is there."""
+"""The errors that are reported even if the topic exists."""
 _CONFIGS = (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)
 _CHANGES = (Operation.CREATE, Operation.ALTER)
 _OPERATIONS = {
@@ -48,7 +48,7 @@ def authorized_operations(
 def may(
     broker: BrokerState, client: Client, operation: Operation, kind: ResourceType, name: str
 ) -> bool:
-    """Whether this client may do this."""
+    """Whether a client is authorised for an operation on a resource."""
     guard = broker.guard
     return guard is None or guard.permits(client.principal, client.host, operation, kind, name)
 
@@ -74,7 +74,7 @@ def may_cluster(broker: BrokerState, request: Request, operation: Operation) -> 
 
 
 def may_create(broker: BrokerState, request: Request, name: str) -> bool:
-    """Whether the client may make this topic."""
+    """Whether the client may create this topic."""
     return may_cluster(broker, request, Operation.CREATE) or may_topic(
         broker, request, Operation.CREATE, name
     )
@@ -91,7 +91,7 @@ def may_produce_somewhere(broker: BrokerState, request: Request) -> bool:
 
 
 def unseen_topic(broker: BrokerState, request: Request, name: str) -> ErrorCode:
-    """What a client hears of a topic that it names by id: not even that there is one."""
+    """Return the error for a denied topic id. Without DESCRIBE, it hides that the topic exists."""
     if may_topic(broker, request, Operation.DESCRIBE, name):
         return ErrorCode.TOPIC_AUTHORIZATION_FAILED
     return ErrorCode.UNKNOWN_TOPIC_ID

@@ -58,7 +58,7 @@ _TOO_EARLY = Refused(
     "an earlier batch of this producer could not be written to disk; retry that batch first",
 )
 _CLIENT_ID_AT = 10
-"""Where the client id stands in a request, behind key, version, correlation id and its length."""
+"""The position of the client id: after the key, version, correlation id and its own length."""
 
 
 def produce(
@@ -69,10 +69,10 @@ def produce(
     *,
     verified: bool = False,
 ) -> Reply | Outcome:
-    """Append every batch and tell its offset.
+    """Append every batch, and report its offset.
 
-    With acks=0 there is no reply; then an error closes the connection, which is the only way to
-    tell the producer (it asks for metadata again). `unconverted` is passed after recompression.
+    With acks=0 there is no reply. An error then closes the connection, which is the only way to
+    make the producer refresh its metadata. `unconverted` is passed after recompression.
     """
     body = request.body
     acks = body.acks
@@ -147,9 +147,10 @@ def produce(
 def _topic_name(
     broker: BrokerState, request: Request, topic: TopicProduceData, now: Instant, *, by_id: bool
 ) -> tuple[str, ErrorCode]:
-    """Return the topic's name, and what to say if it is missing; NONE: only a partition may be.
+    """Resolve, authorise and possibly auto-create a topic; return its name and an error code.
 
-    One of FORBIDDEN: it is to be said even if the topic is there.
+    An error in FORBIDDEN applies even if the topic exists. With NONE, the caller must still look up
+    each partition.
     """
     if by_id:
         found = broker.topics.by_id(bytes(topic.topic_id))
@@ -202,10 +203,9 @@ def produce_single(
     token: int,
     now: Instant,
 ) -> Reply | Outcome | None:
-    """Serve the simple request: one topic, one partition, a reply.  None: go the general way.
+    """Serve a request for one partition that expects a reply, on the fast path.
 
-    `data` is the frame, whose client id has this length.  Nothing has happened when it returns
-    None.
+    `data` is the frame. Returns None, without any effect, if the request needs the general path.
     """
     at = body_at(data, version, client_id_bytes)
     found = None if at is None else read_single_produce(data, at, version)
@@ -229,7 +229,7 @@ def produce_single(
     if (config := partition.log.config).log_append_time or config.compression is not None:
         return None
     if partition.replica is not None and not partition.replica.takes_produce:
-        return None  # it may be held until ours does
+        return None  # the general path can hold it until the replica is ready
     if broker.guard is not None and (
         is_transactional(records)
         or not may(broker, client, Operation.WRITE, ResourceType.TOPIC, name)

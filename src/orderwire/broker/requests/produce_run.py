@@ -1,4 +1,4 @@
-"""Produce by clients that do not batch: every request of a run in one append and one answer."""
+"""The fast path for clients that do not batch: consecutive requests share one append."""
 
 import msgspec
 from crc32c import crc32c
@@ -35,9 +35,9 @@ class Run(msgspec.Struct, frozen=True, gc=False):
     reply: Reply | None
     """Their response frames, in order; None: they come later, together, under the token."""
     requests: int
-    """How many they were."""
+    """The number of requests."""
     end: int
-    """Where the frame behind the last of them begins."""
+    """The position of the frame after the last one."""
 
 
 def produce_run(
@@ -52,12 +52,13 @@ def produce_run(
     requests_max: int,
     request_bytes_max: int,
 ) -> Run | None:
-    """Serve the frames from this offset on that have this shape and nothing unusual.
+    """Serve the consecutive frames from `at` on that have this shape and need no special handling.
 
-    A request is usual when it is whole, with one good batch that fits into the active segment: then
-    it would be stored and answered by itself in just the same way.  The first other one ends the
-    run.  A partition's replica gets the batches as one request, and answers once.  None: not even
-    the first is usual; nothing has happened.
+    A request qualifies if it is complete and has one valid batch that fits into the active segment.
+    Serving it individually would have the same result. The first other request ends the run. A
+    replica gets all batches as one request, and returns one result.
+
+    Returns None if no request was served.
     """
     partition = _partition(broker, shape)
     if partition is None or not may(
@@ -172,7 +173,7 @@ def produce_run(
         return None
     try:
         log.append_admitted(b"".join(parts), Admitted(batches, offset, sequenced), now_ms)
-    except StorageError:  # each request by itself tells its client
+    except StorageError:  # each request is then served individually, and reports the error
         return None
     broker.appended(partition)
     frames = shape.answers(stored, log.start_offset)
@@ -180,22 +181,22 @@ def produce_run(
 
 
 class _Alike(msgspec.Struct, frozen=True, gc=False):
-    """Requests of one shape, of producers without sequences, as far as their heads tell."""
+    """Requests of one shape from non-idempotent producers. Only their headers are checked."""
 
     parts: list[memoryview]
-    """A batch each."""
+    """The batch of each request."""
     asked: list[tuple[int, int]]
-    """Correlation id, and where its offset stands behind the first one's."""
+    """Each request's correlation id, and its base offset relative to the first request's."""
     count: int
-    """Records of all."""
+    """The total number of records."""
     end: int
-    """Where the frame behind the last begins."""
+    """The position of the frame after the last one."""
 
 
 def _alike(
     shape: ProduceShape, data: memoryview, at: int, requests_max: int, request_bytes_max: int
 ) -> _Alike:
-    """Find the requests from here on that one append can take; it checks their content."""
+    """Collect the requests from `at` on that can share an append, which validates them."""
     unpack = shape.head.unpack_from
     key, prefix, around, tags_bytes = shape.key, shape.prefix, shape.around, shape.tags_bytes
     have = len(data)
@@ -263,12 +264,12 @@ def _ask_replica(
     token: int,
     now: Instant,
 ) -> Run | None:
-    """Hand requests to a replica as one; their answers follow from the one that it gives."""
+    """Pass requests to a replica as one, and derive their responses from its result."""
     if len(found.asked) < 2:
         return None
     waiting = RunWaiting(broker, token, shape, partition, found.asked, found.count)
     waiting.ask(client.connection, bytearray().join(found.parts), shape.acks, now)
-    if waiting.is_content_refused:  # whose?  Each by itself will be told.
+    if waiting.is_content_refused:  # serve them individually, to find the invalid batch
         return None
     if waiting.done is None:
         waiting.parked = True
@@ -280,5 +281,5 @@ def _partition(broker: BrokerState, shape: ProduceShape) -> Partition | None:
     if shape.version >= BY_ID_FROM:
         topic = broker.topics.by_id(shape.topic)
         return None if topic is None else broker.partition(topic.name, shape.index)
-    # No topic's name has a replacement character: what is no UTF-8 is not found.
+    # Invalid UTF-8 matches no topic, because no topic name has a replacement character.
     return broker.partition(shape.topic.decode(errors="replace"), shape.index)

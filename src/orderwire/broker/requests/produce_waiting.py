@@ -1,4 +1,4 @@
-"""Produce requests that wait for replicas: answered when every partition's replica has answered."""
+"""Produce requests that wait for the result of each partition's replica."""
 
 from contextlib import suppress
 
@@ -28,43 +28,43 @@ _OF_THE_CONTENT = frozenset(
         ErrorCode.UNSUPPORTED_FOR_MESSAGE_FORMAT,
     }
 )
-"""What a replica says of batches that it will not take as they are."""
+"""The errors with which a replica refuses a batch for its content."""
 _TIMED_OUT = Refused(ErrorCode.REQUEST_TIMED_OUT, "timed out waiting for the replicas")
 
 
 def answer_by(broker: BrokerState, timeout_ms: int, now: Instant) -> Instant:
-    """Until when a request is answered, whatever replicas do: as its client asked."""
+    """Return a request's deadline: the client's timeout, capped at `produce_wait_max_ns`."""
     wait_ns = max(timeout_ms, 1) * NS_PER_MS
     return Instant(now + min(wait_ns, broker.settings.produce_wait_max_ns))
 
 
 class ProduceWaiting:
-    """A produce request; its partitions' answers in the order of the request."""
+    """A produce request that collects its partitions' results, in the order of the request."""
 
     __slots__ = ("_asked", "_broker", "_missing", "_request", "_responses", "_slots", "complete")
 
     def __init__(
         self, broker: BrokerState, request: Request, responses: list[TopicProduceResponse]
     ) -> None:
-        """`responses` is filled: where a partition's answer is to come it has a placeholder."""
+        """`responses` is updated in place, and has a placeholder for each pending result."""
         self._broker = broker
         self._request = request
         self._responses = responses
         self._slots: list[tuple[list[PartitionProduceResponse], int, Partition, Instant]] = []
         self._asked: dict[int, int] = {}
-        """What each replica is to be asked under, by position."""
+        """The number that `Replicas.produce` returned, by position."""
         self._missing = 0
         self.complete = False
-        """Every partition was handed to its replica."""
+        """Whether every partition's batches have been passed to its replica."""
 
     @property
     def token(self) -> int:
-        """The runtime's name for the request."""
+        """The runtime's id for the request."""
         return self._request.token
 
     @property
     def missing(self) -> int:
-        """Answers that have not come."""
+        """The number of pending results."""
         return self._missing
 
     def ask(
@@ -74,7 +74,7 @@ class ProduceWaiting:
         records: Buffer,
         now: Instant,
     ) -> None:
-        """Hand a partition's batches to its replica; its answer goes to the end of `answers`."""
+        """Pass a partition's batches to its replica, and reserve the next entry of `answers`."""
         replicas = self._broker.replicas
         assert replicas is not None
         position = len(self._slots)
@@ -87,7 +87,7 @@ class ProduceWaiting:
         self._asked[position] = number
 
     def answered(self, position: int, result: Appended | Refused) -> None:
-        """Take a replica's answer."""
+        """Store a replica's result, and respond if it was the last."""
         answers, at, partition, asked_at = self._slots[position]
         answers[at] = produced(partition, result, asked_at)
         self._asked.pop(position, None)
@@ -96,14 +96,14 @@ class ProduceWaiting:
             self._broker.parked.finish(self, self.reply())
 
     def reply(self) -> Reply:
-        """Encode what there is."""
+        """Encode the response with the results so far."""
         errors = {one.error_code for topic in self._responses for one in topic.partition_responses}
         hasty = not errors.isdisjoint(RETRIED_AT_ONCE)
         delay_ns = RETRY_DELAY_NS if hasty else 0
         return reply(self._request, ProduceResponse(self._responses), delay_ns=delay_ns)
 
     def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
-        """Answer what has no answer with a timeout."""
+        """At the deadline, respond with a timeout for each pending partition."""
         if not at_deadline:
             return None
         waiting = list(self._asked)
@@ -114,7 +114,7 @@ class ProduceWaiting:
         return self.reply()
 
     def leave(self) -> None:
-        """Forget what was asked for."""
+        """Stop waiting for the replicas."""
         asked, self._asked = self._asked, {}
         replicas = self._broker.replicas
         assert replicas is not None
@@ -123,7 +123,7 @@ class ProduceWaiting:
 
 
 class _AskedOnce:
-    """What one replica was asked for once; the answer is encoded when it comes."""
+    """A single produce call to one replica. The reply is encoded when the result arrives."""
 
     __slots__ = ("_broker", "_number", "_partition", "done", "parked", "token")
 
@@ -136,7 +136,7 @@ class _AskedOnce:
         self.parked = False
 
     def ask(self, connection: int, records: Buffer, acks: int, now: Instant) -> None:
-        """Hand the batches to the replica."""
+        """Pass the batches to the replica."""
         replicas = self._broker.replicas
         assert replicas is not None
         number = replicas.produce(self._partition, self, 0, connection, records, acks, now)
@@ -144,21 +144,21 @@ class _AskedOnce:
             self._number = number
 
     def answered(self, position: int, result: Appended | Refused) -> None:
-        """Take the replica's answer."""
+        """Encode the replica's result, and respond if the request is parked."""
         self._number = None
         self.done = self._encoded(result)
         if self.parked:
             self._broker.parked.finish(self, self.done)
 
     def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
-        """Answer with a timeout."""
+        """Return the reply if it is ready, or a timeout at the deadline."""
         if not at_deadline:
             return self.done
         self.leave()
         return self._encoded(_TIMED_OUT)
 
     def leave(self) -> None:
-        """Forget what was asked for."""
+        """Stop waiting for the replica."""
         if self._number is not None:
             assert self._broker.replicas is not None
             self._broker.replicas.forget(self._partition, self._number)
@@ -169,7 +169,7 @@ class _AskedOnce:
 
 
 class SingleWaiting(_AskedOnce):
-    """The simple request: one partition, never decoded as a whole."""
+    """A fast-path request for one partition, which is never fully decoded."""
 
     __slots__ = ("_correlation_id", "_topic", "_version")
 
@@ -203,7 +203,7 @@ class SingleWaiting(_AskedOnce):
 
 
 class RunWaiting(_AskedOnce):
-    """Many simple requests that a replica was handed as one."""
+    """Consecutive fast-path requests that were passed to a replica as one."""
 
     __slots__ = ("_asked", "_count", "_shape", "is_content_refused")
 
@@ -216,13 +216,13 @@ class RunWaiting(_AskedOnce):
         asked: list[tuple[int, int]],
         count: int,
     ) -> None:
-        """`asked` has the correlation id of each, and where its records begin among all `count`."""
+        """`asked` has each request's correlation id and first index among the `count` records."""
         super().__init__(broker, token, partition)
         self._shape = shape
         self._asked = asked
         self._count = count
         self.is_content_refused = False
-        """Whether one of the batches is no good: then nothing was stored."""
+        """Whether a batch was invalid, in which case none was stored."""
 
     def _encoded(self, result: Appended | Refused) -> Reply:
         shape = self._shape
@@ -245,7 +245,7 @@ class RunWaiting(_AskedOnce):
 def refused_single(
     version: int, correlation_id: int, topic: bytes, partition: Partition, refused: Refused
 ) -> Reply:
-    """The answer to a simple request of which nothing came; `topic` is what it named."""
+    """Build the error reply to a fast-path request. `topic` is the name or id that it used."""
     by_id = version >= BY_ID_FROM
     name, topic_id = ("", topic) if by_id else (partition.topic, b"")
     answer = TopicProduceResponse(name, topic_id, [refusal(partition.index, refused)])
@@ -278,7 +278,7 @@ def produced(
 
 
 def refusal(index: int, refused: Refused) -> PartitionProduceResponse:
-    """A partition's part of a response when nothing was done."""
+    """Build a partition's part of a response for a refused append."""
     errors = tuple(BatchIndexAndErrorMessage(*each) for each in refused.record_errors)
     return PartitionProduceResponse(
         index, refused.error, -1, record_errors=errors, error_message=refused.message

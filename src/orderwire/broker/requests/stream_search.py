@@ -25,7 +25,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 
 STEP_BYTES = 2 << 20
-"""What one step reads. Other requests are served between the steps."""
+"""The most bytes that one step reads. Other requests are served between the steps."""
 SEARCH_NS = 3 * NS_PER_S
 """After this long the response reports the progress, and the client's next fetch continues."""
 CLAIM_NS = 3 * NS_PER_S

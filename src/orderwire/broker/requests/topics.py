@@ -1,4 +1,4 @@
-"""Topics on the wire: create, delete, more partitions."""
+"""CreateTopics, DeleteTopics and CreatePartitions."""
 
 from functools import partial
 
@@ -46,7 +46,7 @@ _TWICE = "the request names topic {!r} more than once"
 
 
 def create_topics(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Make topics, or only say whether they could be made."""
+    """Create topics, or only validate the request."""
     body = request.body
     names = [one.name for one in body.topics]
     checked: list[Topic | Refusal] = []
@@ -103,7 +103,7 @@ def _store(broker: BrokerState, topic: Topic, now: Instant) -> Part:
 
 
 def _checked(broker: BrokerState, ask: CreatableTopic) -> Topic | Refusal:
-    """Return the topic as it would be made."""
+    """Validate a creation, and return the topic without storing it."""
     alone = broker.replicas is None
     partitions = ask.num_partitions
     assigned: list[tuple[int, ...]] = []
@@ -218,7 +218,7 @@ def delete_topics(broker: BrokerState, request: Request, now: Instant) -> Reply 
 
 
 def create_partitions(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
-    """Give topics more partitions, or only say whether that could be done."""
+    """Add partitions to topics, or only validate the request."""
     body = request.body
     names = [one.name for one in body.topics]
     parts: list[Part] = []
@@ -252,7 +252,7 @@ def create_partitions(broker: BrokerState, request: Request, now: Instant) -> Re
 
 
 def _grown(broker: BrokerState, ask: CreatePartitionsTopic) -> Topic | Refusal:
-    """Return the topic as it would be."""
+    """Validate new partitions, and return the changed topic without storing it."""
     topic = broker.topics.get(ask.name)
     if topic is None:
         message = f"topic {ask.name!r} does not exist"
