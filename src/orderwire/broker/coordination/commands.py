@@ -1,4 +1,4 @@
-"""What may be asked of ZooKeeper, and what it answers: of a server, or of a model of one."""
+"""ZooKeeper commands and their results, for a real server or a model of one."""
 
 from enum import Enum
 from typing import TypeAlias
@@ -6,11 +6,11 @@ from typing import TypeAlias
 import msgspec
 
 ANY_VERSION = -1
-"""Whatever the znode's version is."""
+"""Matches every version of a znode."""
 
 
 class Create(msgspec.Struct, frozen=True):
-    """Make a znode: an ephemeral one goes with the session, `sequence` numbers its name."""
+    """Create a znode. An `ephemeral` one ends with the session; `sequence` appends a number."""
 
     path: str
     data: bytes = b""
@@ -19,7 +19,7 @@ class Create(msgspec.Struct, frozen=True):
 
 
 class Set(msgspec.Struct, frozen=True):
-    """Replace what a znode holds, if it has this version."""
+    """Replace a znode's data, if it has this version."""
 
     path: str
     data: bytes
@@ -34,7 +34,7 @@ class Delete(msgspec.Struct, frozen=True):
 
 
 class Check(msgspec.Struct, frozen=True):
-    """Go on only if the znode is there with this version; in a transaction alone."""
+    """Fail unless the znode exists with this version. Valid only in a transaction."""
 
     path: str
     version: int = ANY_VERSION
@@ -44,27 +44,27 @@ Operation: TypeAlias = Create | Set | Delete | Check
 
 
 class Multi(msgspec.Struct, frozen=True):
-    """All of these or none, at one moment."""
+    """A transaction, which applies all of its operations atomically or none."""
 
     operations: tuple[Operation, ...]
 
 
 class Get(msgspec.Struct, frozen=True):
-    """Read what a znode holds; `watch`: tell once when it is changed or deleted."""
+    """Read a znode. A `watch` fires once when it is changed or deleted."""
 
     path: str
     watch: bool = False
 
 
 class Exists(msgspec.Struct, frozen=True):
-    """Ask whether a znode is there; `watch`: tell once when it is made, changed or deleted."""
+    """Check whether a znode exists. A `watch` fires once when it is created, changed or deleted."""
 
     path: str
     watch: bool = False
 
 
 class Children(msgspec.Struct, frozen=True):
-    """Read the names below a znode; `watch`: tell once when one comes or goes."""
+    """List a znode's children. A `watch` fires once when a child is created or deleted."""
 
     path: str
     watch: bool = False
@@ -74,7 +74,7 @@ Command: TypeAlias = Create | Set | Delete | Multi | Get | Exists | Children
 
 
 class Failure(Enum):
-    """Why a command was not carried out."""
+    """Why a command failed."""
 
     NO_ZNODE = "the znode does not exist"
     ZNODE_EXISTS = "the znode already exists"
@@ -84,25 +84,25 @@ class Failure(Enum):
 
 
 class MultiFailure(msgspec.Struct, frozen=True):
-    """None of a transaction was done, since this operation of it, from 0, could not be."""
+    """A transaction had no effect, because the operation at `index`, counted from 0, failed."""
 
     index: int
     failure: Failure
 
 
 class Znode(msgspec.Struct, frozen=True):
-    """What a znode holds."""
+    """A znode's data and metadata."""
 
     data: bytes
     version: int
-    """How often its data were replaced."""
+    """The number of times that its data was replaced."""
     created_zxid: int
-    """The transaction that made it: two of one path have different ones."""
+    """The transaction that created it, which distinguishes successive znodes at one path."""
     created_ms: int
-    """Wall clock of the server that led the ensemble, since 1970."""
+    """Its creation time by the clock of the ensemble's leader, in milliseconds since 1970."""
     owner: int = 0
-    """The session that it goes with; 0 when it stays."""
+    """The session of an ephemeral znode; 0 for a persistent one."""
 
 
 Made: TypeAlias = str | int | None
-"""What an operation of a transaction answers: Create the path, Set the new version."""
+"""The result of one operation in a transaction: the path for Create, the new version for Set."""

@@ -1,4 +1,4 @@
-"""Where a cluster keeps what in ZooKeeper, and in which form.  [S004:4.6]
+"""The paths and data formats of a cluster's znodes.  [S004:4.6]
 
 Everything is below `/orderwire`, in the chroot of the ensemble's address:
 `brokers/<id>` · `topics/<name>/<index>/{epoch,original,isr,syncStart,syncEnd,lost,lock/<id>}` ·
@@ -32,14 +32,14 @@ RECOVERING = f"{ROOT}/recovering"
 OUTDATED = f"{ROOT}/outdated"
 LEVELS = f"{ROOT}/levels"
 FOLDERS = (BROKERS, TOPICS, USERS, DELETED, OUTDATED, LEVELS)
-"""What has to be there before all else."""
+"""The parent znodes, which must be created first."""
 FEATURE_LEVEL = 2
 """Raised by a release that writes or sends something that older brokers cannot read."""
 OUTDATED_BELOW = 1
 """`OUTDATED` lists the brokers below this level. Brokers of level 1 maintain it too."""
 BROKER_ID_MAX = (1 << 31) - 1
 REPLICAS_MAX = 128
-"""Brokers of one partition."""
+"""The most replicas of one partition."""
 _NUMBER = re.compile(rb"-1|0|[1-9][0-9]{0,18}")
 _TOPIC_ID_BYTES = 16
 
@@ -47,17 +47,17 @@ _Data = TypeVar("_Data")
 
 
 class Malformed(RemoteProtocolError):
-    """A znode that no correct broker writes; the message says which and why."""
+    """A znode has content that no correct broker writes. The message names it and the fault."""
 
 
 class BrokerData(msgspec.Struct, frozen=True):
     """A live broker, in its `brokers/<id>`."""
 
     host: str
-    """Where clients find it."""
+    """The host that is advertised to clients."""
     port: int
     internal: str
-    """HOST:PORT where the other brokers find it."""
+    """The HOST:PORT to which other brokers connect."""
     incarnation: str
     """New at every start of a process."""
     listeners: dict[str, str] = {}
@@ -70,7 +70,7 @@ class BrokerData(msgspec.Struct, frozen=True):
 
 
 class OriginalData(msgspec.Struct, frozen=True):
-    """Who is original, in the ephemeral `original`."""
+    """A partition's leader, as stored in the ephemeral znode `original`."""
 
     id: BrokerId
     incarnation: str
@@ -78,27 +78,27 @@ class OriginalData(msgspec.Struct, frozen=True):
 
 
 class IsrData(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The in-sync set, and the epoch in which it was written."""
+    """The in-sync replicas (ISR), and the epoch in which it was written."""
 
     epoch: int
     isr: tuple[BrokerId, ...]
     unclean: bool = False
-    """Whether it was put in the place of one that is gone, and the loss is not told yet."""
+    """Whether an unclean election chose this ISR, and its loss is not recorded yet."""
     switched: int = 0
     """Id of the last reassignment that the ISR has switched to."""
 
 
 class TopicData(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What `topics/<name>` holds."""
+    """The content of `topics/<name>`."""
 
     topic_id: str
     """Hexadecimal."""
     partitions: int
     configs: dict[str, str]
     replicas: tuple[tuple[BrokerId, ...], ...]
-    """Of each partition, who is preferred as original first."""
+    """The brokers of each partition, preferred leader first."""
     replication: int = 0
-    """Copies that it shall have; 0: as many as it has."""
+    """The replication factor to reach as brokers join; 0 keeps the current replicas."""
     revision: int = 0
     """This field and the next two are absent until the first reassignment; see `Topic`."""
     moves: dict[int, Move] = {}
@@ -106,13 +106,13 @@ class TopicData(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LostData(msgspec.Struct, frozen=True):
-    """What `lost` holds: when S went back, and how far, oldest first.  [S004:4.8]"""
+    """The content of `lost`: each loss of committed offsets, oldest first. [S004:4.8]"""
 
     losses: tuple[Loss, ...]
 
 
 class SyncMark(msgspec.Struct, frozen=True):
-    """What `syncStart` and `syncEnd` hold."""
+    """The content of `syncStart` or `syncEnd`."""
 
     offset: int
     epoch: int
@@ -132,7 +132,7 @@ class SyncMark(msgspec.Struct, frozen=True):
 
 
 NO_SYNC = SyncMark(-1, -1, 0)
-"""Before anything was committed."""
+"""The initial mark, before anything is committed."""
 
 
 class PartitionPaths:
@@ -151,7 +151,7 @@ class PartitionPaths:
         self.lock = f"{self.me}/lock"
 
     def lock_of(self, broker: BrokerId) -> str:
-        """A broker's request for a round."""
+        """Return the path of the znode with which a broker requests a round."""
         return f"{self.lock}/{broker}"
 
 
@@ -161,30 +161,30 @@ def topic_path(name: str) -> str:
 
 
 def broker_path(broker: BrokerId) -> str:
-    """A broker's znode, there while it lives."""
+    """Return the path of a broker's ephemeral registration."""
     return f"{BROKERS}/{broker}"
 
 
 def encode(data: msgspec.Struct) -> bytes:
-    """Write what a znode holds."""
+    """Encode a znode's content as JSON."""
     return msgspec.json.encode(data)
 
 
 def decode(kind: type[_Data], path: str, data: bytes) -> _Data:
-    """Read what a znode holds.  Raises Malformed."""
+    """Decode a znode's JSON content. Raises Malformed."""
     what = f"{path} holds {data[:100]!r}"
     return parsed(msgspec.json.Decoder(kind).decode, data, what, Malformed)
 
 
 def decode_number(path: str, data: bytes) -> int:
-    """Read a number from −1 on.  Raises Malformed."""
+    """Decode an integer of at least −1. Raises Malformed."""
     if _NUMBER.fullmatch(data) is None:
         raise Malformed(f"{path} holds {data[:100]!r}; expected a number of at least -1")
     return int(data)
 
 
 def decode_broker_id(path: str, name: str) -> BrokerId:
-    """Read a znode's name that is a broker's number.  Raises Malformed."""
+    """Decode a broker id from a znode's name. Raises Malformed."""
     number = decode_number(path, name.encode())
     if not 0 <= number <= BROKER_ID_MAX:
         raise Malformed(f"{path} is not a valid broker id")
@@ -192,7 +192,7 @@ def decode_broker_id(path: str, name: str) -> BrokerId:
 
 
 def decode_isr(path: str, data: bytes) -> IsrData:
-    """Read an in-sync set: ascending, of at least one broker.  Raises Malformed."""
+    """Decode an ISR, which must be ascending and not empty. Raises Malformed."""
     found = decode(IsrData, path, data)
     _check_brokers(path, found.isr)
     return found

@@ -1,9 +1,9 @@
-"""A partition's epoch, original and in-sync set: read at one moment, and changed at one moment.
+"""Consistent reads and atomic updates of a partition's epoch, leader and ISR.
 
-The in-sync set is written by an original alone, in a transaction that finds its epoch unchanged and
-its `original` there; an epoch is begun by who makes `original`, in one transaction.  So what was
-read in turn, the epoch first, was true at one moment unless `original` or the in-sync set says a
-later epoch.
+Only the leader writes the ISR, in a transaction that checks that its epoch is unchanged and its
+znode `original` exists. An unclean election writes it while there is no leader. A new leader raises
+the epoch and creates `original` in one transaction. Sequential reads that begin with the epoch
+therefore form a consistent snapshot, unless `original` or the ISR has a later epoch.
 """
 
 import msgspec
@@ -29,22 +29,22 @@ from orderwire.broker.replication.view import BrokerId, Loss, Move, PartitionVie
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What a partition's znodes said at one moment, with what a compare-and-set needs."""
+    """A consistent snapshot of a partition's znodes, with the versions for a compare-and-set."""
 
     epoch: int
     epoch_version: int
     original: OriginalData | None
     owner: int
-    """The session of the original; 0 when there is none."""
+    """The leader's session; 0 if there is no leader."""
     isr: tuple[BrokerId, ...]
     isr_version: int
     sync_start: int = 0
-    """S + 1 as last written."""
+    """The high watermark (S + 1) that was last written to `syncStart`."""
     losses: tuple[Loss, ...] = ()
     lost_version: int = -1
-    """Of the znode that holds them; −1: there is none."""
+    """The version of the znode `lost`; −1 if it does not exist."""
     unclean: bool = False
-    """Whether the in-sync set was put in the place of one that is gone."""
+    """Whether an unclean election chose this ISR, and its loss is not recorded yet."""
     switched: int = 0
     """Id of the last reassignment that the ISR has switched to."""
 
@@ -78,9 +78,9 @@ def seen(
     sync_start: Znode | None = None,
     lost: Znode | None = None,
 ) -> Seen | None:
-    """Put together what was read in this order; None: they changed meanwhile, read again.
+    """Combine znodes that were read in the order of the parameters into a snapshot.
 
-    Raises Malformed.
+    Returns None if they changed meanwhile, and must be read again. Raises Malformed.
     """
     number = decode_number(paths.epoch, epoch.data)
     members = decode_isr(paths.isr, isr.data)
@@ -114,7 +114,7 @@ def seen(
 def elect(
     paths: PartitionPaths, now: Seen, me: BrokerId, incarnation: str, epoch: int
 ) -> tuple[OriginalData, tuple[Operation, ...]] | None:
-    """Become original with `epoch` + 1; None when it is known that it cannot be.  [R7]"""
+    """Build the transaction that makes `me` leader of `epoch` + 1; None if it cannot win. [R7]"""
     if now.epoch != epoch or now.original is not None or me not in now.isr:
         return None
     original = OriginalData(me, incarnation, epoch + 1)
@@ -126,7 +126,7 @@ def elect(
 
 
 def elected(now: Seen, original: OriginalData, owner: int) -> Seen:
-    """What the znodes say after an election that was won."""
+    """Return the snapshot after a successful `elect`."""
     return msgspec.structs.replace(
         now,
         epoch=original.epoch,
@@ -139,7 +139,7 @@ def elected(now: Seen, original: OriginalData, owner: int) -> Seen:
 def resign(
     paths: PartitionPaths, now: Seen, me: BrokerId, epoch: int
 ) -> tuple[Operation, ...] | None:
-    """Give the epoch up; None when it is not ours."""
+    """Build the transaction with which `me` resigns; None unless it leads this epoch."""
     if now.epoch != epoch or now.original is None or now.original.id != me:
         return None
     return Check(paths.epoch, now.epoch_version), Delete(paths.original)
@@ -148,9 +148,11 @@ def resign(
 def depose(
     paths: PartitionPaths, now: Seen, broker: BrokerId, incarnation: str
 ) -> tuple[Operation, ...] | None:
-    """Take the partition from a process that has ended, before its session does; None: it is not
-    that one's.  Should it live after all, it is as if its session had expired: others are elected
-    in a higher epoch, and it is told that its znode has gone.  [R7]
+    """Build the transaction that deposes an exited leader before its session expires. [R7]
+
+    Returns None unless that incarnation leads. If it is alive after all, the result is that of an
+    expired session: another broker is elected in a higher epoch, and the old leader is notified
+    that its znode was deleted.
     """
     original = now.original
     if original is None or (original.id, original.incarnation) != (broker, incarnation):
@@ -161,7 +163,7 @@ def depose(
 def change_isr(
     paths: PartitionPaths, now: Seen, me: BrokerId, wish: ChangeIsr
 ) -> tuple[Operation, ...] | None:
-    """Replace the in-sync set as original of an epoch; None when it is known that it cannot be."""
+    """Build the transaction that changes the ISR; None unless `me` leads the requested epoch."""
     if now.epoch != wish.epoch or now.original is None or now.original.id != me:
         return None
     assert me in wish.isr, f"broker {me} is original and leaves itself out of {wish.isr}"
@@ -187,8 +189,11 @@ def switch(
 
 
 def replace(paths: PartitionPaths, now: Seen, wish: Replace) -> tuple[Operation, ...] | None:
-    """Put one replica in the place of an in-sync set that is gone; None when it is known that it
-    cannot be.  Whoever is elected meanwhile changes the epoch.  [S004:4.8]"""
+    """Build the transaction that replaces a lost ISR by one replica. [S004:4.8]
+
+    Returns None if the partition has a leader or has changed. A concurrent election raises the
+    epoch, which makes the transaction fail.
+    """
     if (now.epoch, now.isr_version) != (wish.epoch, wish.version) or now.original is not None:
         return None
     data = IsrData(wish.epoch, (wish.member,), True, now.switched)
@@ -201,10 +206,10 @@ def replace(paths: PartitionPaths, now: Seen, wish: Replace) -> tuple[Operation,
 def set_sync(
     paths: PartitionPaths, now: Seen, me: BrokerId, wish: SetSync, least: int
 ) -> tuple[Operation, ...] | None:
-    """Write `syncStart` and `syncEnd` as original of an epoch; None when that is over.
+    """Build the transaction that writes `syncStart` and `syncEnd`; None unless `me` still leads.
 
-    What lies below `least`, the `syncStart` that is there, is left out: an original that few have
-    followed yet may know an older S.  [I6]
+    Offsets below `least`, the stored `syncStart`, are omitted: a new leader with few followers may
+    have an outdated high watermark. [I6]
     """
     if now.epoch != wish.epoch or now.original is None or now.original.id != me:
         return None
@@ -221,8 +226,10 @@ def set_sync(
 def lose(
     paths: PartitionPaths, now: Seen, me: BrokerId, wish: Lose
 ) -> tuple[Operation, ...] | None:
-    """Write down that S goes back, as original of an epoch; None when that is over.  Nothing else
-    takes `syncStart` back.  [S004:4.8]"""
+    """Build the transaction that records a loss of committed offsets. [S004:4.8]
+
+    Returns None unless `me` leads the requested epoch. Nothing else lowers `syncStart`.
+    """
     if now.epoch != wish.epoch or now.original is None or now.original.id != me:
         return None
     losses = with_loss(now.losses, Loss(wish.epoch, wish.start, wish.end, wish.unclean))
@@ -235,18 +242,19 @@ def lose(
         Set(paths.lost, data, now.lost_version) if written else Create(paths.lost, data),
         Set(paths.sync_start, mark),
         Set(paths.sync_end, mark),
-        # The same again, so that everybody looks; what an unclean election lost is told now.
+        # Rewriting the ISR fires every broker's watch. It also clears `unclean`, since the loss is
+        # now recorded.
         Set(paths.isr, encode(IsrData(wish.epoch, now.isr, False, now.switched)), now.isr_version),
     )
 
 
 def create_topic(topic: Topic) -> tuple[Operation, ...]:
-    """Make a topic with its partitions: every replica is in sync, nobody elected."""
+    """Build the transaction that creates a topic, with all replicas in sync and no leaders."""
     return Create(topic_path(topic.name), encode_topic(topic)), *_create_partitions(topic, 0)
 
 
 def change_topic(topic: Topic, partitions: int, version: int) -> tuple[Operation, ...]:
-    """Put this in place of a topic with so many partitions, if it has this version."""
+    """Build the transaction that updates a topic, given its old partition count and version."""
     changed = Set(topic_path(topic.name), encode_topic(topic), version)
     return changed, *_create_partitions(topic, partitions)
 

@@ -3,7 +3,7 @@
 1. `start_moves` adds the target's brokers to the partition's replicas. They catch up and join the
    in-sync replicas (ISR) like any returning replica.
 2. The leader (`Leadership`) then *switches*: it restricts the ISR to the target and writes the
-   move's id beside it. From then on only the target's brokers may join the ISR.
+   move's id with it. From then on only the target's brokers may join the ISR.
 3. `finish_moves` removes the other brokers from the topic, and only then do they delete their logs.
 
 Only step 3 removes replicas, so the ISR is always a subset of the replicas, even if a leader

@@ -1,8 +1,7 @@
-"""What a broker asks of its cluster, and what the cluster tells it.
+"""The interfaces between a broker and its cluster.
 
-Who is there, who is original of what, and topics are in ZooKeeper; the port hides it.  Every answer
-that may take time comes through a callback, in the broker's thread, perhaps before the call
-returns.
+They hide ZooKeeper, which stores the live brokers, the partition leaders and the topics. A result
+that may take time is passed to a callback in the broker's thread, possibly before the call returns.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -22,34 +21,37 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import Instant
 
 Done: TypeAlias = Callable[[Refusal | None], None]
-"""Called once: None when it was done."""
+"""Called once, with None on success."""
 GROUPS_TOPIC = "__consumer_offsets"
 """Holds consumer groups and their offsets.  Always active-standby."""
 
 
 class Question(IntEnum):
-    """What one broker asks another of a partition, beside what replicas tell each other."""
+    """The types of request between brokers, outside the replication protocols.
+
+    Each description begins with the recipient.
+    """
 
     DELETE_RECORDS = 0
-    """The original: forget records before this offset, and tell where the log begins then."""
+    """The leader: delete the records below this offset, and return the new log start offset."""
     END = 1
-    """The original: one behind the last offset that was assigned."""
+    """The leader: return the next offset that it will assign."""
     START = 2
-    """Any replica: where the log begins. A positive value requests batches for a repair."""
+    """Any replica: return the log start offset. A positive value requests batches for a repair."""
     HAND_OVER = 3
-    """The original: give the partition up to who is preferred; answered once it has begun."""
+    """The leader: transfer leadership to the preferred replica, and respond once that has begun."""
     EPOCH = 4
-    """Any replica: the epoch of its log's last batch, −1 where there is none; one that is blank,
-    and so is not elected, −3 less that."""
+    """Any replica: return the epoch of its last batch, or −1 if it has none. A blank replica, which
+    does not stand for election, returns −3 minus that value."""
     LOG_END = 5
-    """Any replica: one behind its log's last offset, committed or not."""
+    """Any replica: return its log end offset, including uncommitted records."""
     KNOWN_RANK = 6
     """Any broker: the rank of this client among a topic's clients, or −1."""
     ALLOCATE_RANK = 7
     """The live broker with the lowest id: the same, after allocating a rank if there is none."""
     OFFLINE = 8
-    """Any replica: the asking broker's is closed until the next connection. Release 0.3.0 does not
-    know this question."""
+    """Any replica: the sender's replica is closed until the next connection. Release 0.3.0 does not
+    know this request."""
     LEASE = 9
     """A follower: promise not to contend for the partitions in the detail, and return for how many
     of them. Release 0.3.0 does not know this question."""
@@ -60,11 +62,11 @@ class Question(IntEnum):
 
 
 Told: TypeAlias = Callable[[int | Refused], None]
-"""Called once with what a broker has answered."""
+"""Called once with a broker's response."""
 
 
 class BrokerAddress(msgspec.Struct, frozen=True):
-    """Where clients find a broker that lives."""
+    """The addresses that a live broker advertises to clients."""
 
     broker_id: BrokerId
     host: str
@@ -77,11 +79,11 @@ class BrokerAddress(msgspec.Struct, frozen=True):
 
 
 class Cluster(Protocol):
-    """What the broker may ask."""
+    """The cluster operations that a broker uses."""
 
     @property
     def cluster_id(self) -> str:
-        """The same at every broker, for ever."""
+        """The cluster's immutable id, which is the same on every broker."""
         ...
 
     @property
@@ -90,8 +92,10 @@ class Cluster(Protocol):
         ...
 
     def is_sure(self) -> bool:
-        """Whether nobody can have taken over from us, by our own clock: this process may have been
-        stopped without noticing yet.  [S004:4.6]"""
+        """Whether the ZooKeeper session is certainly valid, so no other broker has taken over.
+
+        It reads the local clock, since the process may have just resumed from a pause. [S004:4.6]
+        """
         ...
 
     def now(self) -> Instant:
@@ -107,20 +111,22 @@ class Cluster(Protocol):
         ...
 
     def brokers(self) -> Sequence[BrokerAddress]:
-        """Every broker that lives as far as known, ascending by id."""
+        """Return the registered brokers, ascending by id."""
         ...
 
     def may_have_ended(self, broker: BrokerId) -> bool:
-        """Whether another broker's process has ended, or is being looked after: `brokers` has it
-        until its session ends."""
+        """Whether another broker's process is known or suspected to have exited.
+
+        `brokers` still lists it until its session expires.
+        """
         ...
 
     def view(self, topic: Topic, index: int) -> PartitionView | None:
-        """The newest view of a partition, here or elsewhere; None when not known yet."""
+        """Return the latest view of any partition; None if it is not known yet."""
         ...
 
     def create(self, topic: Topic, done: Done) -> None:
-        """Make a topic with its partitions' znodes; its replicas are in `topic.replicas`."""
+        """Create a topic with its partitions' znodes; its replicas are in `topic.replicas`."""
         ...
 
     def delete(self, topic: Topic, done: Done) -> None:
@@ -128,17 +134,18 @@ class Cluster(Protocol):
         ...
 
     def change(self, topic: Topic, done: Done) -> None:
-        """Put this in place of the topic of the same id: other configs, more partitions, or more
-        replicas of them."""
+        """Replace the topic with this id, to change its settings, partition count or replicas."""
         ...
 
     def learn(self, topics: Sequence[str], done: Callable[[Instant], None]) -> None:
-        """Hear now of every topic that there is, and how these are by now: what is news of it is
-        told first.  `done` is called in any case, perhaps late."""
+        """Refresh the topic list and the named topics from ZooKeeper.
+
+        Updates are delivered before `done`, which is called even after a failure, possibly late.
+        """
         ...
 
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
-        """Hand out an id that no producer of the cluster ever had."""
+        """Allocate a producer id that the cluster has never used."""
         ...
 
     def ask(
@@ -151,27 +158,29 @@ class Cluster(Protocol):
         done: Told,
         detail: bytes = b"",
     ) -> None:
-        """Ask another broker; what it was told by replicas here before, it has taken by then."""
+        """Send a request to another broker, which handles it after earlier replication messages."""
         ...
 
     def break_links(self) -> None:
-        """End every connection to other brokers, soon, and connect anew: a replica here is no more.
+        """Close all connections to other brokers soon and reconnect, because a replica has closed.
 
-        `links_broken` follows once they have ended, after `disconnected` of each.
+        `links_broken` follows once they have ended, after `disconnected` for each.
         """
         ...
 
     def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
-        """Do what a replica here asks for beyond this broker: Tell, Elect, ChangeIsr, Note, …;
-        and Replace, of any partition."""
+        """Apply an effect that reaches beyond this broker, such as Tell, Elect, ChangeIsr or Note.
+
+        Effects come from a local replica, except Replace, which may concern any partition.
+        """
         ...
 
 
 class ClusterMember(Protocol):
-    """What the cluster tells a broker, in the broker's thread.  The broker core has these."""
+    """The cluster events that a broker handles, in its own thread."""
 
     def topic_changed(self, topic: Topic) -> None:
-        """A topic is there, or has more partitions or other configs than before."""
+        """A topic was created or changed."""
         ...
 
     def topic_gone(self, topic_id: bytes) -> None:
@@ -179,15 +188,15 @@ class ClusterMember(Protocol):
         ...
 
     def brokers_changed(self) -> None:
-        """`Cluster.brokers` says something else than before."""
+        """The result of `Cluster.brokers` has changed."""
         ...
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
-        """The view of a partition, here or elsewhere: new, changed, or after an attempt of ours."""
+        """Any partition's view is new or has changed, or this broker has tried to change it."""
         ...
 
     def session_in_doubt(self, in_doubt: bool) -> None:
-        """The ZooKeeper session may have ended, so that others are original; or it has not."""
+        """Whether the ZooKeeper session may have expired, so that other brokers may be leaders."""
         ...
 
     def session_lost(self) -> None:
@@ -195,19 +204,19 @@ class ClusterMember(Protocol):
         ...
 
     def connected(self, broker: BrokerId) -> None:
-        """A connection to another broker is there."""
+        """A connection to another broker was established."""
         ...
 
     def disconnected(self, broker: BrokerId) -> None:
-        """It broke, or the broker's znode is gone."""
+        """The connection to a broker broke, or its znode was deleted."""
         ...
 
     def links_broken(self) -> None:
-        """Every connection that there was at the last `break_links` has ended."""
+        """Every connection that existed at the last `break_links` has ended."""
         ...
 
     def locked(self, topic_id: bytes, index: int) -> None:
-        """Somebody made a child of the partition's `lock`."""
+        """A replica has requested a round, by creating a child of the partition's `lock`."""
         ...
 
     def sync_end_seen(self, topic_id: bytes, index: int, end: int, epoch: int, round: int) -> None:
@@ -233,8 +242,7 @@ def placed(
     first: int = 0,
     racks: Racks | None = None,
 ) -> tuple[tuple[BrokerId, ...], ...]:
-    """Spread partitions from index `first` on over brokers, in turn; each list begins with who is
-    preferred as original."""
+    """Assign replicas round-robin to the partitions from `first` on, preferred leader first."""
     ring = alternated(brokers, racks or {})
     lists = []
     for start in range(len(ring)):
@@ -251,5 +259,5 @@ def named_leader(client_id: str, host: str, members: Sequence[BrokerId]) -> Brok
 
 
 def group_partition(group_id: str, partitions: int) -> int:
-    """Which partition of the internal topic keeps this group."""
+    """Return the partition of an internal topic that holds this group or transactional id."""
     return crc32(group_id.encode()) % partitions

@@ -1,4 +1,4 @@
-"""Who this broker is, and which producer ids it has handed out."""
+"""The file `broker.json`: a standalone broker's cluster id and its reserved producer ids."""
 
 from base64 import urlsafe_b64encode
 from random import Random
@@ -22,7 +22,7 @@ REMEDY = (
 
 
 class StateDamaged(OrderwireError):
-    """The broker's own file does not read."""
+    """`broker.json` is corrupt or has an unknown version."""
 
 
 class _Kept(msgspec.Struct):
@@ -32,7 +32,7 @@ class _Kept(msgspec.Struct):
 
 
 class ProducerIds:
-    """Hands out producer ids, each at most once in the life of a data directory."""
+    """Allocates producer ids, each at most once per data directory."""
 
     def __init__(self, files: Storage, kept: _Kept) -> None:
         self._files = files
@@ -42,7 +42,7 @@ class ProducerIds:
 
     @classmethod
     def open(cls, files: Storage, chance: Random) -> tuple[str, "ProducerIds"]:
-        """Return the cluster's id and its producer ids; make them on the first start."""
+        """Return the cluster id and the allocator. The first start creates their file."""
         data = files.read_file(_FILE)
         if data is None:
             drawn = urlsafe_b64encode(chance.getrandbits(128).to_bytes(16, "big"))

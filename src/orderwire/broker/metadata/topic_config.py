@@ -1,4 +1,4 @@
-"""The configuration of a topic: which keys exist, what they may hold, what they are by default."""
+"""Topic settings: their keys, valid values and defaults."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -22,7 +22,7 @@ _REPLICA = re.compile(r"[0-9]{1,10}:[0-9]{1,10}")
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """Why a request was not carried out, for the client to read."""
+    """The error code and message with which a request is refused."""
 
     error: ErrorCode
     message: str

@@ -1,6 +1,6 @@
-"""Which topics exist: names, ids, partition counts, configurations.
+"""The store of topics: their names, ids, partition counts and settings.
 
-All of it is one small file, replaced as a whole at every change and before the change is answered.
+They share one small file, which each change replaces atomically before it is acknowledged.
 """
 
 import re
@@ -45,20 +45,20 @@ INTERNAL_CONFIGS = {
 
 
 class TopicsDamaged(OrderwireError):
-    """The file of topics does not read."""
+    """`topics.json` is corrupt or has an unknown version."""
 
 
 class TopicSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the broker decides for topics that do not say."""
+    """A broker's defaults and limits for topics."""
 
     auto_create: bool = True
-    """Whether metadata and produce requests make topics that are missing."""
+    """Whether Metadata and Produce requests create missing topics."""
     default_partitions: int = 1
-    """Partitions of a topic whose creator did not say."""
+    """The default number of partitions of a new topic."""
     partitions_max: int = 10_000
-    """Partitions of one topic."""
+    """The most partitions in one topic."""
     partitions_total_max: int = 100_000
-    """Partitions of one broker."""
+    """The most partitions in all topics together."""
     configs: dict[str, str] = {}
     """Topic settings that apply where a topic has none of its own."""
 
@@ -68,16 +68,14 @@ class Topic(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: str
     topic_id: bytes
-    """Sixteen bytes; a topic of the same name that is made later has another id."""
+    """Sixteen bytes. A topic that is recreated under the same name gets a new id."""
     partitions: int
     configs: dict[str, str] = {}
-    """What was set for this topic; everything else is the broker's default."""
+    """The topic's own settings, which override the broker's defaults."""
     replicas: tuple[tuple[int, ...], ...] = ()
-    """In a cluster: the brokers of each partition, who is preferred as original first; empty at a
-    broker that is alone."""
+    """The brokers of each partition, preferred leader first. Empty on a standalone broker."""
     replication: int = 0
-    """In a cluster: copies that each partition shall have once there are so many brokers; 0: as
-    many as it has."""
+    """The replication factor to reach as brokers join; 0 keeps the current replicas."""
     revision: int = 0
     """Counts the changes of `replicas` since the first reassignment."""
     moves: dict[int, Move] = {}
@@ -166,11 +164,11 @@ class TopicStore:
 
     @property
     def auto_create(self) -> bool:
-        """Whether missing topics are made when they are asked for."""
+        """Whether missing topics are created on first use."""
         return self._settings.auto_create
 
     def config(self, topic: Topic, name: str) -> str:
-        """Return the value of this key that holds for the topic."""
+        """Return the effective value of a topic's setting."""
         value = topic.configs.get(name)
         return self._inherited(topic, name)[0][0] if value is None else value
 
@@ -186,7 +184,7 @@ class TopicStore:
         return own + self._inherited(topic, name)
 
     def config_source(self, topic: Topic | None, name: str) -> ConfigSource:
-        """Say where the value of this key comes from."""
+        """Return the source of a setting's effective value."""
         return self.config_values(topic, name)[0][1]
 
     def _inherited(self, topic: Topic, name: str) -> list[tuple[str, ConfigSource]]:
@@ -218,7 +216,7 @@ class TopicStore:
     def create(
         self, name: str, partitions: int, configs: Mapping[str, str], *, dry_run: bool = False
     ) -> Topic | Refusal:
-        """Make a topic; -1 partitions stands for the default."""
+        """Create a topic. A partition count of -1 means the default."""
         why = name_error(name)
         if why is not None:
             return Refusal(ErrorCode.INVALID_TOPIC_EXCEPTION, why)
@@ -243,7 +241,7 @@ class TopicStore:
         return topic
 
     def take(self, topic: Topic) -> None:
-        """Keep a topic as it is given: it was checked where it was made."""
+        """Store a topic that has already been validated."""
         self._put(topic)
 
     def delete(self, topic: Topic) -> None:
@@ -271,7 +269,7 @@ class TopicStore:
     def configure(
         self, topic: Topic, changes: Mapping[str, str | None], *, dry_run: bool = False
     ) -> Topic | Refusal:
-        """Set keys, or give them back to the broker's default (None)."""
+        """Set keys. A value of None resets a key to the broker's default."""
         parsed = parse_configs({k: v for k, v in changes.items() if v is not None})
         if isinstance(parsed, Refusal):
             return parsed
@@ -292,7 +290,7 @@ class TopicStore:
         return None if refused is None else Refusal(refused.error, refused.message)
 
     def room_for(self, more: int) -> Refusal | None:
-        """Say why there cannot be so many partitions more."""
+        """Return a refusal if `more` further partitions would exceed `partitions_total_max`."""
         total = sum(topic.partitions for topic in self._by_name.values()) + more
         if total > self._settings.partitions_total_max:
             message = f"{total} partitions on this broker: its limit is"
@@ -346,7 +344,7 @@ class TopicStore:
 
 
 def name_error(name: str) -> str | None:
-    """Say why this is no name for a topic, or None."""
+    """Return why a topic name is invalid, or None."""
     if not name or name in (".", ".."):
         return f"topic name {name!r} is not allowed"
     if len(name) > TOPIC_NAME_CHARACTERS_MAX:

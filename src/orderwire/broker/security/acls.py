@@ -1,4 +1,4 @@
-"""Access control lists, with Kafka's meaning: deny wins, then allow, then nothing is allowed."""
+"""Access control lists, as in Kafka: DENY overrides ALLOW, and the default is to deny."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -16,11 +16,11 @@ ANY_HOST = "*"
 ANYBODY = "User:*"
 ANY_NAME = "*"
 CLUSTER_NAME = "kafka-cluster"
-"""What Kafka calls the one resource of its type."""
+"""Kafka's name for the only resource of type CLUSTER."""
 
 
 class ResourceType(IntEnum):
-    """What is guarded; Kafka's numbers."""
+    """Kafka's codes for resource types."""
 
     ANY = 1
     TOPIC = 2
@@ -32,7 +32,7 @@ class ResourceType(IntEnum):
 
 
 class PatternType(IntEnum):
-    """How a name is meant; ANY and MATCH in filters only."""
+    """How a resource name is matched. ANY and MATCH are valid only in filters."""
 
     ANY = 1
     MATCH = 2
@@ -41,7 +41,7 @@ class PatternType(IntEnum):
 
 
 class Operation(IntEnum):
-    """What is done; Kafka's numbers."""
+    """Kafka's codes for operations."""
 
     ANY = 1
     ALL = 2
@@ -58,7 +58,7 @@ class Operation(IntEnum):
 
 
 class Permission(IntEnum):
-    """Whether it is allowed; Kafka's numbers."""
+    """Kafka's codes for permission types."""
 
     ANY = 1
     DENY = 2
@@ -71,11 +71,11 @@ _IMPLIED_BY = {
     ),
     Operation.DESCRIBE_CONFIGS: frozenset({Operation.ALTER_CONFIGS}),
 }
-"""Who may do one of these may also do the first; a denial implies nothing."""
+"""An operation is allowed if one of these is allowed. A denial implies nothing."""
 
 
 class Binding(msgspec.Struct, frozen=True, order=True):
-    """One rule."""
+    """One ACL, also called a rule."""
 
     resource_type: ResourceType
     name: str
@@ -86,7 +86,7 @@ class Binding(msgspec.Struct, frozen=True, order=True):
     permission: Permission
 
     def check(self) -> None:
-        """Raises LocalProtocolError when this is a filter, or makes no sense."""
+        """Raises LocalProtocolError if a field is invalid, or valid only in a filter."""
         if (
             self.resource_type is ResourceType.ANY
             or self.operation is Operation.ANY
@@ -113,18 +113,18 @@ class Binding(msgspec.Struct, frozen=True, order=True):
             )
 
     def covers(self, name: str) -> bool:
-        """Whether the resource of this name is meant."""
+        """Whether the ACL applies to the resource with this name."""
         if self.pattern_type is PatternType.PREFIXED:
             return name.startswith(self.name)
         return self.name in (ANY_NAME, name)
 
     def speaks_of(self, principal: str, host: str) -> bool:
-        """Whether this client is meant."""
+        """Whether the ACL applies to this principal and host."""
         return self.principal in (ANYBODY, principal) and self.host in (ANY_HOST, host)
 
 
 class Filter(msgspec.Struct, frozen=True):
-    """Which rules are asked for; None and ANY match everything."""
+    """Selects ACLs. None and ANY match everything."""
 
     resource_type: ResourceType = ResourceType.ANY
     name: str | None = None
@@ -135,7 +135,7 @@ class Filter(msgspec.Struct, frozen=True):
     permission: Permission = Permission.ANY
 
     def matches(self, rule: Binding) -> bool:
-        """Whether this rule is asked for."""
+        """Whether the filter selects this ACL."""
         return (
             self.resource_type in (ResourceType.ANY, rule.resource_type)
             and self.operation in (Operation.ANY, rule.operation)
@@ -146,7 +146,7 @@ class Filter(msgspec.Struct, frozen=True):
         )
 
     def _names(self, rule: Binding) -> bool:
-        if self.pattern_type is PatternType.MATCH:  # what decides about this name
+        if self.pattern_type is PatternType.MATCH:  # every ACL that applies to this name
             return self.name is None or rule.covers(self.name)
         return self.pattern_type in (PatternType.ANY, rule.pattern_type) and self.name in (
             None,
@@ -155,17 +155,20 @@ class Filter(msgspec.Struct, frozen=True):
 
 
 class AclsDamaged(OrderwireError):
-    """The stored rules do not read."""
+    """The stored ACLs are corrupt."""
 
 
 class Acls:
-    """All rules, and who needs none."""
+    """All ACLs, and the super users, which need none."""
 
     def __init__(
         self, super_users: Iterable[str] = (), *, allow_without_rules: bool = False
     ) -> None:
-        """`super_users` are principals that may do everything.  `allow_without_rules`: a resource
-        that no rule speaks of is everybody's, as `allow.everyone.if.no.acl.found` says."""
+        """`super_users` are principals that may do everything.
+
+        With `allow_without_rules`, a resource without any ACL is open to all clients, as with
+        Kafka's `allow.everyone.if.no.acl.found`.
+        """
         self._super_users = frozenset(super_users)
         self._allow_without_rules = allow_without_rules
         self._rules: dict[ResourceType, list[Binding]] = {}
@@ -182,7 +185,7 @@ class Acls:
     def allows(
         self, principal: str, host: str, operation: Operation, kind: ResourceType, name: str
     ) -> bool:
-        """Whether this client may do this to the resource of this name."""
+        """Whether a client is authorised for an operation on a resource."""
         if principal in self._super_users:
             return True
         allowing = {operation, Operation.ALL} | _IMPLIED_BY.get(operation, frozenset())
@@ -204,8 +207,10 @@ class Acls:
     def allows_some(
         self, principal: str, host: str, operation: Operation, kind: ResourceType
     ) -> bool:
-        """Whether there may be a name to which this client may do this: for an idempotent producer,
-        which asks for its id before it says where it writes."""
+        """Whether a client may be authorised for an operation on some resource of this type.
+
+        An idempotent producer requests its id before it names a topic.
+        """
         if principal in self._super_users:
             return True
         rules = self._rules.get(kind, ())
@@ -224,7 +229,7 @@ class Acls:
 
     @staticmethod
     def added(rules: Iterable[Binding], more: Iterable[Binding]) -> list[Binding]:
-        """Return these rules and more.  Raises LocalProtocolError for too many, or a bad one."""
+        """Return the sorted union. Raises LocalProtocolError for an invalid ACL, or too many."""
         together = set(rules)
         for rule in more:
             rule.check()
@@ -234,7 +239,7 @@ class Acls:
         return sorted(together)
 
     def replace(self, rules: Iterable[Binding]) -> None:
-        """Let these be all rules."""
+        """Replace all ACLs."""
         self._rules, self._by_name, self._prefix_lengths = {}, {}, set()
         for rule in sorted(dict.fromkeys(rules)):
             self._rules.setdefault(rule.resource_type, []).append(rule)

@@ -1,4 +1,4 @@
-"""What is kept of a password: salt, iterations, StoredKey and ServerKey of RFC 5802, never itself.
+"""Credentials of RFC 5802: salt, iterations, StoredKey and ServerKey, but never the password.
 
 The text form is Kafka's, as in ZooKeeper's `/config/users`:
 `salt=…,stored_key=…,server_key=…,iterations=4096`.
@@ -17,9 +17,9 @@ import msgspec
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 
 ITERATIONS_MIN = 4_096
-"""RFC 5802's least."""
+"""The minimum that RFC 5802 recommends."""
 ITERATIONS_MAX = 16_384
-"""Kafka's most: deriving takes that long at the client."""
+"""Kafka's maximum, which bounds the time that a client spends on key derivation."""
 PASSWORD_BYTES_MAX = 1_024
 USER_CHARACTERS_MAX = 256
 SALT_BYTES = 24
@@ -34,7 +34,7 @@ class Mechanism(Enum):
 
     @property
     def digest(self) -> str:
-        """The hash's name; of SCRAM only."""
+        """The name of the hash function. Defined only for SCRAM."""
         return {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}[self.value]
 
 
@@ -42,11 +42,11 @@ SCRAM = (Mechanism.SCRAM_SHA_256, Mechanism.SCRAM_SHA_512)
 
 
 class CredentialDamaged(OrderwireError):
-    """The text is no credential."""
+    """A stored credential cannot be parsed."""
 
 
 class Credential(msgspec.Struct, frozen=True):
-    """One user's, for one mechanism."""
+    """One user's credential for one mechanism."""
 
     mechanism: Mechanism
     salt: bytes
@@ -55,7 +55,7 @@ class Credential(msgspec.Struct, frozen=True):
     server_key: bytes
 
     def to_text(self) -> str:
-        """In Kafka's form."""
+        """Encode the credential in Kafka's text form."""
         fields = {
             "salt": self.salt,
             "stored_key": self.stored_key,
@@ -66,7 +66,7 @@ class Credential(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_text(cls, mechanism: Mechanism, text: str) -> "Credential":
-        """Read it back.  Raises CredentialDamaged."""
+        """Parse Kafka's text form. Raises CredentialDamaged."""
         fields = dict(part.partition("=")[::2] for part in text.split(","))
         try:
             found = cls(
@@ -94,7 +94,7 @@ class Credential(msgspec.Struct, frozen=True):
     def from_salted(
         cls, mechanism: Mechanism, salt: bytes, iterations: int, salted: bytes
     ) -> "Credential":
-        """Make it from a SaltedPassword.  Raises LocalProtocolError."""
+        """Derive a credential from a SaltedPassword. Raises LocalProtocolError."""
         _check_iterations(iterations)
         client_key = hmac.digest(salted, b"Client Key", mechanism.digest)
         stored_key = hashlib.new(mechanism.digest, client_key).digest()
@@ -105,7 +105,10 @@ class Credential(msgspec.Struct, frozen=True):
     def from_password(
         cls, mechanism: Mechanism, password: str, salt: bytes, iterations: int = ITERATIONS_MIN
     ) -> "Credential":
-        """Derive it: takes milliseconds, so not in an event loop.  Raises LocalProtocolError."""
+        """Derive a credential. Raises LocalProtocolError.
+
+        It takes milliseconds, so do not call it on an event loop.
+        """
         _check_iterations(iterations)
         salted = hashlib.pbkdf2_hmac(
             mechanism.digest, prepared(password).encode(), salt, iterations
@@ -113,7 +116,7 @@ class Credential(msgspec.Struct, frozen=True):
         return cls.from_salted(mechanism, salt, iterations, salted)
 
     def is_of(self, password: str) -> bool:
-        """Whether this password gives this credential: takes milliseconds."""
+        """Whether the password matches this credential. Takes milliseconds."""
         try:
             made = Credential.from_password(
                 self.mechanism, password, self.salt, self.iterations
@@ -126,9 +129,9 @@ class Credential(msgspec.Struct, frozen=True):
 def credentials_unless(
     known: Mapping[Mechanism, Credential], password: str, salt: Callable[[], bytes]
 ) -> dict[str, str] | None:
-    """Return what to keep of a user's password, mechanism → text; None when it is kept already.
+    """Return a password's encoded credentials by mechanism, or None if `known` matches it.
 
-    `salt` draws one.  Takes milliseconds.  Raises LocalProtocolError.
+    `salt` returns a random salt. Takes milliseconds. Raises LocalProtocolError.
     """
     if all(each in known and known[each].is_of(password) for each in SCRAM):
         return None
@@ -144,9 +147,9 @@ def _check_iterations(iterations: int) -> None:
 
 
 def prepared(text: str) -> str:
-    """SASLprep [RFC 4013]: what two ways of typing one password have in common.
+    """Normalise a password with SASLprep [RFC 4013].
 
-    Raises LocalProtocolError for characters that it prohibits, and without telling the password.
+    Raises LocalProtocolError for prohibited characters. The message does not reveal the password.
     """
     mapped = "".join(
         " " if stringprep.in_table_c12(each) else each
@@ -163,7 +166,7 @@ def prepared(text: str) -> str:
     )
     if any(is_in(each) for each in done for is_in in prohibited):
         raise LocalProtocolError("a password has characters that SASLprep prohibits")
-    if any(map(stringprep.in_table_d1, done)):  # right to left: all of it, ends included
+    if any(map(stringprep.in_table_d1, done)):  # right-to-left text must be so throughout
         ends = stringprep.in_table_d1(done[0]) and stringprep.in_table_d1(done[-1])
         if any(map(stringprep.in_table_d2, done)) or not ends:
             raise LocalProtocolError("a password violates SASLprep's rules for bidirectional text")
@@ -171,7 +174,7 @@ def prepared(text: str) -> str:
 
 
 def check_user(name: str) -> None:
-    """Raises LocalProtocolError when this is no name for a user."""
+    """Raises LocalProtocolError for an invalid user name."""
     if not name or len(name) > USER_CHARACTERS_MAX or not name.isprintable():
         raise LocalProtocolError(
             f"user name {name[:40]!r} has {len(name)} characters; expected 1 to"

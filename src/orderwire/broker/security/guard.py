@@ -1,4 +1,4 @@
-"""What a broker asks of its clients: who they are, and whether they may."""
+"""A broker's authentication and authorisation, and the storage of its users and ACLs."""
 
 from collections.abc import Callable, Iterable, Mapping
 from random import Random
@@ -23,7 +23,7 @@ from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 
 UNAUTHENTICATED_BYTES_MAX = 64 << 10
-"""Longest request of a client that has not said who it is."""
+"""The largest request of an unauthenticated client."""
 USERS_MAX = 100_000
 SECRET_BYTES = 32
 _DECISIONS_KEPT_MAX = 10_000
@@ -32,37 +32,37 @@ _VERSION = 1
 
 Done = Callable[[Refusal | None], None]
 Change = Callable[[list[Binding]], list[Binding]]
-"""From all rules to all rules; may be asked again when somebody else was quicker.  Raises
+"""Maps the current ACLs to the new ones, and may run again after a concurrent update. Raises
 LocalProtocolError."""
 
 
 class SecuritySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What one broker demands."""
+    """The authentication and authorisation settings of one broker."""
 
     mechanisms: tuple[Mechanism, ...] = ()
-    """SASL mechanisms; none: nobody is asked who it is."""
+    """The SASL mechanisms. Without any, clients are not authenticated."""
     authorize: bool = False
-    """Whether access control lists decide; otherwise everybody may do everything."""
+    """Whether ACLs are enforced. Otherwise every client may do everything."""
     super_users: tuple[str, ...] = ()
     """Principals (`User:NAME`) that may do everything."""
     allow_without_acl: bool = False
-    """Whether what no rule speaks of is everybody's."""
+    """Whether a resource without any ACL is open to all clients."""
 
 
 class SecurityStore(Protocol):
-    """Where users and rules are kept; who opens it tells the guard of every change."""
+    """Stores users and ACLs. An implementation reports every change to the `Guard`."""
 
     def put_user(self, name: str, texts: Mapping[str, str], done: Done) -> None:
-        """Replace a user's credentials, mechanism → text; none: remove the user."""
+        """Replace a user's encoded credentials, by mechanism. An empty mapping deletes the user."""
         ...
 
     def change_rules(self, change: Change, done: Done) -> None:
-        """Replace the rules by what `change` makes of them."""
+        """Replace the ACLs by the result of `change`."""
         ...
 
 
 class Guard:
-    """The accounts, the rules, and one connection's login at a time."""
+    """Holds the users and ACLs, starts logins and authorises operations."""
 
     def __init__(self, settings: SecuritySettings, secret: bytes, chance: Random) -> None:
         self.settings = settings
@@ -72,14 +72,14 @@ class Guard:
         self.dormant = False
         """Whether it only stores users, on a broker without security."""
         self.damaged = 0
-        """Stored credentials that did not read."""
+        """The number of stored credentials found corrupt."""
         self.on_deletion: Callable[[str], None] = lambda user: None
         """Called after a user has lost a credential."""
         self._chance = chance
         self._decisions: dict[tuple[str, str, Operation, ResourceType, str], bool] = {}
 
     def login(self, mechanisms: tuple[Mechanism, ...] | None = None) -> Login | None:
-        """Begin the login of a new connection; None when nobody is asked."""
+        """Begin the login of a new connection; None if it needs no authentication."""
         if mechanisms is None:
             mechanisms = self.settings.mechanisms
         return Login(self.accounts, mechanisms, self._nonce) if mechanisms else None
@@ -90,7 +90,7 @@ class Guard:
     def permits(
         self, principal: str, host: str, operation: Operation, kind: ResourceType, name: str
     ) -> bool:
-        """Whether this client may do this."""
+        """Whether a client is authorised for an operation on a resource."""
         if not self.settings.authorize:
             return True
         key = (principal, host, operation, kind, name)
@@ -105,7 +105,7 @@ class Guard:
     def permits_some(
         self, principal: str, host: str, operation: Operation, kind: ResourceType
     ) -> bool:
-        """Whether there may be something to which this client may do this."""
+        """Whether a client may be authorised for an operation on some resource of this type."""
         if not self.settings.authorize:
             return True
         return self.acls.allows_some(principal, host, operation, kind)
@@ -124,20 +124,20 @@ class Guard:
         return None
 
     def told_user(self, name: str, texts: Mapping[str, str]) -> None:
-        """The store has these credentials for a user."""
+        """Apply a user's credentials from the store."""
         before = self.accounts.users.get(name, {})
         self.damaged += self.accounts.set_user(name, texts)
         if before.keys() - self.accounts.users.get(name, {}).keys():
             self.on_deletion(name)
 
     def told_rules(self, rules: Iterable[Binding]) -> None:
-        """The store has these rules."""
+        """Apply the ACLs from the store."""
         self.acls.replace(rules)
         self._decisions.clear()
 
 
 class SecurityDamaged(OrderwireError):
-    """The broker's own file of users and rules does not read."""
+    """The file of users and ACLs is corrupt or has an unknown version."""
 
 
 class _Kept(msgspec.Struct):
@@ -148,10 +148,10 @@ class _Kept(msgspec.Struct):
 
 
 class FileSecurityStore:
-    """Users and rules of a broker that is alone, in one file of its data directory."""
+    """The users and ACLs of a standalone broker, in one file of its data directory."""
 
     def __init__(self, files: Storage, chance: Random, *, lazy: bool = False) -> None:
-        """Read the file, or begin one (if `lazy`, at the first change).  Raises SecurityDamaged."""
+        """Read the file, or create it (if `lazy`, at the first change).  Raises SecurityDamaged."""
         self._files = files
         self._guard: Guard | None = None
         data = files.read_file(_FILE)
@@ -171,11 +171,11 @@ class FileSecurityStore:
 
     @property
     def secret(self) -> bytes:
-        """Drawn when the file was made."""
+        """The random secret that was generated with the file."""
         return self._kept.secret
 
     def tell(self, guard: Guard) -> None:
-        """Let a guard know all, and every change from now on."""
+        """Pass a guard the stored users and ACLs, and every later change."""
         self._guard = guard
         guard.store = self
         for name, texts in self._kept.users.items():
@@ -196,7 +196,7 @@ class FileSecurityStore:
         done(refusal)
 
     def change_rules(self, change: Change, done: Done) -> None:
-        """Replace the rules."""
+        """Replace all ACLs."""
         try:
             rules = change(list(self._kept.rules))
         except LocalProtocolError as error:

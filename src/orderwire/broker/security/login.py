@@ -1,4 +1,4 @@
-"""One connection's way to a principal: SaslHandshake, then SaslAuthenticate until it is known."""
+"""One connection's SASL exchange: SaslHandshake, then SaslAuthenticate until it ends."""
 
 import hmac
 from collections import OrderedDict
@@ -17,16 +17,16 @@ from orderwire.broker.security.scram import (
 from orderwire.kernel.errors import RemoteProtocolError
 
 ANONYMOUS = "User:ANONYMOUS"
-"""Kafka's name for who did not say who it is."""
+"""Kafka's principal for an unauthenticated client."""
 PASSWORDS_KNOWN_MAX = 1_000
-"""Passwords that were right, kept as keyed hashes: who comes again costs no derivation."""
+"""The size of the cache of verified passwords, whose keyed hashes save a key derivation."""
 
 
 class Accounts:
-    """Users and their credentials, kept in memory and changed by whoever reads their store."""
+    """The users and their credentials in memory, updated from the store."""
 
     def __init__(self, secret: bytes) -> None:
-        """`secret` is drawn once for the cluster and kept: made-up salts follow from it."""
+        """`secret` is the cluster's permanent random key. Decoy salts are derived from it."""
         self.secret = secret
         self._users: dict[str, dict[Mechanism, Credential]] = {}
         self.stored: dict[str, Mapping[str, str]] = {}
@@ -35,11 +35,11 @@ class Accounts:
 
     @property
     def users(self) -> Mapping[str, Mapping[Mechanism, Credential]]:
-        """By name."""
+        """The credentials by user name and mechanism."""
         return self._users
 
     def set_user(self, name: str, texts: Mapping[str, str]) -> int:
-        """Replace what is known of a user by mechanism → text; returns how many do not read."""
+        """Replace a user's credentials by these encoded ones, and return how many are corrupt."""
         found: dict[Mechanism, Credential] = {}
         damaged = 0
         for mechanism in SCRAM:
@@ -67,20 +67,20 @@ class Accounts:
         return self._users.get(name, {}).get(mechanism)
 
     def is_known_password(self, login: PlainLogin) -> bool:
-        """Whether this password was right before, and the credential is still the same."""
+        """Whether this password was verified before, against a credential that is unchanged."""
         return any(
             self._mark(login, each) in self._right
             for each in self._users.get(login.user, {}).values()
         )
 
     def is_right(self, login: PlainLogin) -> bool:
-        """Derive and compare: milliseconds, for known and unknown users alike."""
+        """Verify a password. It takes milliseconds, for known and unknown users alike."""
         known = next(iter(self._users.get(login.user, {}).values()), None)
         credential = known or Credential(SCRAM[0], self.secret, 4_096, self.secret, self.secret)
         return credential.is_of(login.password) and known is not None
 
     def note_right(self, login: PlainLogin) -> None:
-        """Remember that this password is right."""
+        """Cache a verified password."""
         for each in list(self._users.get(login.user, {}).values())[:1]:
             self._right[self._mark(login, each)] = None
         while len(self._right) > PASSWORDS_KNOWN_MAX:
@@ -92,26 +92,26 @@ class Accounts:
 
 
 class Challenge(msgspec.Struct, frozen=True):
-    """The client has to go on."""
+    """A SASL challenge, to which the client must respond."""
 
     data: bytes
 
 
 class LoggedIn(msgspec.Struct, frozen=True):
-    """The client is this principal."""
+    """The client has authenticated as this principal."""
 
     principal: str
     data: bytes
 
 
 class CheckAside(msgspec.Struct, frozen=True):
-    """Ask `Accounts.is_right` in another thread, then call `Login.checked`."""
+    """The caller must run `Accounts.is_right` in a worker thread, then call `Login.checked`."""
 
     login: PlainLogin
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """The login failed: answer with this, then close."""
+    """The login failed: send this error, then close the connection."""
 
     error: ErrorCode
     message: str
@@ -133,11 +133,11 @@ class Login:
         self._user: str | None = None
         self._is_over = False
         self.principal: str | None = None
-        """Who it is; None while that is unknown."""
+        """None until the client has authenticated."""
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Of the mechanisms that there are."""
+        """The names of the listener's mechanisms."""
         return tuple(each.value for each in self._mechanisms)
 
     def has_lost_credential(self, user: str) -> bool:
@@ -158,7 +158,7 @@ class Login:
         return ErrorCode.NONE
 
     def authenticate(self, data: bytes) -> Challenge | LoggedIn | CheckAside | Refusal:
-        """Take the client's next message."""
+        """Handle the client's next SASL message."""
         mechanism = self._mechanism
         if mechanism is None or self._aside is not None or self._is_over:
             self._is_over = True
@@ -186,7 +186,7 @@ class Login:
         return CheckAside(login)
 
     def checked(self, *, is_right: bool) -> LoggedIn | Refusal:
-        """Take the answer to `CheckAside`."""
+        """Finish the login with the result of a `CheckAside`."""
         login, self._aside = self._aside, None
         assert login is not None
         if not is_right:

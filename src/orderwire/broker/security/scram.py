@@ -13,22 +13,24 @@ from orderwire.kernel.errors import RemoteProtocolError
 MESSAGE_BYTES_MAX = 4_096
 NONCE_CHARACTERS_MAX = 512
 NO_SUCH_LOGIN = "authentication failed: invalid user name or password"
-"""What everybody hears: it tells nothing of which users there are."""
+"""The same for an unknown user and a wrong password, so it does not reveal which users exist."""
 
 Find = Callable[[str, Mechanism], Credential | None]
 """Returns the credential of a user for a mechanism."""
 
 
 class LoginRefused(Exception):
-    """The client is not who it says; the message is for it."""
+    """Authentication failed. The message is sent to the client."""
 
 
 class ScramServer:
     """One login: `first`, then `final`."""
 
     def __init__(self, mechanism: Mechanism, find: Find, nonce: str, secret: bytes) -> None:
-        """`nonce` is drawn for this login.  `secret` is the cluster's own: an unknown user gets a
-        salt that follows from it, the same each time, as a known one does."""
+        """`nonce` is random for each login, and `secret` belongs to the cluster.
+
+        An unknown user gets a salt derived from `secret`, which is as stable as a known user's.
+        """
         self._mechanism = mechanism
         self._find = find
         self._nonce = nonce
@@ -72,7 +74,7 @@ class ScramServer:
         return answer.encode()
 
     def final(self, data: bytes) -> bytes:
-        """Check the proof; answer with ours.  Raises RemoteProtocolError, LoginRefused."""
+        """Check the proof, and return the server's. Raises RemoteProtocolError, LoginRefused."""
         credential = self._credential
         assert credential is not None, "final before first"
         text = _text(data)
@@ -100,14 +102,14 @@ class ScramServer:
         return b"v=" + b64encode(verifier)
 
     def _made_up(self) -> Credential:
-        """What an unknown user seems to have."""
+        """Return a decoy credential for an unknown user."""
         salt = hmac.digest(self._secret, f"{self._mechanism.value} {self.user}".encode(), "sha256")
         key = hmac.digest(self._secret, salt, self._mechanism.digest)
         return Credential(self._mechanism, salt[:SALT_BYTES], ITERATIONS_MIN, key, key)
 
 
 class PlainLogin(msgspec.Struct, frozen=True):
-    """A user and a password, to be checked aside: deriving takes milliseconds."""
+    """A user name and password. Checking them takes milliseconds, so a worker thread does it."""
 
     user: str
     password: str
