@@ -1,7 +1,7 @@
 """The coordinator of consumer groups of both protocols, and of their committed offsets.
 
-A core: time is an argument, what must be on disk before a request is answered is an effect
-(`Persist`), and what an earlier request waited for is an effect too (`Answer`).
+It is a state machine without I/O, and takes the time as an argument. Its effects are records that
+must be durable before a response (`Persist`), and responses to waiting requests (`Answer`).
 """
 
 import heapq
@@ -70,7 +70,7 @@ def _shared(topic: str, partition: int) -> tuple[str, int]:
 
 
 class MemberDescription(msgspec.Struct, frozen=True, kw_only=True):
-    """A member as DescribeGroups tells it."""
+    """A member as DescribeGroups reports it."""
 
     member_id: str
     instance_id: str | None
@@ -81,7 +81,7 @@ class MemberDescription(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupDescription(msgspec.Struct, frozen=True, kw_only=True):
-    """A group as DescribeGroups tells it."""
+    """A group as DescribeGroups reports it."""
 
     error: ErrorCode = ErrorCode.NONE
     group_id: str
@@ -115,7 +115,7 @@ class GroupCoordinator:
         self._groups: dict[str, Group] = {}
         self._pending = PendingOffsets()
         self._due: list[tuple[Instant, int, str]] = []
-        """Heap of (when, ordinal, group); an entry may be stale, then the group is asked anew."""
+        """A heap of (deadline, ordinal, group id). Entries may be stale, so `wake` checks."""
         self._armed: dict[str, Instant] = {}
         self._ordinal = 0
         self._next_expiry: Instant | None = None
@@ -173,7 +173,7 @@ class GroupCoordinator:
         return result, [Persist(record) for record in new.records()]
 
     def sync(self, request: SyncGroup, token: int, now: Instant) -> GroupEffects:
-        """Answer a SyncGroup, now or when the leader has brought the assignments."""
+        """Answer a SyncGroup, now or when the leader has sent the assignments."""
         group = self._groups.get(request.group_id)
         if group is None:
             return [Answer(token, SyncResult(error=_absent(request.group_id)))]
@@ -189,7 +189,7 @@ class GroupCoordinator:
         generation: int,
         now: Instant,
     ) -> ErrorCode:
-        """Note that a member lives."""
+        """Extend a member's session."""
         group = self._groups.get(group_id)
         if group is None:
             return _absent(group_id)
@@ -201,7 +201,7 @@ class GroupCoordinator:
     def leave(
         self, group_id: str, leaving: Collection[tuple[str, str | None]], now: Instant
     ) -> tuple[ErrorCode, tuple[LeaveResult, ...], GroupEffects]:
-        """Take members out of a group."""
+        """Remove members from a group."""
         if not group_id:
             return ErrorCode.INVALID_GROUP_ID, (), []
         group = self._groups.get(group_id)
@@ -237,7 +237,7 @@ class GroupCoordinator:
     def commit_error(
         self, group_id: str, member_id: str, instance_id: str | None, generation: int
     ) -> ErrorCode:
-        """Say whether this caller may commit offsets for this group now."""
+        """Return why this caller may not commit offsets now, or NONE."""
         group = self._groups.get(group_id)
         if group is not None:
             return group.commit_error(member_id, instance_id, generation)
@@ -441,7 +441,7 @@ class GroupCoordinator:
     # -- administration ---------------------------------------------------------------------
 
     def describe(self, group_id: str) -> GroupDescription:
-        """Return what is known about a group; state Dead when nothing is."""
+        """Describe a group. An unknown one has the state Dead."""
         group = self._groups.get(group_id)
         if group is None:
             return GroupDescription(group_id=group_id)
@@ -614,7 +614,7 @@ class GroupCoordinator:
         self._armed.pop(group.group_id, None)
 
     def _settle(self, group: Group) -> None:
-        """Arm the group's next deadline; drop a group that never became one."""
+        """Schedule the group's next deadline, or drop it if it has never been used."""
         if not (group.offsets or group.generation or self._is_used(group)):
             self._forget(group)
             return
@@ -631,7 +631,7 @@ class GroupCoordinator:
     # -- disk -------------------------------------------------------------------------------
 
     def replay(self, record: DurableRecord, now: Instant) -> None:
-        """Take in one record from disk, in the order they were written."""
+        """Apply one stored record. Records must be replayed in the order of writing."""
         match record:
             case GroupRecord():
                 group = self._replace(
@@ -713,7 +713,7 @@ class GroupCoordinator:
         return ([""] if self._pending.producers else []) + list(self._groups)
 
     def records_of(self, group_id: str) -> Iterator[DurableRecord]:
-        """Yield records that rebuild one group, should it be known still."""
+        """Yield the records that rebuild one group, if it still exists."""
         yield from self._pending.records_of(group_id)
         group = self._groups.get(group_id)
         if group is None:

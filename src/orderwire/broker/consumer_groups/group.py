@@ -1,4 +1,4 @@
-"""One classic consumer group: who is in it, which generation, who reads what.
+"""One classic consumer group: its members, generation and assignments.
 
 The states are Kafka's: Empty → PreparingRebalance → CompletingRebalance → Stable → …  A join or a
 sync that has to wait keeps its token; the effects of a later call answer it.
@@ -28,7 +28,7 @@ from orderwire.kernel import Instant
 
 
 class ClassicGroup:
-    """The state machine of one group.  Never raises: what a member did wrong is its answer."""
+    """The state machine of one group. It returns a member's errors as codes, and never raises."""
 
     def __init__(
         self, group_id: str, settings: GroupSettings, chance: Random, now: Instant
@@ -41,11 +41,11 @@ class ClassicGroup:
         self.leader: str | None = None
         self.members: dict[str, Member] = {}
         self.pending: dict[str, Instant] = {}
-        """Ids that were handed out and not yet used, with the instant they lapse."""
+        """The member ids that were issued and not yet used, with their expiry times."""
         self.offsets: dict[tuple[str, int], CommittedOffset] = {}
         self.since = now
         self.durable: GroupRecord | None = None
-        """The last generation that went to disk; a rebalance under way is not part of it."""
+        """The last generation that was persisted. It excludes a rebalance in progress."""
         self._static: dict[str, str] = {}
         self._settings = settings
         self._chance = chance
@@ -59,7 +59,7 @@ class ClassicGroup:
     def restore(
         cls, record: GroupRecord, settings: GroupSettings, chance: Random, now: Instant
     ) -> "ClassicGroup":
-        """Rebuild a group from disk; every member has a full session to be heard again."""
+        """Rebuild a group from its record. Every member gets a full session timeout."""
         group = cls(record.group_id, settings, chance, record.since)
         group.durable = record
         group.generation = record.generation
@@ -89,7 +89,7 @@ class ClassicGroup:
     # -- requests ---------------------------------------------------------------------------
 
     def join(self, request: JoinGroup, token: int, now: Instant) -> GroupEffects:
-        """Let a member enter the next generation; its answer may come with a later call."""
+        """Add a member to the next generation. A later call may produce its response."""
         effects: GroupEffects = []
         error = self._join_error(request)
         if error is not ErrorCode.NONE:
@@ -103,7 +103,7 @@ class ClassicGroup:
         return effects
 
     def sync(self, request: SyncGroup, token: int, now: Instant) -> GroupEffects:
-        """Give a member its assignment, now or when the leader has brought it."""
+        """Give a member its assignment, now or when the leader has sent it."""
         effects: GroupEffects = []
         error = self.member_error(request.member_id, request.instance_id, request.generation)
         if error is ErrorCode.NONE and self._contradicts(request):
@@ -125,7 +125,7 @@ class ClassicGroup:
     def heartbeat(
         self, member_id: str, instance_id: str | None, generation: int, now: Instant
     ) -> ErrorCode:
-        """Note that a member lives; REBALANCE_IN_PROGRESS tells it to join again."""
+        """Extend a member's session. REBALANCE_IN_PROGRESS makes it rejoin."""
         error = self.member_error(member_id, instance_id, generation)
         if error is not ErrorCode.NONE:
             return error
@@ -137,7 +137,7 @@ class ClassicGroup:
     def leave(
         self, leaving: Iterable[tuple[str, str | None]], now: Instant
     ) -> tuple[tuple[LeaveResult, ...], GroupEffects]:
-        """Take members out, by id or, for a static one, by its instance id alone."""
+        """Remove members by member id. For a static member, the instance id is enough."""
         effects: GroupEffects = []
         results: list[LeaveResult] = []
         left = False
@@ -199,7 +199,7 @@ class ClassicGroup:
     # -- checks -----------------------------------------------------------------------------
 
     def member_error(self, member_id: str, instance_id: str | None, generation: int) -> ErrorCode:
-        """Say whether this is a member of this generation."""
+        """Return why this is not a member of the current generation, or NONE."""
         if instance_id is not None:
             known = self._static.get(instance_id)
             if known is None:
@@ -213,7 +213,7 @@ class ClassicGroup:
         return ErrorCode.NONE
 
     def commit_error(self, member_id: str, instance_id: str | None, generation: int) -> ErrorCode:
-        """Say whether this caller may commit offsets now."""
+        """Return why this caller may not commit offsets now, or NONE."""
         if generation < 0 and not member_id and not self.members:
             return ErrorCode.NONE
         error = self.member_error(member_id, instance_id, generation)
@@ -303,7 +303,7 @@ class ClassicGroup:
     def _replace_static(
         self, member_id: str, request: JoinGroup, token: int, now: Instant, effects: GroupEffects
     ) -> None:
-        """Let a restarted static member take its own place; the old incarnation is fenced."""
+        """Replace a static member by its new incarnation, and fence the old one."""
         assert request.instance_id is not None
         old = self.members.pop(self._static[request.instance_id])
         if old.join_token is not None:
@@ -335,7 +335,7 @@ class ClassicGroup:
     def _replaced_result(
         self, member: Member, old: Member, was_leader: bool, request: JoinGroup
     ) -> JoinResult:
-        """Answer without a rebalance: the assignment stands, so nobody may assign anew."""
+        """Respond without a rebalance. The assignment is kept, so the leader must not assign."""
         if not was_leader:
             return self._join_result(member)
         if request.skip_assignment_known:
@@ -451,7 +451,7 @@ class ClassicGroup:
         self._persist(effects)
 
     def _select_protocol(self) -> str:
-        """Return the protocol all members speak that most of them prefer; ties by first vote."""
+        """Return the protocol that all members support and most prefer; ties by first vote."""
         candidates = set.intersection(
             *({name for name, _ in member.protocols} for member in self.members.values())
         )
@@ -505,7 +505,7 @@ class ClassicGroup:
         member.deadline = Instant(now + member.session_timeout_ns)
 
     def _replace_join_token(self, member: Member, token: int, effects: GroupEffects) -> None:
-        if member.join_token is not None:  # asked again over another connection
+        if member.join_token is not None:  # a retry on another connection
             superseded = JoinResult(
                 error=ErrorCode.REBALANCE_IN_PROGRESS, member_id=member.member_id
             )
@@ -521,7 +521,7 @@ class ClassicGroup:
     def _rebalance_timeout_ns(self) -> int:
         return max((m.rebalance_timeout_ns for m in self.members.values()), default=0)
 
-    # -- answers and records ----------------------------------------------------------------
+    # -- responses and records --------------------------------------------------------------
 
     def _join_result(self, member: Member) -> JoinResult:
         assert self.leader is not None

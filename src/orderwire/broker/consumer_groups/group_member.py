@@ -35,7 +35,7 @@ class Member:
         self.take(request)
 
     def take(self, request: JoinGroup) -> None:
-        """Adopt what the member said in its last join."""
+        """Update the member from its latest JoinGroup request."""
         self.client_id = request.client_id
         self.client_host = request.client_host
         self.session_timeout_ns = request.session_timeout_ns
@@ -43,16 +43,16 @@ class Member:
         self.protocols = request.protocols
 
     def metadata_of(self, protocol_name: str | None) -> bytes:
-        """Return what the member said about this protocol."""
+        """Return the member's metadata for a protocol."""
         return next((data for name, data in self.protocols if name == protocol_name), b"")
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a request of this member is open: then it cannot be found silent."""
+        """Whether the member has a pending join or sync, during which its session cannot expire."""
         return self.join_token is not None or self.sync_token is not None
 
     def record(self) -> MemberRecord:
-        """Return the member as it goes to disk."""
+        """Return the member's persistent state."""
         return MemberRecord(
             member_id=self.member_id,
             instance_id=self.instance_id,

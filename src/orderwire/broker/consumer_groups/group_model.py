@@ -1,4 +1,4 @@
-"""What a consumer group is made of: settings, members, commands, results, durable records."""
+"""The settings, commands, results and durable records of consumer groups."""
 
 from collections.abc import Iterable
 from enum import Enum
@@ -25,7 +25,7 @@ class GroupSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     new_member_timeout_ns: int = 300 * NS_PER_S
     """A member in its first join is not expired earlier than this."""
     group_members_max: int = 10_000
-    """Members of one group, those still waiting to come back with their id included."""
+    """The most members of one group, including those that have yet to rejoin with their id."""
     groups_max: int = 250_000
     """Groups of one coordinator: a standalone broker, or a partition of the offsets topic."""
     offsets_retention_ns: int = 7 * 86_400 * NS_PER_S
@@ -50,7 +50,7 @@ class GroupSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class GroupState(Enum):
-    """States of a group, under the names that DescribeGroups and ListGroups answer."""
+    """States of a group, under the names that DescribeGroups and ListGroups report."""
 
     EMPTY = "Empty"
     PREPARING_REBALANCE = "PreparingRebalance"
@@ -62,7 +62,7 @@ class GroupState(Enum):
 
 
 class JoinGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """A member asks to enter the next generation."""
+    """A member's request to join the next generation."""
 
     group_id: str
     member_id: str
@@ -75,13 +75,13 @@ class JoinGroup(msgspec.Struct, frozen=True, kw_only=True):
     protocols: tuple[tuple[str, bytes], ...]
     """(name, metadata) in the member's order of preference."""
     id_required: bool = False
-    """JoinGroup v4 and later: a member without an id is told one and has to ask again."""
+    """JoinGroup v4 and later: a member without an id is issued one, and must join again."""
     skip_assignment_known: bool = False
-    """JoinGroup v9 and later: a replaced static leader can be told not to assign."""
+    """JoinGroup v9 and later: a replaced static leader supports `skip_assignment`."""
 
 
 class SyncGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """A member asks for its assignment; the leader brings those of all."""
+    """A member's request for its assignment. The leader's request carries all assignments."""
 
     group_id: str
     generation: int
@@ -101,7 +101,7 @@ class MemberInfo(msgspec.Struct, frozen=True):
 
 
 class JoinResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to JoinGroup."""
+    """The response to JoinGroup."""
 
     error: ErrorCode
     member_id: str = ""
@@ -114,7 +114,7 @@ class JoinResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SyncResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to SyncGroup."""
+    """The response to SyncGroup."""
 
     error: ErrorCode
     protocol_type: str | None = None
@@ -123,7 +123,7 @@ class SyncResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LeaveResult(msgspec.Struct, frozen=True):
-    """What became of one leaving member."""
+    """The result of LeaveGroup for one member."""
 
     member_id: str
     instance_id: str | None
@@ -140,9 +140,9 @@ class CommittedOffset(msgspec.Struct, frozen=True, gc=False):
     expires_at: Instant | None = None
     """Set by OffsetCommit v2-4 only; otherwise the broker's retention counts."""
     topic_id: bytes = b""
-    """The offset ends with this topic. Empty in the records of releases before 0.3.0."""
+    """The id of the topic that the offset is valid for. Empty in records from before 0.3.0."""
     beyond_end: bool = False
-    """A standalone broker got it when the log was shorter, so it is no sign of lost records."""
+    """Whether it was committed beyond a standalone broker's log end, and so implies no loss."""
 
 
 class MemberRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -331,7 +331,7 @@ DurableRecord: TypeAlias = (
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """Answer the request behind this token; after every `Persist` before it is durable."""
+    """Respond to the request with this token, once every earlier `Persist` is durable."""
 
     token: int
     result: JoinResult | SyncResult

@@ -1,8 +1,8 @@
 """Standalone groups in the format of release 0.1.0, which a broker imports at startup.
 
-Every record is framed as length (u32), CRC-32C (u32), MessagePack bytes.  A snapshot replaces its
-file as a whole; journal `n` continues snapshot `n`.  A torn or damaged tail of the journal is cut
-off: nothing behind it was ever answered for.
+Every record is framed as length (u32), CRC-32C (u32), MessagePack bytes. A snapshot replaces its
+file atomically; journal `n` continues snapshot `n`. A torn or corrupt tail of the journal is
+truncated, as a write that was never acknowledged.
 """
 
 from collections.abc import Iterable
@@ -20,7 +20,7 @@ JOURNAL_BYTES_MAX = 4 << 20
 
 
 class SnapshotDamaged(OrderwireError):
-    """The snapshot does not read: it was replaced as a whole, so this is no torn write."""
+    """The snapshot is corrupt. It is replaced atomically, so this cannot be a torn write."""
 
 
 class _Head(msgspec.Struct, frozen=True, tag="head"):
@@ -98,7 +98,7 @@ class Journal:
         try:
             self._file.append(framed)
         except StorageError:
-            try:  # half a record would hide those behind it
+            try:  # a partial record would hide the later ones
                 self._file.truncate(size)
             except StorageError as error:
                 self._broken = error
@@ -131,5 +131,5 @@ def _journal_name(number: int) -> str:
 
 
 def frame(record: DurableRecord | _Head) -> bytes:
-    """Return a record as it stands in the file."""
+    """Encode and frame a record."""
     return pack_frame(_encoder.encode(record))

@@ -18,7 +18,7 @@ from orderwire.broker.wire.generated.sync_group import SyncGroupResponse
 def group_response(
     request: Request, result: JoinResult | SyncResult | None
 ) -> tuple[msgspec.Struct, Callable[[ErrorCode], msgspec.Struct]]:
-    """Return the response to a join or sync, and what makes the one of a failure."""
+    """Return the response to a join or sync, and the function that builds its failure."""
 
     def failed(error: ErrorCode) -> msgspec.Struct:
         if request.api.key == ApiKey.JOIN_GROUP:
@@ -33,7 +33,7 @@ def group_response(
 
 
 def join_response(request: Request, result: JoinResult) -> JoinGroupResponse:
-    """Say the coordinator's answer to a join."""
+    """Build a JoinGroup response."""
     name = result.protocol_name
     return JoinGroupResponse(
         error_code=result.error,
@@ -51,7 +51,7 @@ def join_response(request: Request, result: JoinResult) -> JoinGroupResponse:
 
 
 def sync_response(result: SyncResult) -> SyncGroupResponse:
-    """Say the coordinator's answer to a sync."""
+    """Build a SyncGroup response."""
     return SyncGroupResponse(
         error_code=result.error,
         protocol_type=result.protocol_type,

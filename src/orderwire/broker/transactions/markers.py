@@ -49,7 +49,7 @@ class PendingWrite(msgspec.Struct, eq=False):
 
 
 class _Replicating:
-    """Passes a replica's answer on."""
+    """Passes a replica's result to a callback."""
 
     def __init__(self, done: Told) -> None:
         self._done = done
@@ -111,7 +111,7 @@ class MarkerWriter:
         self.write(request, partition, done, now)
 
     def watch(self, producer_id: int, partitions: Iterable[TopicPartition]) -> PendingWrite:
-        """Note a producer's markers in these partitions, until `unwatch`."""
+        """Track a producer's markers in these partitions, until `unwatch`."""
         write = PendingWrite(frozenset(partitions))
         self.pending.setdefault(producer_id, []).append(write)
         return write

@@ -24,13 +24,13 @@ class Api(msgspec.Struct, frozen=True, kw_only=True):
     encode_response: Callable[[Any, int], bytes]
 
     def request_header_version(self, version: int) -> int:
-        """2 for flexible versions (tags behind the client id), else 1."""
+        """2 for flexible versions (tags after the client id), else 1."""
         return 2 if self.flexible_from is not None and version >= self.flexible_from else 1
 
     def response_header_version(self, version: int) -> int:
         """1 for flexible versions, else 0.
 
-        ApiVersions answers with 0 always: its client cannot know yet what we understand.
+        ApiVersions always uses 0, because its client does not know the broker's versions yet.
         """
         if self.key == _API_VERSIONS:
             return 0

@@ -6,4 +6,4 @@ from orderwire.broker.wire.generated.table import APIS, ApiKey
 __all__ = ["APIS", "API_BY_KEY", "Api", "ApiKey"]
 
 API_BY_KEY: dict[int, Api] = {api.key: api for api in APIS}
-"""Every API we answer; a request with another key closes its connection."""
+"""Every supported API; a request with another key closes its connection."""

@@ -18,7 +18,7 @@ from orderwire.kernel.errors import RemoteProtocolError
 BATCH_HEADER = Struct(">qiibIhiqqqhii")
 HEADER_BYTES = BATCH_HEADER.size
 LENGTH_AT = 8
-"""Where batchLength stands; it counts the bytes behind itself."""
+"""The position of batchLength, which counts the bytes after itself."""
 LENGTH_OVERHEAD = 12
 """Bytes of a batch that batchLength does not count."""
 MAGIC_AT = 16
@@ -34,7 +34,7 @@ CONTROL = 0x20
 NO_PRODUCER = -1
 
 PLACE = Struct(">qii")
-"""Base offset, batchLength and epoch: what the log sets in a batch that it takes."""
+"""Base offset, batchLength and epoch: the fields that the log writes on append."""
 
 
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
@@ -72,7 +72,7 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def read_header(data: Buffer, at: int = 0) -> BatchHeader:
-    """Read the header at this offset.  Raises RemoteProtocolError when it is not all there."""
+    """Read the header at this offset.  Raises RemoteProtocolError when it is incomplete."""
     if at + HEADER_BYTES > len(data):
         raise RemoteProtocolError(
             f"a batch header takes {HEADER_BYTES} bytes, but {len(data) - at} follow"
@@ -103,7 +103,7 @@ def crc_matches(data: Buffer, at: int, size_bytes: int, crc: int) -> bool:
 
 
 def walk(data: Buffer) -> Iterator[tuple[int, BatchHeader]]:
-    """Yield (position, header) of every whole batch; a cut batch at the end is left out."""
+    """Yield (position, header) of every whole batch; a truncated last batch is omitted."""
     at = 0
     size = len(data)
     while at + HEADER_BYTES <= size:

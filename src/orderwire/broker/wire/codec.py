@@ -17,10 +17,10 @@ UVARINT_BYTES_MAX = 5
 """Lengths, counts and tags are 32-bit, so five groups of seven bits."""
 
 MALFORMED = (IndexError, struct.error, ValueError)
-"""What a decoder trips over when the bytes are not what they should be (bad UTF-8 included)."""
+"""The exceptions that malformed input, including invalid UTF-8, causes in a decoder."""
 
 UVARINT = tuple(bytes((value,)) for value in range(128))
-"""The one-byte varints, ready made."""
+"""The precomputed one-byte varints."""
 
 
 def uvarint(value: int) -> bytes:
@@ -36,7 +36,7 @@ def uvarint(value: int) -> bytes:
 
 
 def read_uvarint(data: Buffer, at: int) -> tuple[int, int]:
-    """Return the unsigned varint at this offset, and the offset behind it."""
+    """Return the unsigned varint at this offset, and the offset after it."""
     value = 0
     for shift in range(0, 7 * UVARINT_BYTES_MAX, 7):
         byte = data[at]
@@ -87,7 +87,7 @@ def read_compact_string(data: memoryview, at: int) -> tuple[str, int]:
 
 
 def cut_short(field: str, end: int, size: int) -> RemoteProtocolError:
-    """The error for a field that ends behind the data."""
+    """The error for a field that extends past the end of the data."""
     return RemoteProtocolError(f"{field} ends at byte {end}, but only {size} bytes were received")
 
 
@@ -104,7 +104,7 @@ def forbidden_null(field: str) -> RemoteProtocolError:
 
 
 def malformed(message: str, version: int, error: Exception) -> RemoteProtocolError:
-    """The error for bytes that a decoder tripped over."""
+    """The error that replaces an exception in `MALFORMED`."""
     return RemoteProtocolError(f"malformed {message} version {version}: {error}")
 
 

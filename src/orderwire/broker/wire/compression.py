@@ -14,7 +14,7 @@ from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 UNPACKED_BYTES_MAX = 128 << 20
-"""No batch unpacks to more: what would is refused before it fills the memory."""
+"""The largest decompressed size of a batch. A larger one is refused before it fills memory."""
 
 _XERIAL = b"\x82SNAPPY\x00" + b"\x00\x00\x00\x01" * 2
 _XERIAL_MAGIC = _XERIAL[:8]
@@ -24,7 +24,7 @@ _LZ4_HEADER = bytes.fromhex("04224d18604082")
 _LZ4_CHECKSUMMED = bytes.fromhex("04224d187040ad")
 _LENGTH = Struct(">I")
 _OUTPUT_FULL = "write whole buffer"
-"""How cramjam says that the output, and not the input, is at fault."""
+"""Identifies cramjam's error for a full output buffer, as opposed to invalid input."""
 
 
 class UnpackedTooLarge(RemoteProtocolError):
@@ -45,7 +45,7 @@ class Compression(enum.IntEnum):
 
 
 def compress(codec: Compression, data: bytes, level: int | None = None) -> bytes:
-    """Pack the records of a batch, at the codec's default level unless one is given."""
+    """Compress the records of a batch, at the codec's default level unless one is given."""
     match codec:
         case Compression.NONE:
             return data
@@ -60,10 +60,10 @@ def compress(codec: Compression, data: bytes, level: int | None = None) -> bytes
 
 
 def decompress(attributes: int, data: Buffer, limit: int | None = None) -> Buffer:
-    """Unpack the records of a batch with these attributes.
+    """Decompress the records of a batch with these attributes.
 
-    Raises RemoteProtocolError for an unknown codec, damaged data, or more than `limit` bytes
-    (by default UNPACKED_BYTES_MAX).
+    Raises RemoteProtocolError for an unknown codec, corrupt data, or more than `limit` bytes (by
+    default UNPACKED_BYTES_MAX).
     """
     limit = UNPACKED_BYTES_MAX if limit is None else limit
     code = attributes & 0x07
@@ -85,7 +85,7 @@ def decompress(attributes: int, data: Buffer, limit: int | None = None) -> Buffe
 
 
 def _bounded(unpack: Callable[[Buffer, bytearray], int], data: Buffer, limit: int) -> bytes:
-    """Unpack into a buffer that grows up to the limit."""
+    """Decompress into a buffer that grows up to the limit."""
     room = max(64 << 10, 8 * len(data))
     while True:
         room = min(room, limit)

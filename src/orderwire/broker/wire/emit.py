@@ -1,7 +1,7 @@
 """Turns messages into a Python module.
 
 Two ideas make the generated code fast.  Fixed-size fields that follow each other, and the length
-or tag count behind them, are one struct call.  Versions with the same layout share one function,
+or tag count after them, are one struct call.  Versions with the same layout share one function,
 so no function asks for the version.
 """
 

@@ -1,4 +1,4 @@
-"""What a message looks like in one version: the same for every version with the same layout."""
+"""The wire layout of a message in one version. Several versions can share a layout."""
 
 import msgspec
 
@@ -20,7 +20,7 @@ SIZES = {"bool": 1, "int8": 1, "int16": 2, "int32": 4, "int64": 8, "float64": 8,
 
 
 class Slot(msgspec.Struct, frozen=True):
-    """One field as one version has it."""
+    """The encoding of one field in one version."""
 
     field: Field
     flexible: bool
@@ -50,7 +50,7 @@ class Slot(msgspec.Struct, frozen=True):
         return "h" if self.prefix_size() == 2 else "i"
 
     def element_size_min(self) -> int:
-        """The fewest bytes an array's element takes: what a count is checked against."""
+        """The minimum size of an array element, against which a count is checked."""
         if self.nested is not None:
             return self.nested.size_min()
         if self.field.type in SIZES:
@@ -59,7 +59,7 @@ class Slot(msgspec.Struct, frozen=True):
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A struct as one or more versions have it."""
+    """The encoding of a struct in one or more versions."""
 
     name: str
     flexible: bool

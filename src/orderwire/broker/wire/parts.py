@@ -1,4 +1,4 @@
-"""What an encoded message is made of: bytes in memory, and runs of bytes still in a file."""
+"""The parts of an encoded message: bytes in memory, and byte ranges of files."""
 
 import os
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ class FileSlice(msgspec.Struct, frozen=True, gc=False):
         return self.length
 
     def read(self) -> bytes:
-        """Fetch the bytes; shorter than `length` only when the file was cut meanwhile."""
+        """Read the bytes. There are fewer than `length` only if the file has been truncated."""
         return os.pread(self.file, self.length, self.position)
 
 

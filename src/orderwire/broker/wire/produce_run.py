@@ -1,7 +1,7 @@
-"""Many small Produce requests in a row that differ in nothing but their records.
+"""Decodes runs of small Produce requests that differ only in correlation id and records.
 
-That is what a client sends that does not batch: the same head again and again.  A shape holds what
-they share, and one struct call reads a request up to the end of its batch's header.
+A client that does not batch repeats the same header. A shape holds the shared bytes, and one struct
+call reads a request up to the end of its batch's header.
 """
 
 from functools import lru_cache
@@ -62,7 +62,7 @@ class ProduceShape:
         index: int,
         records_bytes: int,
     ) -> None:
-        """Take the shape of a request, its frame's length left out, that names this partition."""
+        """Derive the shape from a request for this partition, without its length field."""
         self.version = version
         self.acks = acks
         self.timeout_ms = timeout_ms
@@ -71,9 +71,9 @@ class ProduceShape:
         """Its name, or its id from version 13 on."""
         self.index = index
         self.tags_bytes = _TAGS_BYTES if self.flexible else 0
-        """Zeros that follow the records."""
+        """The number of zero bytes after the records."""
         self.around = len(request) - records_bytes
-        """Bytes of a request that are no records."""
+        """The size of a request without its records."""
         length_bytes = len(self.length_field(records_bytes))
         prefix_end = self.around - self.tags_bytes - length_bytes
         self.key = bytes(request[:_KEY_BYTES])
@@ -91,13 +91,13 @@ class ProduceShape:
         )
 
     def length_field(self, records_bytes: int) -> bytes:
-        """How the length of the records is written."""
+        """Encode the length field of the records."""
         if self.flexible:
             return uvarint(records_bytes + 1)
         return records_bytes.to_bytes(_LENGTH_BYTES, "big")
 
     def answers(self, stored: list[tuple[int, int]], log_start: int) -> bytes:
-        """The response frames of requests that were stored: correlation id and base offset each."""
+        """Build the response frames of stored requests, from correlation ids and base offsets."""
         frame = single_produce_frame(self.version, 0, self.topic, self.index, 0, log_start)
         at = base_offset_at(self.version, self.topic)
         head = frame[:_LENGTH_BYTES]
@@ -110,9 +110,9 @@ class ProduceShape:
 
 
 def produce_shape(request: memoryview, at: int, version: int) -> ProduceShape | None:
-    """Take the shape of a request whose body begins at this offset.
+    """Return the shape of a request whose body begins at this offset.
 
-    None when it is not of the simple kind, or its acks are not ones that are answered.
+    Returns None unless `read_single_produce` accepts it and its acks require a reply.
     """
     found = read_single_produce(request, at, version)
     if found is None or found[0] not in ACKS_WITH_REPLY:

@@ -1,6 +1,6 @@
-"""The records inside a batch: a builder and a reader for tests, tools and exact time look-ups.
+"""Builds and reads the records inside a batch, as for internal topics and timestamp lookups.
 
-A broker stores and sends batches as they are and never comes here for that.
+Ordinary produce and fetch requests handle whole batches, and do not decode them with this module.
 """
 
 from collections.abc import Iterator, Sequence
@@ -52,7 +52,7 @@ def build_batch(
 ) -> bytearray:
     """Build one batch, checksum included.  `attributes` adds flags such as CONTROL.
 
-    `first_delta` is how far the first record stands behind the base offset.
+    `first_delta` is the offset of the first record, relative to the base offset.
     """
     assert records, "a batch holds at least one record"
     base_timestamp = records[0].timestamp
@@ -87,7 +87,7 @@ def read_records(data: Buffer) -> Iterator[Record]:
 
 
 def records_of_batch(data: Buffer, at: int = 0) -> Iterator[Record]:
-    """Yield the records of the batch at this offset, which must be all there."""
+    """Yield the records of the batch at this offset, which must be complete."""
     header = read_header(data, at)
     packed = memoryview(data)[at + HEADER_BYTES : at + header.size_bytes]
     body = memoryview(decompress(header.attributes, packed))

@@ -1,7 +1,7 @@
-"""The one Produce request that matters for speed: one topic, one partition, no transaction.
+"""The fast codec for a Produce request with one topic, one partition and no transaction.
 
-Hand-written twins of the generated codec, for small requests that come by the hundred thousand;
-tests hold them to it byte by byte.  Anything else returns None and takes the general way.
+It replaces the generated codec for small requests at high rates, and tests compare the two byte by
+byte. For any other request it returns None, and the caller uses the generated codec.
 """
 
 from struct import Struct
@@ -36,7 +36,7 @@ NO_TAGS = b"\x00\x00\x00"
 BASE_OFFSET_BYTES = 8
 _PARTITION_BYTES = 10
 _PARTITION_BYTES_FLEXIBLE = 7
-"""Number of partitions, index and error code, which stand before the base offset."""
+"""The size of the partition count, index and error code, which precede the base offset."""
 
 Single = tuple[int, int, memoryview, int, memoryview]
 """Acks, the time limit in ms, the topic's name (or its id, from version 13 on), the partition, the
@@ -44,7 +44,7 @@ records."""
 
 
 def read_single_produce(data: memoryview, at: int, version: int) -> Single | None:
-    """Read a request body that begins at this offset; None when it is not of the simple kind."""
+    """Decode the request body at this offset; None if it needs the generated codec."""
     size = len(data)
     if not OLDEST <= version <= NEWEST:
         return None
@@ -93,9 +93,10 @@ def read_single_produce(data: memoryview, at: int, version: int) -> Single | Non
 def single_produce_frame(
     version: int, correlation_id: int, topic: bytes, index: int, base_offset: int, log_start: int
 ) -> bytes:
-    """The whole response frame, length and header included, of a batch that was stored.
+    """Build the response frame for a stored batch, including its length and header.
 
-    `topic` is what the request named: shorter than 127 bytes, and 16 of them from version 13 on.
+    `topic` is the request's topic name or, from version 13 on, its 16-byte id. In a flexible
+    version it must be shorter than 127 bytes.
     """
     length = len(topic)
     if version >= FLEXIBLE_FROM:
@@ -114,7 +115,7 @@ def single_produce_frame(
 
 
 def base_offset_at(version: int, topic: bytes) -> int:
-    """Where the base offset stands in such a response frame."""
+    """Return the position of the base offset in a `single_produce_frame`."""
     if version < FLEXIBLE_FROM:
         return _HEAD.size + len(topic) + _PARTITION_BYTES
     head = _HEAD_FLEXIBLE if version < BY_ID_FROM else _HEAD_BY_ID

@@ -16,7 +16,7 @@ class ServedApi(msgspec.Struct, frozen=True):
 
 SERVED = (
     # librdkafka before 2.3 switches compression off when Produce is not announced from 0
-    # (KAFKA-18659); versions 0–2 are announced and answered with UNSUPPORTED_VERSION.
+    # (KAFKA-18659); versions 0–2 are announced, but such a request closes its connection.
     ServedApi("Produce", 3, 13, advertised_oldest=0),
     ServedApi("Fetch", 4, 17),
     ServedApi("ListOffsets", 1, 10),
@@ -75,10 +75,10 @@ DATA_MESSAGES = ("ConsumerProtocolSubscription", "ConsumerProtocolAssignment")
 """Messages that travel inside others: the classic consumer groups' metadata and assignment."""
 
 ELEMENT_BYTES = {"TopicProduceData": 64, "PartitionProduceData": 64}
-"""What an entry of these takes in earnest: each holds a record batch, whose header has 61 bytes.
+"""The minimum size of a valid entry of these types, which holds a 61-byte batch header.
 
-A Produce request may be as large as the broker allows.  Entries of a few bytes each would turn
-into many times its size in objects, so many of them are refused.
+A Produce request may be as large as the broker allows. Entries of a few bytes each would decode to
+many times its size in objects, so a request with many of them is refused.
 """
 ELEMENT_SLACK_BYTES = 64 << 10
-"""How much smaller than that all entries of an array together may be."""
+"""How far all entries of an array together may fall short of that minimum."""
