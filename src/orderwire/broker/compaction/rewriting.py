@@ -136,7 +136,7 @@ class Pass:
             self._aborted.setdefault(each.producer_id, []).append(each)
 
     def map(self, chunk: bytes) -> None:
-        """Note the last offset of each key, until the map is full."""
+        """Record the last offset of each key, until the map is full."""
         for at, header in walk(chunk):
             if header.last_offset < self.end:
                 continue

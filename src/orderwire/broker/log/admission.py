@@ -30,25 +30,25 @@ NO_TRANSACTIONS = Refused(
 
 
 Batch = tuple[int, int, int, int]
-"""One batch of a request: the offset it will have, where it stands in the request's records, its
-batchLength, its newest time in milliseconds."""
+"""One batch of a request: its base offset, its byte position in the request's records, its
+batchLength and its largest timestamp in milliseconds."""
 
 Sequenced = tuple[int, int, ProducerBatch]
 """An idempotent producer's id, its epoch and the batch to remember."""
 
 
 class Sequences(Protocol):
-    """What is known of idempotent producers."""
+    """The sequence state of idempotent producers."""
 
     def check(
         self, producer_id: int, epoch: int, first: int, last: int
     ) -> Appended | Refused | None:
-        """Judge a batch: None means write it, Appended that it was written before."""
+        """Check a batch: None means write it, Appended that it was written before."""
         ...
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
-    """What will be written."""
+    """Batches that have passed the checks and will be written."""
 
     batches: list[Batch]
     next_offset: int
@@ -69,7 +69,7 @@ def admit(
 ) -> Admitted | Appended | Refused:
     """Check records that would begin at this offset.  Appended means that they are there already.
 
-    `internal` allows control batches, and batches that stand for more offsets than records.
+    `internal` allows control batches, and batches that cover more offsets than records.
     With `now_ms` the records inside a producer's batches are validated too, and a wrong
     maxTimestamp is corrected in the caller's buffer. Without `transactions`, transactional batches
     are refused.

@@ -1,4 +1,4 @@
-"""Looks at batches that are about to leave the log: are they what was written?  [S004:9.2, 9.4]"""
+"""Verifies stored batches before they leave the log. [S004:9.2, 9.4]"""
 
 from struct import Struct
 from typing import NamedTuple
@@ -12,35 +12,35 @@ from orderwire.broker.log.storage import LogDamaged, LogFile
 from orderwire.broker.wire.batch import CRC_FROM, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC
 
 PIECE_BYTES = 1 << 20
-"""Read at once, but for a single larger batch."""
+"""The size of one read, unless a single batch is larger."""
 IN_MEMORY_BYTES = 32 << 10
-"""So few are handed on as they were read: no file slice pays for them."""
+"""A read up to this size is returned as bytes, since a file slice would cost more."""
 _HOLE_BYTES = 512
-"""What a disk writes, or does not, as a whole."""
+"""The size of a sector, which a disk writes atomically."""
 _LEAST = HEADER_BYTES - LENGTH_OVERHEAD
 _CHECKED = Struct(">qiibI2xi")
 """Base offset, length, epoch, magic, checksum, last offset delta."""
 
 
 class Checked(NamedTuple):
-    """What a look at some bytes has found."""
+    """The result of checking a byte range."""
 
     data: bytes | None
     """The bytes, when they are no more than one piece."""
     fault: str | None
-    """What is wrong, first."""
+    """The first fault, if any."""
     position: int
     offset: int
-    """The first batch that is not whole, or wrong, or follows."""
+    """With `position`, locates the first batch that is incomplete, corrupt or after the range."""
     has_empty: bool = False
     """Whether compaction left an empty batch among them."""
     batches: int = 0
 
 
 def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHistory) -> Checked:
-    """Check the whole batches between two positions, the first of this offset.
+    """Check the whole batches between two positions. The first must begin at `offset`.
 
-    What is cut off at the end, readers drop.  Raises StorageError.
+    A truncated last batch is not checked, because readers drop it. Raises StorageError.
     """
     unpack = _CHECKED.unpack_from
     epoch_now, epoch_until = epochs.at(offset), epochs.next_change(offset)
@@ -91,7 +91,7 @@ def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHi
 def check_newest(
     segments: list[Segment], epochs: EpochHistory, interval_bytes: int, bytes_max: int
 ) -> None:
-    """Check every batch of the newest segments, of so many bytes together or of one at least.
+    """Check whole segments, newest first, until `bytes_max` are covered; at least one.
 
     Raises LogDamaged.
     """
@@ -110,11 +110,12 @@ def check_newest(
 
 
 def good_behind(file: LogFile, position: int, offset: int, epoch: int) -> bool:
-    """Whether a good batch follows the bad one that stands here, instead of the one of this offset.
+    """Whether a valid batch follows the invalid one at `position`, which should hold `offset`.
 
-    Then that is damage, and no torn tail: unless a hole is in it, as a power failure leaves of what
-    was never synced, or what follows is of a later epoch than `epoch`, the last that is known: one
-    is durable before its first batch is.  Raises StorageError.
+    That indicates corruption, as opposed to a torn tail. Two signs of an unsynced write make it
+    False: the invalid batch has a sector of zeros, as after a power failure, or the next batch has
+    a later epoch than `epoch`, the last one stored. An epoch is synced before its first batch.
+    Raises StorageError.
     """
     head = file.read(position, HEADER_BYTES)
     if len(head) < HEADER_BYTES:

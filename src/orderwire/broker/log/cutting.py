@@ -1,8 +1,8 @@
-"""Cutting a log off, or beginning it anew, so that a crash in the middle changes nothing.
+"""Crash-safe truncation and reset of a log. Either is called a *cut* here.
 
-What is to be done is durable before the first file changes, and is done again at the next start
-when it was not finished.  Each cut has a number; a checkpoint names the cut that it came after, so
-one that was written from before a cut (by a sync that was still under way) is not believed.
+The intent is durable before the first file changes, and an unfinished cut is repeated at the next
+start. Cuts are numbered, and a checkpoint records the last cut before it. Recovery can therefore
+ignore a checkpoint from a sync that was in flight during a cut.
 """
 
 from contextlib import suppress
@@ -38,16 +38,16 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     end_offset: int
     """The log ends here."""
     base_offset: int
-    """Of the segment that becomes the last."""
+    """The base offset of the segment that becomes the last."""
     size: int
-    """Of that segment, at most; in bytes."""
+    """The size in bytes to which that segment is truncated."""
     anew: bool
-    """Whether nothing before stays either."""
+    """Whether this is a reset, which also removes all earlier records."""
     done: bool = False
 
 
 def last_cut(storage: Storage) -> Cut | None:
-    """What CUT says.  Raises LogDamaged: without it nobody knows what belongs to the log."""
+    """Read CUT. Raises LogDamaged if it is corrupt, since the log's extent is then unknown."""
     data = storage.read_file(CUT)
     if data is None:
         return None
@@ -58,7 +58,7 @@ def last_cut(storage: Storage) -> Cut | None:
 
 
 def finish_cut(storage: Storage) -> int:
-    """Do again what a crash interrupted; returns the number of the last cut, 0 for none."""
+    """Finish a cut that a crash interrupted, and return the last cut's number, or 0."""
     cut = last_cut(storage)
     if cut is None:
         return 0
@@ -68,7 +68,7 @@ def finish_cut(storage: Storage) -> int:
 
 
 def carry_out(storage: Storage, cut: Cut) -> LogFile:
-    """Cut the files; durable on return.  Returns the last segment's.  Raises StorageError."""
+    """Apply a cut durably, and return the last segment's file. Raises StorageError."""
     names = storage.names()
     for name in names:
         stem, _, suffix = name.partition(".")
@@ -98,22 +98,22 @@ def carry_out(storage: Storage, cut: Cut) -> LogFile:
 
 
 def note_epoch(storage: Storage, epoch: int, offset: int) -> LogFile:
-    """Write down that an epoch begins; returns what has to be synced.  Raises StorageError."""
+    """Append a new epoch to EPOCHS, and return the file to sync. Raises StorageError."""
     file = storage.open(EPOCHS)
     size = file.size
     try:
         file.append(epoch_row(epoch, offset))
     except StorageError:
-        with suppress(StorageError):  # a torn file is written anew at the next start
+        with suppress(StorageError):  # a torn file is rewritten at the next start
             file.truncate(size)
         raise
     return file
 
 
 def keep_producers(storage: Storage, base: int) -> bool:
-    """Make durable what producers had written before this segment: what says so is about to go.
+    """Sync the producer snapshot at `base`, before the segments that it summarises are deleted.
 
-    Returns False if the snapshot is missing or torn.  Raises StorageError.
+    Returns False if the snapshot is missing or torn. Raises StorageError.
     """
     name = segment_name(base, PRODUCERS)
     snapshot = storage.read_file(name)
@@ -132,7 +132,7 @@ def producers_of(
     now_ms: int,
     recent: tuple[int, bytes] | None = None,
 ) -> ProducerTable:
-    """What the headers say of producers, from the newest snapshot on: a file, or `recent`."""
+    """Rebuild producer state from the newest snapshot (a file or `recent`) and later batches."""
     start, data = recent or (-1, None)
     table = ProducerTable.from_bytes(data, start)
     if table is None:

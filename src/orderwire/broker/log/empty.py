@@ -43,7 +43,7 @@ def is_filler(header: BatchHeader) -> bool:
 
 
 def is_placeholder(header: BatchHeader) -> bool:
-    """Whether the batch stands for records that were lost to corruption."""
+    """Whether the batch replaces records that were lost to corruption."""
     return is_filler(header) and header.base_sequence == PLACEHOLDER[2]
 
 

@@ -9,15 +9,15 @@ _ROW = Struct(">Iiq")
 """Checksum of the rest, epoch, first offset."""
 _BODY = Struct(">iq")
 _FIRST = (-1, -1)
-"""Every file begins with this row: an empty one is none."""
+"""The first row of every file, so that an empty file is not a valid history."""
 
 
 class EpochHistory:
     """Epochs and the offset at which each began; both only grow.
 
-    On disk it is a row for each, written before the first batch of the epoch and durable before
-    that is.  So the epoch in a batch's header, which no checksum covers, must be exactly the
-    history's: a flipped bit shows.
+    Each has a row on disk, which is written and synced before the epoch's first batch. The epoch in
+    a batch's header must therefore equal the history's. That detects corruption of this field,
+    which no checksum covers.
     """
 
     def __init__(self, entries: list[tuple[int, int]] | None = None) -> None:
@@ -46,7 +46,7 @@ class EpochHistory:
         return self._entries[index][0] if index >= 0 else -1
 
     def next_change(self, offset: int) -> int:
-        """The first offset behind this one at which the epoch changes, or 2⁶³."""
+        """The first offset after this one at which the epoch changes, or 2⁶³."""
         index = bisect_right(self._entries, offset, key=lambda entry: entry[1])
         return self._entries[index][1] if index < len(self._entries) else 1 << 63
 
@@ -62,7 +62,7 @@ class EpochHistory:
         return self._entries[index][0], log_end if last else self._entries[index + 1][1]
 
     def cut(self, end: int) -> bool:
-        """Forget epochs that begin at or behind this offset; returns whether there were any."""
+        """Forget epochs that begin at or after this offset; returns whether there were any."""
         before = len(self._entries)
         while self._entries and self._entries[-1][1] >= end:
             self._entries.pop()
@@ -74,21 +74,21 @@ class EpochHistory:
             del self._entries[0]
 
     def to_bytes(self) -> bytes:
-        """As a file."""
+        """Encode the history as a file."""
         return b"".join(epoch_row(*entry) for entry in (_FIRST, *self._entries))
 
     @classmethod
     def from_bytes(cls, data: bytes | None) -> "EpochHistory | None":
-        """Read a file back; None when it is missing, torn or damaged."""
+        """Read a file back; None when it is missing, torn or corrupt."""
         read = cls.read(data)
         return None if read is None or not read[1] else read[0]
 
     @classmethod
     def read(cls, data: bytes | None) -> "tuple[EpochHistory, bool] | None":
-        """Read the rows before the first that is torn or damaged, and whether those are all.
+        """Read the rows up to the first torn or corrupt one, and return whether the file is intact.
 
-        None when there is no such file.  Where rows are missing batches say it again; those that
-        were durable before their first batch was are never torn.
+        Returns None without a valid first row. Recovery rebuilds missing rows from batch headers.
+        The rows of synced batches are never torn, because they are synced first.
         """
         if not data:
             return None
@@ -110,5 +110,5 @@ class EpochHistory:
 
 
 def epoch_row(epoch: int, offset: int) -> bytes:
-    """What is appended to the file when an epoch begins."""
+    """Encode the row that is appended when an epoch begins."""
     return _ROW.pack(crc32c(_BODY.pack(epoch, offset)), epoch, offset)

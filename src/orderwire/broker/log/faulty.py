@@ -1,7 +1,7 @@
-"""A disk that fails: full, unwilling to sync, and forgetful when the power goes.
+"""A simulated disk that can be full, fail to sync, and lose unsynced data in a power failure.
 
-What survives a crash is what was synced, and of what was not: nothing, all of it, a prefix, or a
-prefix with blocks of zeros in it.  Names behave likewise.
+Synced data survives a crash. Unsynced data is lost, kept, or cut to a prefix, which may have blocks
+of zeros in it. Unsynced changes of file names may also be lost.
 """
 
 from random import Random
@@ -99,7 +99,7 @@ class FaultyFile:
         self.durable = bytes(self.content)
 
     def after_crash(self, chance: Random) -> None:
-        """Become what the disk holds when the power is back."""
+        """Simulate the effect of a power failure on the content."""
         common = min(len(self.durable), len(self.content))
         rewritten = self.content[:common] != self.durable[:common]
         if rewritten or chance.random() < 0.3:
@@ -179,7 +179,7 @@ class FaultyStorage:
         self.disk.durable_names = dict(self.disk.files)
 
     def after_crash(self, chance: Random) -> "FaultyStorage":
-        """The same directory when the power is back; the old one is of no more use."""
+        """Return the directory after a power failure. This object must not be used again."""
         old = self.disk
         disk = FaultyDisk()
         for name, file in sorted({**old.durable_names, **old.files}.items()):

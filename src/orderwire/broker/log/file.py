@@ -229,8 +229,8 @@ class DiskStorage:
         path = self._directory / name
 
         def write() -> None:
-            # Over what is there: a file that is cut to nothing and written again, file systems
-            # put on disk when it is closed.
+            # Overwrite in place: some file systems flush a file on close if it was truncated to
+            # zero and rewritten.
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
                 left = memoryview(data)

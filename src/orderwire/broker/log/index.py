@@ -30,10 +30,10 @@ class SparseIndex:
         self.times: array[int] = array("q")
         """The largest timestamp of every batch before the entry's: never decreases."""
         self.next_position = 0
-        """A batch at or behind this position gets an entry."""
+        """A batch at or after this position gets an entry."""
 
     def add(self, offset: int, position: int, newest_before: int, interval_bytes: int) -> None:
-        """Note a batch at or behind `next_position`."""
+        """Index a batch at or after `next_position`."""
         self.offsets.append(offset)
         self.positions.append(position)
         self.times.append(newest_before)
@@ -56,20 +56,20 @@ class SparseIndex:
         return self.offsets[index], self.positions[index]
 
     def cut(self, position: int, interval_bytes: int) -> None:
-        """Forget entries at or behind this position."""
+        """Forget entries at or after this position."""
         keep = bisect_left(self.positions, position)
         for column in (self.offsets, self.positions, self.times):
             del column[keep:]
         self.next_position = self.positions[-1] + interval_bytes if keep else 0
 
     def to_bytes(self, segment_bytes: int) -> bytes:
-        """As a file; bound to the segment's size."""
+        """Encode the index as a file that is valid only for a segment of this size."""
         arrays = (self.offsets.tobytes(), self.positions.tobytes(), self.times.tobytes())
         return seal(_IndexFile(_VERSION, self.next_position, segment_bytes, *arrays))
 
     @classmethod
     def from_bytes(cls, data: bytes | None, segment_bytes: int) -> "SparseIndex | None":
-        """Read a file back; None when it is missing, damaged, or of another size."""
+        """Read a file back; None when it is missing, corrupt, or of another size."""
         file = unseal(data, _IndexFile)
         if file is None or file.version != _VERSION or file.segment_bytes != segment_bytes:
             return None

@@ -1,4 +1,4 @@
-"""What callers of a partition's log say and hear."""
+"""The configuration and result types of a partition's log."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ from orderwire.broker.wire.compression import Compression
 from orderwire.kernel.errors import LocalProtocolError
 
 DAMAGED = "damaged"
-"""A file that says what was found wrong with the log."""
+"""The file that records the corruption found in the log."""
 UNLIMITED = (1 << 63) - 1
 _DAY_MS = 24 * 3600 * 1000
 
@@ -22,22 +22,22 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     segment_jitter_ms: int = 0
     """A segment may be closed up to this much earlier."""
     retention_ms: int = 7 * _DAY_MS
-    """Segments whose newest record is older go; −1: never."""
+    """Segments whose newest record is older than this are deleted; −1: never."""
     retention_bytes: int = -1
-    """The oldest segments go while the log stays at least this long; −1: never."""
+    """The oldest segments are deleted while the log stays at least this large; −1: never."""
     max_message_bytes: int = 1_048_588
     """The largest batch, header included."""
     batches_per_append_max: int = 1_024
     index_interval_bytes: int = 4_096
     """At most this much is scanned to find an offset, plus one batch."""
     recovery_bytes: int = 128 << 20
-    """After so many bytes the next sync also notes where a recovery may begin."""
+    """After this many bytes, the next sync also writes a recovery checkpoint."""
     delete_delay_ms: int = 60_000
     """How long a deleted segment's file stays for readers that still have its name."""
     producer_expiration_ms: int = _DAY_MS
-    """A producer that is silent for longer is forgotten; its next sequence is accepted."""
+    """A producer that is idle for longer is forgotten; its next sequence is accepted."""
     producers_max: int = 100_000
-    """The longest silent producers are forgotten beyond this."""
+    """Beyond this number, the least recently seen producers are forgotten."""
     cleanup_policy: str = "delete"
     """`delete`, `compact` or `compact,delete`."""
     delete_retention_ms: int = _DAY_MS
@@ -88,11 +88,11 @@ class Appended(msgspec.Struct, frozen=True, gc=False, tag="appended"):
     base_offset: int
     last_offset: int
     duplicate: bool = False
-    """Whether a retry was recognised: nothing was written, the offsets are the first time's."""
+    """Whether it was a retry. Nothing was written, and the offsets are the first attempt's."""
 
 
 class Refused(msgspec.Struct, frozen=True, gc=False, tag="refused", omit_defaults=True):
-    """Nothing was done; Kafka's code and a sentence for the client."""
+    """A failed operation, with Kafka's error code and a message for the client."""
 
     error: ErrorCode
     message: str
@@ -114,8 +114,8 @@ class Recovery(msgspec.Struct, frozen=True):
     """Whether the log had been closed properly, so that nothing was scanned."""
     scanned_bytes: int
     cut_bytes: int
-    """Bytes behind the last good batch; they are gone."""
+    """The bytes removed after the last valid batch."""
     reason: str | None
     """Why the scan stopped early."""
     damaged: bool = False
-    """Whether a good batch came behind the bad one: that was no torn tail."""
+    """Whether a valid batch followed the invalid one, which rules out a torn tail."""

@@ -1,8 +1,8 @@
-"""A partition's log: append, read, keep, forget.
+"""A partition's log: appends, reads, syncs, truncation and retention.
 
-Plain synchronous code over a `Storage`.  Calls come from one thread; only `SyncJob.run` may run in
-another.  Damage and disk faults raise StorageError; after a write or a sync that cannot be undone
-the log refuses everything until it is opened again.
+Plain synchronous code over a `Storage`. Calls come from one thread; only `SyncJob.run` and the work
+from `store_start` may run in another. Corruption and disk faults raise StorageError. After a failed
+write or sync that cannot be undone, the log refuses everything until it is reopened.
 """
 
 from bisect import bisect_right
@@ -87,7 +87,7 @@ class PartitionLog:
         self.synced_offset = self.end_offset
         """Everything before is durable."""
         self.flush_requested = False
-        """Makes `must_flush` true until the next `begin_sync`, for files beside the log."""
+        """Makes `must_flush` true until the next `begin_sync`, for the replica's other files."""
         self.deferred_start: int | None = None
         """From `follow_start`, until the host applies it; None if the host never defers."""
         self.appended_bytes = 0
@@ -108,9 +108,9 @@ class PartitionLog:
         self._unsynced: list[LogFile] = []
         """Closed segments that are not durable yet."""
         self._unsynced_epochs: LogFile | None = None
-        """The epochs' file, when its last row is not."""
+        """The epoch file, while its last row is not durable."""
         self._names_changed = 0
-        """How often a segment was made; and how many of those are durable."""
+        """The number of segments created. `_names_synced` counts those with a durable name."""
         self._names_synced = 0
         self._checkpoint_base = self._segments[0].base_offset
         self._checkpoint_bytes = 0
@@ -128,7 +128,7 @@ class PartitionLog:
         self._broken: StorageError | None = None
         self._closed = False
         self.damage: str | None = None
-        """What was found to read otherwise than it was written."""
+        """The corruption that was found, if any."""
         self.repaired: str | None = None
         """The corruption that was repaired when the log was opened."""
         self.quarantined: tuple[int, int] | None = None
@@ -143,10 +143,10 @@ class PartitionLog:
     def open(
         cls, storage: Storage, config: LogConfig, now_ms: int, *, cuts_damage: bool = True
     ) -> "PartitionLog":
-        """Open or make the log in this directory; after an unclean stop, recover it first.
+        """Open or create the log in this directory, and recover it after an unclean stop.
 
-        What is damaged and no torn tail is cut off all the same, or else nothing is touched and
-        LogDamaged raised: others have what would be cut.
+        With `cuts_damage`, corruption in the unsynced part is truncated like a torn tail. Otherwise
+        it is left in place, so that it can be repaired, and LogDamaged is raised.
         """
         return cls(storage, config, open_segments(storage, config, now_ms, cuts_damage=cuts_damage))
 
@@ -157,7 +157,7 @@ class PartitionLog:
 
     @property
     def first_base(self) -> int:
-        """Where the batch begins that holds the start: a copy of this log begins there."""
+        """The base offset of the batch that holds the start, where a copy of this log begins."""
         first = next(self.batches(self.start_offset), None)
         return self.end_offset if first is None else first.base_offset
 
@@ -217,12 +217,12 @@ class PartitionLog:
         return Appended(first, admitted.next_offset - 1)
 
     def append_placed(self, records: Buffer, now_ms: int) -> Appended | Refused:
-        """Write batches that have their offsets and epochs already: copied from another replica.
+        """Append batches that already have offsets and epochs, as copied from another replica.
 
-        They follow the end without a gap, in the newest epoch or later ones.  Control batches and
-        batches that stand for more offsets than records are taken, sequences are only noted.
-        Refused: nothing was written.  Raises StorageError when the disk fails; batches of earlier
-        epochs may be there then.
+        They must follow the end without a gap, in the newest epoch or later ones. Control batches
+        and batches with more offsets than records are accepted. Sequences are recorded but not
+        checked. After a refusal nothing was written. Raises StorageError if the disk fails; the
+        batches of earlier epochs may then have been written.
         """
         self._check_usable()
         first = self.end_offset
@@ -265,9 +265,9 @@ class PartitionLog:
         return self.config.segment_jitter_ms * checksum >> 32
 
     def room(self, leader_epoch: int, now_ms: int) -> int:
-        """Bytes that the active segment takes as it is: without a roll, or a new epoch.
+        """Return how many bytes the active segment accepts without a roll or a new epoch.
 
-        0 while anything is out of the ordinary.
+        Returns 0 whenever the caller must use `append`.
         """
         active = self._active
         config = self.config
@@ -379,7 +379,7 @@ class PartitionLog:
         return self._segment_of(offset).next_offset
 
     def found_damaged(self, reason: str) -> None:
-        """Write down what is wrong, durably: a crash does not forget it.  Raises StorageError."""
+        """Record corruption durably, so that it is known after a crash. Raises StorageError."""
         if self.damage is None:
             self._storage.replace_file(DAMAGED, reason.encode())
             self.damage = reason
@@ -392,7 +392,7 @@ class PartitionLog:
         return segment.file, segment.base_offset, segment.size
 
     def check(self, bytes_max: int) -> None:
-        """Check every batch of the newest segments, of so many bytes together or of one at least.
+        """Check whole segments, newest first, until `bytes_max` are covered; at least one.
 
         Raises LogDamaged.
         """
@@ -494,7 +494,7 @@ class PartitionLog:
         return segment.file.part(position, end - position)
 
     def offset_for_time(self, timestamp: int) -> TimedOffset | None:
-        """The first record at or behind this time, exactly; None when every record is older."""
+        """The first record at or after this time, exactly; None when every record is older."""
         self._check_usable()
         for segment in self._segments:
             if segment.newest_ms < timestamp or segment.next_offset <= self.start_offset:
@@ -524,7 +524,7 @@ class PartitionLog:
 
     @property
     def is_closed(self) -> bool:
-        """Whether nothing more is asked of it."""
+        """Whether the log was closed or abandoned."""
         return self._closed
 
     @property
@@ -553,7 +553,7 @@ class PartitionLog:
         )
 
     def _new_checkpoint(self) -> bytes | None:
-        """What will be durable with everything written so far, when it is time to note it."""
+        """Return a checkpoint of everything written so far, if one is due."""
         active = self._active
         grown = active.size - self._checkpoint_bytes
         index = active.index(self.epochs, self.config.index_interval_bytes)
@@ -582,13 +582,13 @@ class PartitionLog:
         )
 
     def end_sync(self, job: SyncJob, error: StorageError | None = None) -> None:
-        """Take note of a job that has run, or failed: then nobody knows what is on disk."""
+        """Record a finished sync. A failure takes the log offline, as the disk state is unknown."""
         self._syncs_in_flight -= 1
         if error is not None:
             self._broken = error
             return
         if job.cuts != self._cuts:
-            return  # a cut came between: it made everything durable, and some of this is gone
+            return  # a cut has since synced everything, and removed some of these records
         self._unsynced = [file for file in self._unsynced if file not in job.closed]
         if self._unsynced_epochs is job.epochs:
             self._unsynced_epochs = None
@@ -611,9 +611,9 @@ class PartitionLog:
         self.end_sync(job)
 
     def truncate(self, offset: int, now_ms: int) -> int:
-        """Cut everything off from the batch on that holds this offset; returns the new end.
+        """Remove the batch that holds this offset and all later ones, and return the new end.
 
-        What stays is durable on return, as is the cut.  A sync that is under way may go on.
+        The truncation and the remaining records are durable on return. A sync may be in flight.
         """
         self._check_usable()
         if offset >= self.end_offset:
@@ -623,7 +623,7 @@ class PartitionLog:
         self.finish_swap()
         segment, _, position, header = self._locate(offset, 0)
         self.compaction.truncating(header.base_offset)
-        if header.base_offset < self.start_offset:  # the start lies inside the batch that goes
+        if header.base_offset < self.start_offset:  # the start lies inside the removed batch
             self.reset(self.start_offset, now_ms)
         else:
             self._cut_at(segment, position, header.base_offset, now_ms)
@@ -644,7 +644,7 @@ class PartitionLog:
         self._become(segments, producers)
 
     def reset(self, offset: int, now_ms: int) -> None:
-        """Forget everything and begin anew at this offset; durable on return."""
+        """Remove all records and restart the log at this offset; durable on return."""
         self._check_usable()
         self.finish_swap()
         file = self._carry_out(offset, offset, 0, anew=True)
@@ -664,7 +664,7 @@ class PartitionLog:
         self.compaction.clear()
 
     def _carry_out(self, end: int, base: int, size: int, *, anew: bool) -> LogFile:
-        """Cut the files; when that fails half way, the log is out of use."""
+        """Apply a cut to the files. A failure takes the log offline."""
         cut = Cut(self._cuts + 1, end, base, size, anew)
         try:
             self._stored_start.withdraw(self.start_offset)
@@ -679,7 +679,7 @@ class PartitionLog:
             raise
 
     def _become(self, segments: list[Segment], producers: ProducerTable) -> None:
-        """Take what a cut left, all of it durable."""
+        """Adopt the state after a cut, all of which is durable."""
         self._cuts += 1
         self._segments = segments
         self._bases = [segment.base_offset for segment in segments]
@@ -690,14 +690,14 @@ class PartitionLog:
         self._unsynced = []
         self._unsynced_epochs = None
         self._names_synced = self._names_changed
-        self._checkpoint_base = -1  # the next sync notes where a recovery may begin
+        self._checkpoint_base = -1  # the next sync writes a checkpoint
         self._synced_end.write(self._cuts, self.end_offset)
         self.holes.cut(self.end_offset)
 
     def delete_records(self, before: int, now_ms: int, upper: int | None = None) -> int | Refused:
-        """Forget records before this offset (−1: before `upper`); returns the new start offset.
+        """Delete the records below an offset (−1: below `upper`), and return the new start.
 
-        The start is durable on return; whole segments before it go.
+        The start is durable on return. Whole segments below it are deleted.
         """
         self._check_usable()
         limit = self.end_offset if upper is None else min(upper, self.end_offset)
@@ -705,7 +705,7 @@ class PartitionLog:
         if not 0 <= target <= limit:
             return Refused(ErrorCode.OFFSET_OUT_OF_RANGE, f"offset {before} is outside 0 … {limit}")
         start = max(target, self.start_offset)
-        # A segment that was active when its records were deleted goes once it is closed.
+        # A segment that was active when its records were deleted is removed once it is closed.
         if start > self.start_offset or self._segment_of(start) is not self._segments[0]:
             self._advance_start(start, now_ms)
         return self.start_offset
@@ -729,7 +729,7 @@ class PartitionLog:
                 store_arrival(segment, self.config)
 
     def maintain(self, now_ms: int, upper: int | None = None) -> int:
-        """Apply retention to closed segments below `upper`; returns how many went."""
+        """Apply retention to closed segments below `upper`; returns how many were deleted."""
         start = self.plan_retention(now_ms, upper)
         before = len(self._segments)
         if start is not None:
@@ -737,9 +737,9 @@ class PartitionLog:
         return before - len(self._segments)
 
     def plan_retention(self, now_ms: int, upper: int | None = None) -> int | None:
-        """Return the new start, if retention lets closed segments below `upper` go.
+        """Return the new start, if retention deletes closed segments below `upper`.
 
-        Also forgets silent producers and the indexes of closed segments, and removes the files of
+        Also forgets idle producers and the indexes of closed segments, and removes the files of
         segments that were deleted `delete_delay_ms` ago.
         """
         self._check_usable()
@@ -830,7 +830,7 @@ class PartitionLog:
         self.producers.transactions.forget_before(self.compaction.state.purged)
 
     def end_swap(self) -> None:
-        """Note that the installed segment's name is durable."""
+        """Record that the installed segment's name is durable."""
         state = self.compaction.state
         if state.swap is not None:
             self.compaction.update(swap=None, swaps=state.swaps + 1)
@@ -850,7 +850,7 @@ class PartitionLog:
         self.compaction.close()
         if self._closed or self._broken is not None:
             return
-        self.sync(checkpoint=False)  # a job that is under way may be writing one
+        self.sync(checkpoint=False)  # a job in flight may be writing one
         self._active.save_index()
         name = segment_name(self.end_offset, PRODUCERS)
         with suppress(StorageFull):  # the records are durable; the next start scans them
@@ -877,7 +877,7 @@ class PartitionLog:
         return self._segments[max(bisect_right(self._bases, offset) - 1, 0)]
 
     def _begin_epoch(self, epoch: int) -> None:
-        """Write a new epoch down before its first batch; a sync makes it durable before that."""
+        """Record a new epoch before its first batch. A sync keeps that order on disk."""
         if epoch < self.epochs.latest:
             raise LocalProtocolError(
                 f"epoch {epoch} is older than the log's epoch {self.epochs.latest}"
@@ -887,7 +887,7 @@ class PartitionLog:
         self._epoch = epoch
 
     def _cut_back(self, file: LogFile, size: int) -> None:
-        """Undo an append that failed half way; when that fails too, the log is out of use."""
+        """Undo a partial append. If that fails too, the log goes offline."""
         try:
             file.truncate(size)
         except StorageError as error:
@@ -909,7 +909,7 @@ class PartitionLog:
         return segment
 
     def _advance_start(self, offset: int, now_ms: int) -> None:
-        """Move the start, durably, and let go of whole segments before it."""
+        """Advance the start durably, and delete the whole segments below it."""
         self.finish_swap()
         base = self._segment_of(offset).base_offset
         gone = self._segments[: self._bases.index(base)]

@@ -1,7 +1,7 @@
-"""Decides whether batches that have offsets and epochs already may follow a log's end.
+"""Decides whether batches that already have offsets and epochs may follow a log's end.
 
-They come from another replica or from a journal: sequences, sizes and kinds were judged by who
-assigned the offsets.  What is checked is that they are whole and in place.
+They come from another replica or from a journal. The broker that assigned their offsets has checked
+their sequences, sizes and kinds, so this checks only their integrity, offsets and epochs.
 """
 
 import msgspec
@@ -27,7 +27,7 @@ _LEAST_LENGTH = HEADER_BYTES - LENGTH_OVERHEAD
 
 
 class Run(msgspec.Struct, frozen=True, gc=False):
-    """Batches of one epoch that stand side by side."""
+    """Consecutive batches of one epoch."""
 
     epoch: int
     start: int

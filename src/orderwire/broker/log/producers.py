@@ -38,7 +38,7 @@ class _Producer:
         self.batches: deque[ProducerBatch] = deque(maxlen=BATCHES_KEPT)
         self.seen_ms = 0
         self.gap: int | None = None
-        """Something of it may be lost: the least sequence that it has sent since; −1: none."""
+        """Set if some of its batches may be lost: the lowest sequence received since, or −1."""
 
 
 def _is_older(producer: _Producer, epoch: int, batch: ProducerBatch) -> bool:
@@ -63,7 +63,7 @@ class _ProducerFile(msgspec.Struct, array_like=True, omit_defaults=True):
 
 
 class ProducerTable:
-    """Producers by id, the longest silent first."""
+    """Producers by id, least recently seen first."""
 
     def __init__(self) -> None:
         self._producers: dict[int, _Producer] = {}
@@ -90,7 +90,7 @@ class ProducerTable:
         return {b.base_offset for each in self._producers.values() for b in each.batches}
 
     def adopt(self, producer_id: int, other: "ProducerTable") -> None:
-        """Begin with what another table knows of this producer."""
+        """Copy a producer's state from another table."""
         known = other._producers.get(producer_id)
         if known is not None:
             mine = self._producers[producer_id] = _Producer(known.epoch)
@@ -99,13 +99,13 @@ class ProducerTable:
             mine.gap = known.gap
 
     def forget(self, producer_id: int) -> None:
-        """Know nothing of this producer any more."""
+        """Remove a producer's state."""
         self._producers.pop(producer_id, None)
 
     def check(
         self, producer_id: int, epoch: int, first: int, last: int
     ) -> Appended | Refused | None:
-        """Judge a batch: None means write it, Appended that it was written before.
+        """Check a batch: None means write it, Appended that it was written before.
 
         An unknown producer (new, or expired) may begin with any sequence.
         """
@@ -139,10 +139,10 @@ class ProducerTable:
         )
 
     def may_lack(self) -> None:
-        """What producers were told of may be lost: each may go on behind that.  [S004:4.8]
+        """Let each producer skip sequences, since acknowledged batches may be lost. [S004:4.8]
 
-        A client sends what it has again, in order: so the least sequence that comes, when it comes
-        a second time, is where it goes on.
+        A client retries its unacknowledged batches in order. The lowest sequence received is
+        therefore accepted when it arrives a second time.
         """
         for producer in self._producers.values():
             producer.gap = -1
@@ -167,7 +167,7 @@ class ProducerTable:
     def note(self, producer_id: int, epoch: int, batch: ProducerBatch, now_ms: int) -> None:
         """Remember a batch that was written.
 
-        An old one that is published again does not take the producer back.  [S004:R8]
+        An old one that is published again does not rewind the producer's state.  [S004:R8]
         """
         producer = self._producers.get(producer_id)
         if producer is not None and producer.batches and _is_older(producer, epoch, batch):
@@ -193,7 +193,7 @@ class ProducerTable:
             del self._producers[producer_id]
 
     def to_bytes(self, offset: int) -> bytes:
-        """As a snapshot of everything before this offset."""
+        """Encode a snapshot of the state below this offset."""
         rows = [
             _ProducerRow(producer_id, producer.epoch, producer.seen_ms, list(producer.batches))
             for producer_id, producer in self._producers.items()
@@ -202,7 +202,7 @@ class ProducerTable:
 
     @classmethod
     def from_bytes(cls, data: bytes | None, offset: int) -> "ProducerTable | None":
-        """Read a snapshot back; None when it is missing, damaged, or of another offset."""
+        """Read a snapshot back; None when it is missing, corrupt, or of another offset."""
         file = unseal(data, _ProducerFile)
         if file is None or file.offset != offset:
             return None

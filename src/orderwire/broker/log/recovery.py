@@ -1,4 +1,4 @@
-"""Opening a log: believe a proper close, check everything after any other end."""
+"""Opens a log: trusts the summary of a clean stop, and otherwise scans from the checkpoint."""
 
 from contextlib import suppress
 
@@ -38,7 +38,7 @@ SUMMARY_VERSION = 1
 
 
 class SegmentRow(msgspec.Struct, array_like=True):
-    """What a proper close or a checkpoint says about a segment."""
+    """The summary of a segment in CLEAN or CHECKPOINT."""
 
     base_offset: int
     size: int
@@ -48,7 +48,7 @@ class SegmentRow(msgspec.Struct, array_like=True):
 
 
 def rows_of(segments: list[Segment]) -> list[SegmentRow]:
-    """Return what is to be said about these."""
+    """Summarise segments."""
     return [
         SegmentRow(each.base_offset, each.size, each.next_offset, each.newest_ms, each.began_ms)
         for each in segments
@@ -66,7 +66,7 @@ class Checkpoint(msgspec.Struct, array_like=True):
     """Of the last segment."""
     producers: bytes = b""
     cuts: int = 0
-    """The last cut before: behind a later one, this says nothing."""
+    """The number of the last cut. A later cut invalidates the checkpoint."""
     epoch: int = -1
     """Of the last batch."""
     version: int = 0
@@ -101,7 +101,7 @@ class Opened(msgspec.Struct):
 def open_segments(
     storage: Storage, config: LogConfig, now_ms: int, *, cuts_damage: bool = True
 ) -> Opened:
-    """Open what is there, or begin an empty log.  Raises LogDamaged, StorageError."""
+    """Open an existing log, or create an empty one. Raises LogDamaged, StorageError."""
     compaction = CompactionFile(storage)
     cuts = finish_cut(storage)
     names = storage.names()
@@ -113,7 +113,7 @@ def open_segments(
     start_file = unseal(start_data, StartFile)
     knows_start = start_file is not None or start_data is None
     start = start_file.start_offset if start_file is not None else 0
-    # Segments that retention let go may be back: a rename is not durable at once.
+    # Segments that retention deleted may reappear, since a rename is not durable at once.
     gone = max((number for number, base in enumerate(bases) if base <= start), default=0)
     _drop(storage, bases[:gone])
     bases = bases[gone:]
@@ -150,7 +150,7 @@ def open_segments(
         compaction.truncating(opened.segments[-1].next_offset)
     opened.start_offset = max(start, opened.segments[0].base_offset)
     if opened.start_offset > opened.segments[-1].next_offset:
-        # The tail was lost behind a start that is durable: begin anew at the start.
+        # The lost tail included the durable start offset, so restart the log there.
         _drop(storage, [segment.base_offset for segment in opened.segments])
         opened.segments = [new_segment(storage, opened.start_offset, now_ms)]
         opened.producers = _noted(storage, opened.start_offset) or opened.producers
@@ -202,7 +202,7 @@ def new_segment(storage: Storage, base_offset: int, now_ms: int) -> Segment:
 
 
 def _trust(storage: Storage, bases: list[int], clean: CleanStop) -> Opened | None:
-    """Take a proper close at its word; None when the files say otherwise."""
+    """Open a log from the summary of a clean stop; None if the files do not match it."""
     rows = clean.segments
     if not rows or [row.base_offset for row in rows] != bases:
         return None
@@ -247,7 +247,7 @@ def _recover(
     compacted: CompactionState,
     synced_end: int,
 ) -> Opened:
-    """Scan what no checkpoint vouches for; cut at the first bad batch; make the rest durable."""
+    """Scan from the checkpoint, truncate at the first invalid batch, and sync the rest."""
     checkpoint = unseal(storage.read_file(CHECKPOINT), Checkpoint)
     if checkpoint is not None and checkpoint.cuts != cuts:
         checkpoint = None
@@ -256,7 +256,7 @@ def _recover(
         checkpoint = None
     epochs, whole = EpochHistory.read(storage.read_file(EPOCHS)) or (EpochHistory(), False)
     if checkpoint is not None and epochs.latest < checkpoint.epoch:
-        checkpoint = None  # which epochs what was durable had is not known any more
+        checkpoint = None  # the epoch history no longer covers the checkpointed batches
     durable = _Durable(checkpoint)
     producers = ProducerTable()
     segments: list[Segment] = []
@@ -264,7 +264,7 @@ def _recover(
     damaged = False
     reason: str | None = None
     if knows_start and bases and bases[0] > start:
-        # A power failure took the names of those before: what is behind continues nothing.
+        # A power failure lost the names of the earlier segments, so the others follow a gap.
         reason = f"the log begins at {start}, but its first segment at {bases[0]}"
         if max(durable.end, durable_below, synced_end) > start:
             raise LogDamaged(reason)
@@ -292,7 +292,7 @@ def _recover(
                 continue
             behind, producers = durable.found, durable.producers
         else:
-            if base == durable.end:  # even when what stood before is deleted
+            if base == durable.end:  # even if the earlier segments are deleted
                 producers = durable.producers
             if (noted := _noted(storage, base)) is not None:
                 producers = noted
@@ -350,22 +350,22 @@ def _recover(
 
 
 def _noted(storage: Storage, base: int) -> ProducerTable | None:
-    """What producers had written before this offset, as far as it was noted."""
+    """Read the producer snapshot at this offset, if there is a valid one."""
     return ProducerTable.from_bytes(storage.read_file(segment_name(base, PRODUCERS)), base)
 
 
 class _Durable:
-    """What need not be scanned: nothing without a whole checkpoint."""
+    """The part of a log that needs no scan. It is empty without an intact checkpoint."""
 
     def __init__(self, checkpoint: Checkpoint | None) -> None:
         self.rows: dict[int, SegmentRow] = {}
         self.last: SegmentRow | None = None
         self.found: Scan | None = None
-        """What a scan of the last one would have found."""
+        """The result that a scan of the last checkpointed segment would have."""
         self.producers = ProducerTable()
         self.history = ProducerHistory()
         self.end = -1
-        """The offset behind it."""
+        """The end offset of the checkpoint."""
         if checkpoint is None or not checkpoint.segments:
             return
         last = checkpoint.segments[-1]
@@ -410,7 +410,7 @@ def _quarantine(storage: Storage, bases: list[int], now_ms: int) -> int:
 
 
 def _drop(storage: Storage, bases: list[int]) -> int:
-    """Remove segments that nothing vouches for; returns their bytes."""
+    """Remove segments, and return their total size."""
     dropped = 0
     for base in bases:
         dropped += storage.open(segment_name(base, LOG)).size

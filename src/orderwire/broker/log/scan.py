@@ -34,7 +34,7 @@ class Scan(msgspec.Struct, frozen=True):
     """What a scan found."""
 
     good_bytes: int
-    """Everything before is whole and in place."""
+    """The size of the prefix that consists of valid batches."""
     next_offset: int
     newest_ms: int
     """The largest timestamp; −1 when there is none."""
@@ -54,13 +54,13 @@ def scan(
     now_ms: int,
     history: ProducerHistory | None = None,
 ) -> Scan:
-    """Check every batch of a segment behind what is known to be good.
+    """Check every batch of a segment after the valid prefix that `behind` describes.
 
-    Adds to that index, and brings producers and their history up to date.
+    Extends that prefix's index, and updates the producers and their history.
 
-    A batch is good when it is all there, its checksum matches, its base offset is the one expected
-    and its epoch the one the history names.  Behind what is known of a history the epochs must not
-    decrease, and the history is rebuilt.
+    A batch is valid if it is complete, its checksum matches, and it has the expected base offset
+    and the epoch in the history. Beyond the end of an incomplete history, epochs must not decrease,
+    and the history is rebuilt from them.
     """
     unpack = _SCANNED.unpack_from
     index = behind.index

@@ -1,4 +1,4 @@
-"""Small files of the log: MessagePack behind a checksum."""
+"""Small files of the log: a checksum, followed by MessagePack."""
 
 from threading import Lock
 from typing import TypeVar
@@ -20,7 +20,7 @@ def seal(content: msgspec.Struct) -> bytes:
 
 
 def unseal(data: bytes | None, kind: type[T]) -> T | None:
-    """Decode; None when there is nothing, or not what was written."""
+    """Decode a file; None if it is missing or corrupt."""
     if data is None or len(data) < 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
         return None
     try:

@@ -83,7 +83,7 @@ class Segment:
         return self.file.size
 
     def note(self, offset: int, position: int, newest_ms: int, interval_bytes: int) -> None:
-        """Take a batch that was just written into the index."""
+        """Update the index for a batch that was just written."""
         index = self._index
         assert index is not None, "only the active segment is appended to"
         if position >= index.next_position:
@@ -101,7 +101,7 @@ class Segment:
         self._index = index
 
     def save_index(self) -> None:
-        """Write the index beside the segment; a scan makes it again when that fails."""
+        """Write the index file. If that fails, a later scan rebuilds it."""
         assert self._index is not None
         name = segment_name(self.base_offset, INDEX)
         with suppress(StorageError):
@@ -109,7 +109,7 @@ class Segment:
             self._saved = True
 
     def forget_index(self) -> None:
-        """Give the memory of a closed segment's index back when it can be read again."""
+        """Free a closed segment's index, if it can be reloaded from its file."""
         if self._saved:
             self._index = None
 
@@ -156,7 +156,7 @@ class Segment:
         )
 
     def take(self, found: Scan) -> None:
-        """Become what a scan found."""
+        """Adopt the result of a scan."""
         self.next_offset = found.next_offset
         self.newest_ms = found.newest_ms
         self._index = found.index
@@ -189,7 +189,7 @@ class Segment:
         return self.written_ms + config.clock_offset_ms
 
     def header_at(self, position: int, offset: int, epochs: EpochHistory) -> BatchHeader:
-        """Read and check the header of the batch that must stand here.  Raises LogDamaged."""
+        """Read and check the header of the batch expected at this position.  Raises LogDamaged."""
         return self._checked(self.file.read(position, HEADER_BYTES), 0, position, offset, epochs)
 
     def find(
@@ -216,7 +216,7 @@ class Segment:
     def headers(
         self, offset: int, epochs: EpochHistory, interval_bytes: int
     ) -> Iterator[tuple[int, BatchHeader]]:
-        """Yield (position, header), checked, of the batch that holds this offset and all behind."""
+        """Yield the position and checked header of each batch, from the one that holds `offset`."""
         if offset >= self.next_offset:
             return
         entry = self.index(epochs, interval_bytes).before_offset(offset)
@@ -234,7 +234,7 @@ class Segment:
             header = self._checked(data, position - start, position, header.last_offset + 1, epochs)
 
     def cut(self, file: LogFile, end: int, epochs: EpochHistory, interval_bytes: int) -> "Segment":
-        """This segment as the active one, when its file has been cut where this offset began."""
+        """Return this segment as the active one, after its file was truncated at offset `end`."""
         index = self.index(epochs, interval_bytes)
         index.cut(file.size, interval_bytes)
         cut = Segment(

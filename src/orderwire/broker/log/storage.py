@@ -1,7 +1,7 @@
 """The port between a partition's log and the disk: one directory of append-only files.
 
 Three implementations keep one contract: `memory`, `file` and `faulty` (which fails, and forgets
-what was not synced).  What goes wrong below comes up as StorageError, never as OSError.
+what was not synced).  Failures are raised as StorageError, never as OSError.
 """
 
 from typing import Protocol
@@ -11,7 +11,7 @@ from orderwire.kernel.errors import OrderwireError
 
 
 class StorageError(OrderwireError):
-    """The disk's fault: full, broken, or not ours to write."""
+    """A disk operation failed, as on a full or broken disk or without permission."""
 
 
 class StorageFull(StorageError):
@@ -19,11 +19,11 @@ class StorageFull(StorageError):
 
 
 class LogDamaged(StorageError):
-    """Bytes that were durable read differently now: restore them from a copy."""
+    """Durable data is corrupt, and must be restored from a replica or a backup."""
 
 
 class BesideDamaged(LogDamaged):
-    """Not the log, but what waits beside it: whoever opens it again leaves out what is damaged."""
+    """A replica's file other than the log is corrupt. Reopening drops the corrupt part."""
 
 
 class LogOutdated(LogDamaged):
@@ -37,7 +37,7 @@ class LogOutdated(LogDamaged):
 
 
 class LogFile(Protocol):
-    """One append-only file.  It closes when nobody refers to it any more."""
+    """One append-only file. It closes with its last reference."""
 
     @property
     def size(self) -> int:
@@ -97,7 +97,7 @@ class Storage(Protocol):
         ...
 
     def write_file(self, name: str, data: bytes) -> None:
-        """Write a whole file, not durably: for what can be made again when it is damaged."""
+        """Write a whole file without a sync, for data that can be rebuilt if it is corrupt."""
         ...
 
     def replace_file(self, name: str, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Waiting for the disk, outside the thread that owns the log."""
+"""Syncs a log's files, outside the thread that owns the log."""
 
 from contextlib import suppress
 from struct import Struct
@@ -9,7 +9,7 @@ from orderwire.broker.log.file import DiskFile, DiskStorage
 from orderwire.broker.log.storage import LogFile, Storage, StorageError, StorageFull
 
 CHECKPOINT = "checkpoint"
-"""Names what was durable at some time: a recovery begins behind it."""
+"""Describes a durable prefix of the log, which recovery need not scan."""
 SYNCED = "synced"
 """The end offset after the last sync, which distinguishes a shortened segment from a torn tail."""
 _SYNCED = Struct(">Bqq")
@@ -88,13 +88,13 @@ class SyncJob:
 
     def run(self) -> None:
         """Wait for the disk.  Raises StorageError."""
-        if self.epochs is not None:  # before what was written in them
+        if self.epochs is not None:  # an epoch must be durable before its batches
             self.epochs.sync()
         for file in self.closed:
             file.sync()
         self._active.sync()
         if self._new_names:
             self._storage.sync_directory()
-        if self._checkpoint is not None:  # only now is it true
+        if self._checkpoint is not None:  # it is valid only after the syncs
             with suppress(StorageFull):  # a checkpoint only shortens recovery
                 self._storage.replace_file(CHECKPOINT, self._checkpoint)

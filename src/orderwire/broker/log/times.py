@@ -1,4 +1,4 @@
-"""Finds the first record at or behind a time."""
+"""Finds the first record at or after a time."""
 
 from bisect import bisect_left
 
@@ -64,7 +64,7 @@ def newest_from(
 def _in_batch(
     segment: Segment, position: int, header: BatchHeader, timestamp: int, start_offset: int
 ) -> TimedOffset | None:
-    """The record in this batch.  A batch that does not unpack answers with its first offset."""
+    """Search one batch. If it cannot be decoded, return its first offset."""
     data = segment.file.read(position, header.size_bytes)
     try:
         for record in records_of_batch(data):

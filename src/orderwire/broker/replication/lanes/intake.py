@@ -154,7 +154,7 @@ class LaneIntake:
         return effects
 
     def bind(self, source: BrokerId, message: LaneBind, now: Instant) -> Effects:
-        """As leader, tell a member which lane a producer is bound to."""
+        """As leader, report to a member which lane a producer is bound to."""
         leader = self._replica.leader
         owner = UNDECIDED
         if leader is not None and message.epoch == leader.epoch:

@@ -146,7 +146,10 @@ class LaneLeader:
         return effects + self.go_on(now)
 
     def lacks(self, source: BrokerId, end_offset: int, now: Instant) -> Effects:
-        """Remove a member whose log ends below the high watermark, having lost data. [9.10]"""
+        """Remove `source` from the ISR if it has lost committed records. [9.10]
+
+        That is so if its log's `end_offset` is below the high watermark.
+        """
         if source not in self._replica.isr or end_offset >= self._replica.high_watermark:
             return []
         return self._remove({source}, now, "its log ends before what is committed")
@@ -205,7 +208,7 @@ class LaneLeader:
         return self._broadcast(self._commit()) if self.committed_round else []
 
     def taken(self, now: Instant) -> Effects:
-        """Start a round for new bytes in the local lane, if one may start now."""
+        """Handle an append to the local lane: start a round, if one may start now."""
         if not self._complete or now < self._next_round:
             return []
         return self.go_on(now)

@@ -38,7 +38,7 @@ class LeaderRole(Protocol):
         """Record a member's acknowledgement of a cut."""
 
     def lacks(self, source: BrokerId, end_offset: int, now: Instant) -> Effects:
-        """Remove a member from the ISR if its log lacks committed records."""
+        """Remove `source` from the ISR if its log's `end_offset` is below the high watermark."""
 
     def fetched(self, source: BrokerId) -> None:
         """Record that a member has fetched to the end of the log."""
@@ -107,7 +107,7 @@ class LaneReplica(Protocol):
         """Start accepting batches, if in sync."""
 
     def taken(self, size: int, now: Instant) -> Effects:
-        """Account for `size` new bytes in the local lane."""
+        """Handle an append of `size` bytes to the local lane, and replicate them."""
 
     def push(self, now: Instant, *, everything: bool = False) -> Effects:
         """Send the local lane to the other members."""

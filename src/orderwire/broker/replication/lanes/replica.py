@@ -353,7 +353,7 @@ class ActiveActiveLanes:
         return self.sender.push(now, everything=everything) if self.is_open else []
 
     def taken(self, size: int, now: Instant) -> Effects:
-        """Handle `size` new bytes in the local lane: start a round if leading, and send them."""
+        """Handle `size` bytes appended to the local lane: send them, and order them if leader."""
         effects = [] if self.leader is None else self.leader.taken(now)
         return effects + self.sender.taken(size, now) if self.is_open else effects
 

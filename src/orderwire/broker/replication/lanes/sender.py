@@ -131,7 +131,7 @@ class LaneSender:
         return first + len(data)
 
     def taken(self, size: int, now: Instant) -> Effects:
-        """Send new bytes of the lane, unless they are few and can wait for the next cut."""
+        """Send `size` newly appended bytes, unless they are few and can wait for the next cut."""
         self._gathered += size
         if self._gathering and self._gathered < GATHER_BYTES:
             return []

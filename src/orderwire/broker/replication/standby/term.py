@@ -122,7 +122,10 @@ class Follower:
             self.timed_since = now
 
     def heard(self, counts: int, end: int, now: Instant) -> None:
-        """Record an acknowledgement below `counts`, while the leader's log ends at `end`."""
+        """Record that the follower has acknowledged all offsets below the offset `counts`.
+
+        `end` is the leader's log end offset, against which the follower's lag is measured.
+        """
         self.acked = max(self.acked, counts)
         while self.flights and self.flights[0] <= self.acked:
             self.flights.popleft()
