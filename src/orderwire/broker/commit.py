@@ -26,7 +26,7 @@ def _sync(jobs: list[tuple[Partition, SyncJob | SyncWork]]) -> None:
 
 
 class Commit:
-    """What one group commit has to put on disk."""
+    """The sync jobs of one group commit."""
 
     def __init__(
         self,

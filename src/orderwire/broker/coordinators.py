@@ -218,7 +218,7 @@ class Alone(Shard):
         self._journal = Journal(broker.files)
         first = partition.log.end_offset == partition.log.recovered_end  # no commit since the start
         self._ends: dict[tuple[str, int], int] = {}
-        """Of every partition, before producers append to it during the replay."""
+        """The end offset of every partition, before producers append to it during the replay."""
         self._intact: set[tuple[str, int]] = set()
         self._unopened: set[tuple[str, int]] = set()
         self.unchecked: set[str] = set()

@@ -4,7 +4,7 @@ from enum import IntEnum
 
 
 class ErrorCode(IntEnum):
-    """What a response says went wrong; NONE when nothing did."""
+    """The error code of a response; NONE on success."""
 
     UNKNOWN_SERVER_ERROR = -1
     NONE = 0
@@ -112,4 +112,4 @@ RETRIED_AT_ONCE = frozenset(
         ErrorCode.UNKNOWN_TOPIC_ID,
     }
 )
-"""Errors that some client answers with the same request and no pause: the broker delays them."""
+"""Errors that some clients retry without a backoff, so the broker delays the response."""

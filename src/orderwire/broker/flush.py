@@ -1,10 +1,10 @@
-"""When what was written is put on disk."""
+"""The policies for syncing appended records to disk."""
 
 from enum import Enum
 
 
 class Flush(Enum):
-    """When a produce request is answered."""
+    """When a produce request is acknowledged."""
 
     NONE = "none"
     """When its batches are in the page cache: they survive the process, not the machine."""

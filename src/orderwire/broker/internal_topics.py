@@ -182,7 +182,7 @@ class StateShard(ABC):
         self._unsynced: deque[tuple[int, _Waiter]] = deque()
         """On a standalone broker: wait for the high watermark to reach an offset."""
         self._bytes = 0
-        """What a replay would read; the log's files may be longer."""
+        """The bytes that a replay would read; the log's files may be longer."""
         self._written_bytes = 0
         self._bytes_since = 0
         """Bytes from the start of the snapshot in progress."""
@@ -668,7 +668,7 @@ class StateShards(Generic[S]):
                 if not may_replay:
                     continue
                 may_replay = False
-                self._shards[index] = self._shards.pop(index)  # the replays take turns
+                self._shards[index] = self._shards.pop(index)  # the replays run round-robin
                 try:
                     self._load(shard, now)
                 except (RemoteProtocolError, *UNREADABLE) as error:

@@ -99,7 +99,7 @@ class Broker(BrokerState):
         return HANDLERS[key](self, request, now)
 
     def shape(self, data: memoryview) -> ProduceShape | None:
-        """What requests like this one share, for `produce_run`; None when each is served alone."""
+        """Return a request's shape for `produce_run`; None if it must be served individually."""
         if len(data) < _HEAD.size or self.settings.flush is Flush.MESSAGE:
             return None
         key, version, _, length = _HEAD.unpack_from(data)
@@ -243,7 +243,7 @@ class Broker(BrokerState):
         return bool(self._dirty)
 
     def take_commit(self, now: Instant) -> Commit | None:
-        """Return what is to be put on disk now, or None; `committed` must follow it."""
+        """Return the next group commit, or None if none is needed. `committed` must follow it."""
         if not self.has_unsynced:
             return None
         logs: list[tuple[Partition, int, SyncJob | SyncWork | None]] = []
@@ -261,13 +261,13 @@ class Broker(BrokerState):
         return Commit(logs)
 
     def committed(self, commit: Commit, now: Instant) -> None:
-        """Note that a commit is on disk: its data becomes visible to consumers."""
+        """Finish a group commit that is on disk, which can make its records visible."""
         self.gate.finished += 1
         for partition, end, job in commit.logs:
             if self.replicas is not None:
                 self.replicas.lost.synced(partition, now)
             if not self.has(partition):
-                continue  # deleted meanwhile, or given up
+                continue  # deleted or taken offline meanwhile
             if partition.replica is None:
                 if job is not None:
                     assert isinstance(job, SyncJob)
@@ -288,7 +288,7 @@ class Broker(BrokerState):
         replicas.have(partition, lambda replica: replica.end_sync(job, now), now)
 
     def close(self, now: Instant) -> None:
-        """Put everything on disk and close the logs."""
+        """Sync and close all logs."""
         commit = self.take_commit(now)
         if commit is not None:
             commit.run()
@@ -297,7 +297,7 @@ class Broker(BrokerState):
 
 
 def _check_stranger(key: int, size: int) -> None:
-    """Raise RemoteProtocolError unless this is what a client may say before who it is."""
+    """Raise RemoteProtocolError unless an unauthenticated client may send this request."""
     if key not in _BEFORE_LOGIN:
         raise RemoteProtocolError(f"API key {key} is not allowed before authentication")
     if size > UNAUTHENTICATED_BYTES_MAX:

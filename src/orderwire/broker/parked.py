@@ -1,4 +1,4 @@
-"""The requests that wait at a broker: for data, for others, for another thread, for a deadline."""
+"""Requests that wait for records, other clients, a worker thread or a deadline."""
 
 import heapq
 from collections import deque
@@ -12,7 +12,7 @@ from orderwire.broker.replies import Reply, Request
 from orderwire.kernel import NS_PER_MS, Instant
 
 _STALE_DEADLINES_MAX = 1_024
-"""Deadlines of requests that were answered before, beside those of twice the parked ones."""
+"""Stale deadlines are purged when the heap exceeds twice the parked requests by this many."""
 _STEP_NS = 2 * NS_PER_MS
 """The shortest interval between the steps of long requests."""
 
@@ -26,7 +26,7 @@ class Stepped(Parked, Protocol):
 
 
 class Aside(msgspec.Struct, frozen=True):
-    """Something that takes long, and the answer that follows from it."""
+    """A job for a worker thread, and the function that builds the reply from its result."""
 
     token: int
     job: Callable[[], bool]
@@ -65,7 +65,7 @@ class ParkedRequests:
             self._ready.append((parked.token, done))
 
     def look_again(self, waiting: Mapping[int, Parked]) -> None:
-        """Let requests be tried before the next `ready`: what they wait for may be there."""
+        """Make the next `ready` call retry these requests."""
         self._woken.update(waiting)
 
     def forget(self, token: int) -> None:
@@ -77,7 +77,7 @@ class ParkedRequests:
     # Without a deadline.
 
     def hold(self, parked: Parked) -> None:
-        """Keep a request until it is answered, or parked by who serves it."""
+        """Keep a request until it is answered, or its handler parks it with a deadline."""
         self._parked[parked.token] = parked
 
     def run_in_steps(self, stepped: Stepped) -> None:
@@ -103,7 +103,7 @@ class ParkedRequests:
     def check_aside(
         self, request: Request, job: Callable[[], bool], then: Callable[[bool], Reply]
     ) -> None:
-        """Keep a request until another thread has found out what would hold this one up."""
+        """Keep a request while a worker thread runs a check that would block the event loop."""
         self._parked[request.token] = msgspec.structs.replace(request, body=None)
         self._asides.append(Aside(request.token, job, then))
 
@@ -154,7 +154,7 @@ class ParkedRequests:
             self.finish(stepped, done)
 
     def wake(self, now: Instant) -> None:
-        """Answer what has waited long enough with what there is."""
+        """Do one step of a long request, and complete the requests whose deadline has passed."""
         if self._stepped and self._step_at <= now:
             self._step(now)
         while self._deadlines and self._deadlines[0][0] <= now:

@@ -1,4 +1,4 @@
-"""One partition as requests see it: a log, what of it is visible, and who waits for more."""
+"""A partition as request handlers see it: its log, high watermark and parked fetches."""
 
 from typing import Protocol
 
@@ -11,7 +11,7 @@ from orderwire.broker.replies import Reply
 from orderwire.kernel import Instant
 
 LEADER_EPOCH = 0
-"""A single broker is never elected: its leader epoch stays the first one."""
+"""The leader epoch of a standalone broker, which holds no elections."""
 
 
 class Parked(Protocol):
@@ -19,7 +19,7 @@ class Parked(Protocol):
 
     @property
     def token(self) -> int:
-        """The runtime's name for it."""
+        """The runtime's id for the request."""
         ...
 
     def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
@@ -70,44 +70,45 @@ class Partition:
         self.index = index
         self.log = log
         self.replica = replica
-        """What keeps the log the same elsewhere; None at a broker that is alone."""
+        """The replication state machine; None on a standalone broker."""
         self.mode = mode
         self.high_watermark = log.end_offset if replica is None else replica.high_watermark
-        """Consumers read below this offset only; what was recovered alone is on disk already."""
+        """Consumers read only below this offset. A standalone broker starts at the end of its
+        recovered log, which is already on disk."""
         self.given_up = False
-        """Its files are damaged: nothing is asked of its replica any more."""
+        """Whether it was taken offline, as after corruption. Its replica gets no more calls."""
         self.waiting: dict[int, Parked] = {}
         """Parked fetches by the token of their request."""
         self.claims: dict[bytes, tuple[str, int]] = {}
         """By persistent stream, the spool that is about to upload it and when that claim ends."""
         self.armed: Instant | None = None
-        """For when the replica's next deadline is noted."""
+        """The replica's deadline, as scheduled by `Replicas`."""
         self.open_at: set[int] = set()
         """Brokers whose replica has sent a message over the current connection."""
         self.readers_turn = 0
-        """Counts consumers that were sent to in-sync members in turn."""
+        """The round-robin counter for redirecting consumers to in-sync replicas."""
         self.taken_bytes = 0
-        """Batches that producers handed in at this broker since its start, refused ones too."""
+        """Bytes that producers have passed to this replica, including batches that it refused."""
         self.sent_bytes = 0
-        """Batches that consumers got from this broker since its start."""
+        """Bytes of batches sent to consumers since the partition was opened."""
 
     @property
     def leader_epoch(self) -> int:
-        """The epoch that clients are told; −1 before the first election."""
+        """The epoch reported to clients; −1 before the first election."""
         if self.replica is None:
             return LEADER_EPOCH
         view = self.replica.view
         return -1 if view is None else view.epoch
 
     def epoch_error(self, epoch: int) -> ErrorCode:
-        """Say what is wrong with the epoch that a client knows; negative: it knows none."""
+        """Check the leader epoch in a client's request. A negative one is not checked."""
         ours = self.leader_epoch
         if epoch < 0 or epoch == ours:
             return ErrorCode.NONE
         return ErrorCode.FENCED_LEADER_EPOCH if epoch < ours else ErrorCode.UNKNOWN_LEADER_EPOCH
 
     def close(self) -> None:
-        """Close the files properly."""
+        """Close the files cleanly."""
         if self.replica is None:
             self.log.close()
         else:

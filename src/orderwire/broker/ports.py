@@ -27,9 +27,9 @@ DoAside: TypeAlias = Callable[
     [Callable[[], Any], Callable[[Any, Instant], None], Instant],
     None,
 ]
-"""Does a job in another thread, begun now, and then something with its result, in ours."""
+"""Starts a job in a worker thread, and passes its result to a callback in the broker's thread."""
 Fits: TypeAlias = Callable[[PartitionView], bool]
-"""Whether a view is what somebody waits for."""
+"""Returns whether a partition's view is the one that a caller waits for."""
 ROOT_LOGGER = "root"
 LOG_LEVELS = ("FATAL", "ERROR", "WARN", "INFO", "DEBUG", "TRACE")
 

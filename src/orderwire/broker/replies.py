@@ -1,4 +1,4 @@
-"""What comes in over a connection and what goes back."""
+"""Clients, their decoded requests, and framed responses."""
 
 from enum import Enum
 from struct import Struct
@@ -13,26 +13,26 @@ from orderwire.broker.wire.parts import Part
 from orderwire.kernel import NS_PER_MS
 
 NS_PER_FAILED_LOGIN = 100 * NS_PER_MS
-"""How long a refused login waits for its answer: guessing takes time."""
+"""The delay of the response to a failed login, which slows down password guessing."""
 RETRY_DELAY_NS = 75 * NS_PER_MS
-"""How long an error is held back that some client would answer with the same request at once."""
+"""The delay of an error response that some clients would retry without a backoff."""
 
 _PLAIN = Struct(">ii")
 _FLEXIBLE = Struct(">iiB")
 
 
 class Client(msgspec.Struct, frozen=True):
-    """Who asks, and under which address this broker is known to it."""
+    """A client connection, and the address of this broker that is advertised to it."""
 
     host: str
     advertised_host: str
     advertised_port: int
     login: Login | None = None
-    """How it says who it is; None where nobody is asked."""
+    """The SASL state; None on a listener without authentication."""
     connection: int = 0
-    """Tells this broker's connections apart."""
+    """Identifies the connection within this broker."""
     redirected: dict[object, int] = msgspec.field(default_factory=dict)
-    """Until when a partition is read here though it was offered elsewhere."""
+    """By partition, until when its fetches are served here without another redirect."""
     listener: str = ""
     """The name of the listener that it connected to; empty for the main one."""
     sent_empty: dict[object, int] = msgspec.field(default_factory=dict)
@@ -40,14 +40,14 @@ class Client(msgspec.Struct, frozen=True):
 
     @property
     def principal(self) -> str:
-        """Who it is, as Kafka writes it."""
+        """The client's principal, in Kafka's form `User:NAME`."""
         if self.login is None or self.login.principal is None:
             return ANONYMOUS
         return self.login.principal
 
     @property
     def is_stranger(self) -> bool:
-        """Whether it has yet to say who it is."""
+        """Whether the client has yet to authenticate."""
         return self.login is not None and self.login.principal is None
 
 
@@ -55,7 +55,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     """One decoded request.  Its body may hold views into the receive buffer: copy what you keep."""
 
     token: int
-    """The runtime's name for the request; a parked one is answered under it."""
+    """The runtime's id for the request, which matches a later reply to it."""
     api: Api
     version: int
     correlation_id: int
@@ -71,24 +71,24 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     length: int
     """Bytes of all parts together."""
     durable: bool = False
-    """Hold it back until what the broker wrote before it is on disk."""
+    """Whether to send it only after the broker's earlier writes are on disk."""
     delay_ns: int = 0
-    """Hold it back this long, and everything behind it on the connection."""
+    """Delays this reply, and all later ones on the connection."""
     is_last: bool = False
-    """Close the connection behind it."""
+    """Whether to close the connection after this reply."""
 
 
 class Outcome(Enum):
-    """Of a request that has no reply (yet)."""
+    """A handler's result when it has no immediate reply."""
 
     PARKED = "parked"
     """The reply comes later, under the request's token; until then the connection is mute."""
     BUSY = "busy"
     """Like PARKED, but the request is completed even if the client has stopped sending."""
     PENDING = "pending"
-    """The reply comes later, under the request's token; the connection is served on meanwhile."""
+    """The reply comes later, under the request's token; further requests are served meanwhile."""
     NOTHING = "nothing"
-    """There is no reply: the producer wanted none."""
+    """There is no reply, because the producer set acks=0."""
 
 
 def reply(

@@ -1,8 +1,7 @@
-"""Reads what lies in the logs, slowly and over and over: a bit that flips is found while other
-replicas still have what it was.  [S004:9.10]
+"""Rereads the logs slowly, to find corruption while other replicas are intact. [S004:9.10]
 
-Pieces are read and checked in another thread; what it finds is looked at again here, as the log may
-have been cut meanwhile.
+A worker thread reads and checks each piece. The broker's thread then confirms any fault, because
+the log may have been truncated meanwhile.
 """
 
 from typing import Any
@@ -21,13 +20,13 @@ from orderwire.broker.ports import (
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 PIECE_BYTES = 256 << 10
-"""Read at a time; twice as many while a batch is larger."""
+"""The size of one read. It doubles until a whole batch fits."""
 
 _PAUSE_LEAST_NS = 10 * NS_PER_MS
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """What is read next.  `run` changes no object, and runs in a thread."""
+    """A byte range to check. `run` changes no object, and runs in a worker thread."""
 
     partition: Partition
     file: LogFile
@@ -42,7 +41,7 @@ class Piece(msgspec.Struct, frozen=True):
 
 
 class Scrub:
-    """Where one broker is."""
+    """The progress of one broker's scrubbing."""
 
     def __init__(self, broker: PartitionOwner, now: Instant) -> None:
         self._broker = broker
@@ -54,23 +53,23 @@ class Scrub:
             self._due = Instant(now + min(self._pause_ns, NS_PER_S))
         self._passing = False
         self._left: list[Partition] = []
-        """Of this pass."""
+        """The partitions that this pass has yet to finish."""
         self._at = -1
-        """The next offset of the first of those; −1: from its start on."""
+        """The next offset in the first of them; −1 means the start of its log."""
         self._position = 0
-        """Where that stands in its segment."""
+        """The byte position of that offset in its segment."""
         self._file: ref[LogFile] | None = None
         """The file of that segment, which compaction may replace."""
         self._size = PIECE_BYTES
         self._piece: Piece | None = None
         self._running = False
         self.passes = 0
-        """So often all was read."""
+        """The number of completed passes."""
         self.bytes_read = 0
         self.damaged = 0
-        """Partitions in which damage was found."""
+        """The number of partitions found corrupt."""
         self.ended_ms = -1
-        """When all was read last, in milliseconds since 1970; −1: not yet."""
+        """When the last pass ended, in milliseconds since 1970; −1 before the first."""
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
@@ -96,7 +95,7 @@ class Scrub:
         self._due = Instant(now + self._pause_ns)
 
     def _next(self) -> Piece | None:
-        """The next of the first partition; None when there is no more."""
+        """Return the current partition's next piece, or None at its end."""
         partition = self._left[0]
         if not self._broker.has(partition) or partition.log.is_closed:
             return None
@@ -113,13 +112,13 @@ class Scrub:
         return Piece(partition, file, self._position, until, self._at, epochs)
 
     def take(self) -> Piece | None:
-        """What is to be read now, in another thread; `done` or `failed` must follow."""
+        """Return the piece for a worker thread to check; `done` or `failed` must follow."""
         piece, self._piece = self._piece, None
         self._running = piece is not None
         return piece
 
     def done(self, piece: Piece, found: Checked, now: Instant) -> None:
-        """A piece was read."""
+        """Handle the result of a check, and schedule the next one."""
         self._running = False
         size = piece.end - piece.position
         self.bytes_read += size
@@ -133,7 +132,7 @@ class Scrub:
         self._at, self._position = found.offset, found.position
 
     def failed(self, now: Instant) -> None:
-        """It could not be read: whoever needs it will hear why."""
+        """Skip the partition after a read error, which a client's own read would report."""
         self._running = False
         if self._left:
             self._look(self._left[0], self._at)  # its file may be missing
@@ -141,7 +140,7 @@ class Scrub:
         self._due = Instant(now + NS_PER_S)
 
     def _look(self, partition: Partition, offset: int) -> None:
-        """See whether it is still so: then the log says it itself."""
+        """Read a suspect offset through the log, and report the corruption if it is confirmed."""
         if not self._broker.has(partition) or not partition.log.is_usable:
             return
         offset = max(offset, partition.log.start_offset)

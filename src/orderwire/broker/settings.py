@@ -1,4 +1,4 @@
-"""Everything about one broker that its owner may choose."""
+"""The configuration of one broker."""
 
 import msgspec
 
@@ -27,35 +27,35 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     transactions: TransactionSettings = TransactionSettings()
     """Limits of transactions."""
     retention_check_ns: int = 30 * NS_PER_S
-    """How often old segments are looked for."""
+    """The interval between retention checks."""
     checkpoint_ns: int = 60 * NS_PER_S
-    """With flush=none: how often logs are synced all the same, so that recovery stays short."""
+    """With flush=none: the interval between the syncs that keep recovery short."""
     scrub_bytes_per_s: int = 4 << 20
-    """How fast old records are read again, to see whether they are what was written; 0: never."""
+    """The rate at which stored records are checked for corruption; 0 disables scrubbing."""
     scrub_pause_ns: int = 3_600 * NS_PER_S
-    """From the end of one such pass to the next."""
+    """The pause between two scrubbing passes."""
     cleaner_interval_ns: int = 15 * NS_PER_S
     """How often the cleaner looks for partitions to compact."""
     cleaner_keys_max: int = 12_000_000
     """Distinct keys in one compaction pass; each takes about 21 bytes of memory."""
     replication: int = 3
-    """In a cluster: copies of a topic whose creator did not say, as soon as there are so many
-    brokers."""
+    """In a cluster: the default replication factor. With fewer brokers, the missing replicas are
+    added as brokers join."""
     allow_single_member: bool = False
     """Let a cluster with no other known broker create topics below the default
     `min.insync.replicas`.  A topic's own setting is always enforced."""
     preferred_after_ns: int = 30 * NS_PER_S
-    """In a cluster: a partition's preferred original that has been in sync for so long takes it
-    back; 0: only when somebody asks for it."""
+    """In a cluster: how long a preferred replica must be in sync before it becomes leader again.
+    With 0, that happens only on request."""
     group_partitions: int = 4
-    """In a cluster: partitions of the internal topic, each kept by one coordinator."""
+    """In a cluster: the partitions of an internal topic, each with one coordinator."""
     commit_wait_ns: int = 30 * NS_PER_S
-    """In a cluster: how long what changes a group waits to be kept."""
+    """In a cluster: how long a request waits for its coordinator's records to be committed."""
     produce_wait_max_ns: int = 300 * NS_PER_S
     """Longest a produce request waits for replicas, whatever the client allows."""
     redirect_ns: int = 300 * NS_PER_S
-    """For so long a consumer that was sent elsewhere and came back is served: as long as clients
-    keep metadata."""
+    """How long a consumer that returns after a redirect is served without another. The default
+    matches how long clients cache metadata."""
     fetch_bytes_max: int = 64 << 20
     """Most record bytes in one fetch response, whatever the client asks for."""
     fetch_wait_max_ns: int = 60 * NS_PER_S

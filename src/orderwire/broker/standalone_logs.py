@@ -12,7 +12,7 @@ from orderwire.broker.ports import DoAside
 from orderwire.kernel import Instant
 
 OpenLog: TypeAlias = Callable[[Topic, int, LogConfig], PartitionLog]
-"""Opens (or makes) the log of one partition of a topic."""
+"""Opens or creates the log of one partition."""
 _Key: TypeAlias = tuple[bytes, int]
 _THREADS = 3
 """A long recovery leaves threads for the others. More would compete with the event loop."""

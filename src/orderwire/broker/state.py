@@ -82,8 +82,7 @@ class BrokerState:
         space: DiskSpace | None = None,
         remove_replica: Callable[[Topic, int], None] = lambda topic, index: None,
     ) -> None:
-        """With a `cluster`, topics are the cluster's, and every partition has replicas; `aside`
-        opens them in another thread."""
+        """With a `cluster`, partitions are replicated. `aside` opens them in a worker thread."""
         self.settings = settings
         self.warnings = OperatorWarnings()
         self.requests: Counter[int] = Counter()
@@ -93,7 +92,7 @@ class BrokerState:
         self.refused = RefusedProducers()
         self.gate = FlushGate()
         self.guard = guard
-        """Who may do what; None: everybody everything."""
+        """Authenticates and authorises clients; None allows everything."""
         self.users = guard
         """Holds the SCRAM credentials, even if security is disabled."""
         self._cluster_id, self.producer_ids = ProducerIds.open(files, chance)
@@ -108,7 +107,7 @@ class BrokerState:
         }
         """All coordinators, by the name of their internal topic."""
         self.replicas: Replicas | None = None
-        """What keeps partitions the same elsewhere; None at a broker that is alone."""
+        """The replica manager; None on a standalone broker."""
         if cluster is not None:
             assert open_replica is not None
             self.replicas = Replicas(self, cluster, open_replica)
@@ -128,7 +127,7 @@ class BrokerState:
         self.remove_replica = remove_replica
         """Deletes the files of a partition that has moved to other brokers; blocks."""
         self._partitions: dict[str, list[Partition | None]] = {}
-        """None stands for a partition that has no replica here."""
+        """By topic name, with None for a partition that is not open on this broker."""
         self._partition_count = 0
         self._dirty: dict[Partition, None] = {}
         self._flush_due: dict[Partition, Instant] = {}
@@ -146,7 +145,7 @@ class BrokerState:
         """Partitions that the current round of retention has yet to check."""
         self._next_checkpoint = Instant(now + settings.checkpoint_ns)
         self.scrub = Scrub(self, now)
-        """Looks for bits that have flipped."""
+        """Checks the stored logs for corruption."""
         self.cleaner = Cleaner(self, now)
         for warning in free_reserved_names(self.topics, self._cluster_id):
             self.warnings.add(warning, warning, now)
@@ -158,7 +157,7 @@ class BrokerState:
 
     @property
     def cluster_id(self) -> str:
-        """Of the cluster, or of this broker when it is alone."""
+        """The id of the cluster or of the standalone broker."""
         return self._cluster_id if self.replicas is None else self.replicas.cluster.cluster_id
 
     @property
@@ -178,25 +177,25 @@ class BrokerState:
     # -- for the handlers -------------------------------------------------------------------
 
     def coordinator(self, group_id: str) -> Coordinator | ErrorCode:
-        """Return what keeps a group, or why it is not here."""
+        """Return a group's coordinator, or why it is not served here."""
         return self.shards.of(group_id)
 
     def coordinators(self) -> Sequence[Coordinator]:
-        """Everything here that keeps groups."""
+        """Return the group coordinators that are serving on this broker."""
         return tuple(self.shards)
 
     def groups_recovered(self, partition: Partition, now: Instant) -> None:
-        """We may write to a partition of an internal topic."""
+        """Start the coordinator of an internal partition that this broker is ready to lead."""
         for shards in self.internal.values():
             shards.recovered(partition, now)
 
     def groups_advanced(self, partition: Partition, now: Instant) -> None:
-        """More of a partition of an internal topic is committed."""
+        """Report a new high watermark in an internal topic to its coordinator."""
         for shards in self.internal.values():
             shards.advanced(partition, now)
 
     def groups_deposed(self, partition: Partition) -> None:
-        """We are no original of a partition of an internal topic any more."""
+        """Stop the coordinator of an internal partition that this broker no longer leads."""
         for shards in self.internal.values():
             shards.deposed(partition)
 
@@ -215,7 +214,7 @@ class BrokerState:
         return partitions[index]
 
     def missing(self, topic: str, index: int) -> ErrorCode:
-        """Say why `partition` has returned None."""
+        """Return the error code for a partition that `partition` did not find."""
         partitions = self._partitions.get(topic)
         if partitions is not None and 0 <= index < len(partitions):
             if (topic, index) in self._unopened:
@@ -230,11 +229,11 @@ class BrokerState:
         return 0 <= index < len(self._partitions.get(topic, ()))
 
     def has(self, partition: Partition) -> bool:
-        """Whether this partition has not been deleted."""
+        """Whether the partition is still open on this broker."""
         return self.partition(partition.topic, partition.index) is partition
 
     def all_partitions(self) -> Iterator[Partition]:
-        """Yield every partition of every topic that is here."""
+        """Yield every partition that is open on this broker."""
         for partitions in self._partitions.values():
             for partition in partitions:
                 if partition is not None:
@@ -249,7 +248,7 @@ class BrokerState:
         partitions = self._partitions.setdefault(topic.name, [])
         if self.replicas is not None:
             for index, known in enumerate(list(partitions)):
-                if known is None:  # it may have come here since
+                if known is None:  # it may have been assigned to this broker since
                     self.replicas.open(topic, index, now)
         for index in range(len(partitions), topic.partitions):
             self._partition_count += 1
@@ -279,12 +278,12 @@ class BrokerState:
             self.transactions.abort_orphans(now, found)
 
     def add(self, partition: Partition) -> None:
-        """A replica is open now."""
+        """Register a partition whose replica has opened."""
         self._partitions[partition.topic][partition.index] = partition
         self.repairs.opened(partition)
 
     def topic_changed(self, topic: Topic, now: Instant) -> None:
-        """Take from the cluster that a topic is new, or has grown, or is configured otherwise."""
+        """Apply a new or changed topic from the cluster's metadata."""
         before = self.topics.get(topic.name)
         if before is not None and before.topic_id != topic.topic_id:
             self.topic_gone(before.topic_id, now)
@@ -297,7 +296,7 @@ class BrokerState:
             self.replicas.topic_changed(before, topic, now)
 
     def topic_gone(self, topic_id: bytes, now: Instant) -> None:
-        """Take from the cluster that a topic was deleted."""
+        """Apply a topic deletion from the cluster's metadata."""
         topic = self.topics.by_id(topic_id)
         if self.replicas is not None:
             self.replicas.gone(topic_id)
@@ -331,7 +330,7 @@ class BrokerState:
             self._remove_logs(topic)
 
     def let_go(self, partition: Partition) -> None:
-        """Have a partition no more, until it is opened again; who waits for it is answered."""
+        """Take a partition offline until it is reopened, and wake its parked fetches."""
         partition.given_up = True
         if self.has(partition):
             self._partitions[partition.topic][partition.index] = None
@@ -342,7 +341,7 @@ class BrokerState:
         self.groups_deposed(partition)
 
     def damaged(self, partition: Partition, damage: LogDamaged) -> ErrorCode:
-        """A partition's files do not read as they were written: nothing of that is served.
+        """Stop serving a partition whose files are corrupt.
 
         The log is closed, repaired and reopened. Returns the error code for clients.
         """
@@ -356,15 +355,15 @@ class BrokerState:
                 self.repairs.reopen(partition)
         if self.replicas is None:
             return ErrorCode.KAFKA_STORAGE_ERROR
-        return ErrorCode.NOT_LEADER_OR_FOLLOWER  # others have it
+        return ErrorCode.NOT_LEADER_OR_FOLLOWER  # another replica can serve it
 
     def take_damages(self) -> list[tuple[Partition, str]]:
-        """What was found damaged since the last call, for the log."""
+        """Return the corruption found since the last call, for the runtime to log."""
         taken, self._damages = self._damages, []
         return taken
 
     def log_config(self, topic: Topic) -> LogConfig:
-        """Return what the topic's configuration means to its logs."""
+        """Return the configuration of a topic's logs, with the clock offset and flush policy."""
         config = log_config(self.topics, topic)
         # Group records take their timestamps from the broker's monotonic clock.
         offset_ms = 0 if topic.is_internal else self._clock_offset_ms
@@ -381,9 +380,9 @@ class BrokerState:
         return msgspec.structs.replace(config, flush_ms=flush_ms, flush_messages=messages)
 
     def delete_records(self, partition: Partition, before: int, now: Instant) -> int | Refused:
-        """Forget records before this offset (−1: all that are committed); returns the new start.
+        """Delete the records below an offset (−1: the high watermark), and return the new start.
 
-        It is durable here, and the other replicas are being told.
+        The start is durable on this broker. It reaches the other replicas asynchronously.
         """
         replica = partition.replica
         if replica is not None:
@@ -465,7 +464,7 @@ class BrokerState:
                 self.reconfigure(topic, now)
 
     def reconfigure(self, topic: Topic, now: Instant) -> None:
-        """Tell a topic's logs and replicas that its configuration changed."""
+        """Apply a changed topic configuration to its logs and replicas."""
         config = self.log_config(topic)
         for partition in self._partitions[topic.name]:
             if partition is not None:
@@ -477,7 +476,7 @@ class BrokerState:
                     self.replicas.configure(partition, now)
 
     def appended(self, partition: Partition) -> None:
-        """Note that a partition has grown: visible now, or when it is on disk."""
+        """Make a standalone broker's append visible, now or after the next group commit."""
         if self.settings.flush is Flush.NONE:
             self.advance(partition, partition.log.end_offset)
             self.schedule_flush(partition)
@@ -496,11 +495,11 @@ class BrokerState:
             self._flush_due.setdefault(partition, due)
 
     def dirty(self, partition: Partition) -> None:
-        """Note that something of a partition has to be put on disk."""
+        """Include the partition in the next group commit."""
         self._dirty[partition] = None
 
     def advance(self, partition: Partition, end: int) -> None:
-        """Let consumers read up to here."""
+        """Raise the high watermark to `end`, and wake the parked fetches."""
         if end > partition.high_watermark:
             partition.high_watermark = end
             if partition.waiting:
@@ -516,7 +515,7 @@ def _storage_error(work: Callable[[], None]) -> StorageError | None:
 
 
 def log_config(topics: TopicStore, topic: Topic) -> LogConfig:
-    """Return what a topic's configuration means to its logs."""
+    """Derive the log configuration from a topic's settings."""
 
     def number(name: str) -> int:
         return int(topics.config(topic, name))
