@@ -61,7 +61,7 @@ class Broker(BrokerState):
             raise RemoteProtocolError(f"a request of {len(data)} bytes has no header")
         key, version, correlation_id, length = _HEAD.unpack_from(data)
         if client.login is not None and client.is_stranger:
-            _check_stranger(key, len(data))
+            _check_unauthenticated(key, len(data))
         if key == _PRODUCE:
             done = produce_single(self, data, version, correlation_id, length, client, token, now)
             if done is not None:
@@ -296,7 +296,7 @@ class Broker(BrokerState):
             partition.close()
 
 
-def _check_stranger(key: int, size: int) -> None:
+def _check_unauthenticated(key: int, size: int) -> None:
     """Raise RemoteProtocolError unless an unauthenticated client may send this request."""
     if key not in _BEFORE_LOGIN:
         raise RemoteProtocolError(f"API key {key} is not allowed before authentication")

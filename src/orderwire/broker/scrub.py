@@ -51,7 +51,7 @@ class Scrub:
         self._due: Instant | None = None
         if self._bytes_per_s > 0:
             self._due = Instant(now + min(self._pause_ns, NS_PER_S))
-        self._passing = False
+        self._in_pass = False
         self._left: list[Partition] = []
         """The partitions that this pass has yet to finish."""
         self._at = -1
@@ -79,8 +79,8 @@ class Scrub:
         """Choose the next piece, when it is time."""
         if self._due is None or now < self._due or self._running or self._piece is not None:
             return
-        if not self._passing:
-            self._passing = True
+        if not self._in_pass:
+            self._in_pass = True
             self._left = list(self._broker.all_partitions())
             self._at = -1
         while self._left:
@@ -89,7 +89,7 @@ class Scrub:
                 return
             del self._left[0]
             self._at = -1
-        self._passing = False
+        self._in_pass = False
         self.passes += 1
         self.ended_ms = now // NS_PER_MS
         self._due = Instant(now + self._pause_ns)
@@ -124,7 +124,7 @@ class Scrub:
         self.bytes_read += size
         self._due = Instant(now + size * NS_PER_S // self._bytes_per_s)
         if found.fault is not None:
-            self._look(piece.partition, found.offset)
+            self._confirm_corruption(piece.partition, found.offset)
             self._left = self._left[1:]
             self._at = -1
             return
@@ -135,11 +135,11 @@ class Scrub:
         """Skip the partition after a read error, which a client's own read would report."""
         self._running = False
         if self._left:
-            self._look(self._left[0], self._at)  # its file may be missing
+            self._confirm_corruption(self._left[0], self._at)  # its file may be missing
         self._left, self._at = self._left[1:], -1
         self._due = Instant(now + NS_PER_S)
 
-    def _look(self, partition: Partition, offset: int) -> None:
+    def _confirm_corruption(self, partition: Partition, offset: int) -> None:
         """Read a suspect offset through the log, and report the corruption if it is confirmed."""
         if not self._broker.has(partition) or not partition.log.is_usable:
             return

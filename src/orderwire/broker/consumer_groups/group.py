@@ -114,7 +114,7 @@ class ClassicGroup:
             return [Answer(token, SyncResult(error=error))]
         member = self.members[request.member_id]
         member.must_sync = False
-        self._heard(member, now)
+        self._extend_session(member, now)
         if self.state is GroupState.STABLE:
             return [Answer(token, self._sync_result(member))]
         self._replace_sync_token(member, token, effects)
@@ -129,7 +129,7 @@ class ClassicGroup:
         error = self.member_error(member_id, instance_id, generation)
         if error is not ErrorCode.NONE:
             return error
-        self._heard(self.members[member_id], now)
+        self._extend_session(self.members[member_id], now)
         if self.state is GroupState.PREPARING_REBALANCE:
             return ErrorCode.REBALANCE_IN_PROGRESS
         return ErrorCode.NONE
@@ -167,10 +167,10 @@ class ClassicGroup:
         self._expire_members(now, effects)
         if self._sync_deadline is not None and self._sync_deadline <= now:
             self._sync_deadline = None
-            silent = [member for member in self.members.values() if member.must_sync]
-            for member in silent:
+            expired = [member for member in self.members.values() if member.must_sync]
+            for member in expired:
                 self._remove(member, effects)
-            if silent:
+            if expired:
                 self._after_removal(now, effects)
         if self._join_deadline is not None and self._join_deadline <= now:
             self._end_of_joining(now, effects)
@@ -290,7 +290,7 @@ class ClassicGroup:
             self.state is GroupState.COMPLETING_REBALANCE
             or (self.state is GroupState.STABLE and member.member_id != self.leader)
         ):
-            self._heard(member, now)
+            self._extend_session(member, now)
             effects.append(Answer(token, self._join_result(member)))
             return
         member.take(request)
@@ -319,7 +319,7 @@ class ClassicGroup:
         member.is_new = False
         member.must_sync = old.must_sync
         self._add(member)
-        self._heard(member, now)
+        self._extend_session(member, now)
         if was_leader:
             self.leader = member_id
         if self.state is GroupState.STABLE and self._select_protocol() == before:
@@ -369,7 +369,7 @@ class ClassicGroup:
                 refusal = SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS)
                 effects.append(Answer(member.sync_token, refusal))
                 member.sync_token = None
-                self._heard(member, now)
+                self._extend_session(member, now)
         was_empty = self.state is GroupState.EMPTY
         self.state = GroupState.PREPARING_REBALANCE
         self.since = now
@@ -428,7 +428,7 @@ class ClassicGroup:
             member.join_token = None
             member.is_new = False
             member.must_sync = True
-            self._heard(member, now)
+            self._extend_session(member, now)
 
     def _assign(self, assignments: dict[str, bytes], now: Instant, effects: GroupEffects) -> None:
         for member in self.members.values():
@@ -440,7 +440,7 @@ class ClassicGroup:
             if member.sync_token is not None:
                 effects.append(Answer(member.sync_token, self._sync_result(member)))
                 member.sync_token = None
-                self._heard(member, now)
+                self._extend_session(member, now)
 
     def _become_empty(self, now: Instant, effects: GroupEffects) -> None:
         self.generation += 1
@@ -488,20 +488,20 @@ class ClassicGroup:
             self._complete_if_all_joined(now, effects)
 
     def _expire_members(self, now: Instant, effects: GroupEffects) -> None:
-        silent = [m for m in self.members.values() if not m.is_waiting and m.deadline <= now]
+        expired = [m for m in self.members.values() if not m.is_waiting and m.deadline <= now]
         lapsed = [member_id for member_id, until in self.pending.items() if until <= now]
-        for member in silent:
+        for member in expired:
             self._remove(member, effects)
         for member_id in lapsed:
             del self.pending[member_id]
-        if silent or lapsed:
-            self._after_pending(silent, now, effects)
+        if expired or lapsed:
+            self._after_pending(expired, now, effects)
 
-    def _after_pending(self, silent: list[Member], now: Instant, effects: GroupEffects) -> None:
-        if silent or self.state is GroupState.PREPARING_REBALANCE:
+    def _after_pending(self, expired: list[Member], now: Instant, effects: GroupEffects) -> None:
+        if expired or self.state is GroupState.PREPARING_REBALANCE:
             self._after_removal(now, effects)
 
-    def _heard(self, member: Member, now: Instant) -> None:
+    def _extend_session(self, member: Member, now: Instant) -> None:
         member.deadline = Instant(now + member.session_timeout_ns)
 
     def _replace_join_token(self, member: Member, token: int, effects: GroupEffects) -> None:

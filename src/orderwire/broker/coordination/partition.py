@@ -84,10 +84,10 @@ def seen(
     """
     number = decode_number(paths.epoch, epoch.data)
     members = decode_isr(paths.isr, isr.data)
-    who, owner = None, 0
+    leader, owner = None, 0
     if original is not None:
-        who, owner = decode(OriginalData, paths.original, original.data), original.owner
-    if members.epoch > number or (who is not None and who.epoch != number):
+        leader, owner = decode(OriginalData, paths.original, original.data), original.owner
+    if members.epoch > number or (leader is not None and leader.epoch != number):
         return None
     start = 0
     if sync_start is not None:
@@ -99,7 +99,7 @@ def seen(
     return Seen(
         number,
         epoch.version,
-        who,
+        leader,
         owner,
         members.isr,
         isr.version,

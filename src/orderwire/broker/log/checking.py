@@ -52,8 +52,8 @@ def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHi
         data = file.read(position, min(wanted, end - position))
         size = len(data)
         if size < min(wanted, end - position):
-            said = f"at byte {position + size}, offset {offset}: the file ends early"
-            return Checked(None, said, position, offset)
+            fault = f"at byte {position + size}, offset {offset}: the file ends early"
+            return Checked(None, fault, position, offset)
         at = 0
         wanted = PIECE_BYTES
         with memoryview(data) as view:
@@ -62,24 +62,24 @@ def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHi
                 if base != offset or magic != MAGIC or length <= _LEAST or delta < 0:
                     has_empty = (base, magic, length) == (offset, MAGIC, _LEAST) and delta >= 0
                     if not has_empty:
-                        said = f"no batch of offset {offset} (offset {base}, length {length})"
-                        said = f"at byte {position + at}: {said}"
-                        return Checked(None, said, position + at, offset)
-                behind = at + length + LENGTH_OVERHEAD
-                if behind > size:
-                    wanted = max(behind - at, PIECE_BYTES)
+                        fault = f"no batch of offset {offset} (offset {base}, length {length})"
+                        fault = f"at byte {position + at}: {fault}"
+                        return Checked(None, fault, position + at, offset)
+                batch_end = at + length + LENGTH_OVERHEAD
+                if batch_end > size:
+                    wanted = max(batch_end - at, PIECE_BYTES)
                     break
                 if offset >= epoch_until:
                     epoch_now, epoch_until = epochs.at(offset), epochs.next_change(offset)
                 if epoch != epoch_now:
-                    said = f"epoch {epoch}, expected {epoch_now}"
-                    said = f"at byte {position + at}, offset {offset}: {said}"
-                    return Checked(None, said, position + at, offset)
-                if crc32c(view[at + CRC_FROM : behind]) != crc:
-                    said = f"at byte {position + at}: the batch at offset {offset} is corrupt"
-                    return Checked(None, said, position + at, offset)
+                    fault = f"epoch {epoch}, expected {epoch_now}"
+                    fault = f"at byte {position + at}, offset {offset}: {fault}"
+                    return Checked(None, fault, position + at, offset)
+                if crc32c(view[at + CRC_FROM : batch_end]) != crc:
+                    fault = f"at byte {position + at}: the batch at offset {offset} is corrupt"
+                    return Checked(None, fault, position + at, offset)
                 offset += delta + 1
-                at = behind
+                at = batch_end
                 batches += 1
         if position + size >= end:
             whole = data if position == start else None
@@ -121,13 +121,15 @@ def good_behind(file: LogFile, position: int, offset: int, epoch: int) -> bool:
     if len(head) < HEADER_BYTES:
         return False
     length = _CHECKED.unpack_from(head)[1]
-    behind = position + length + LENGTH_OVERHEAD
-    if length < _LEAST or behind + HEADER_BYTES > file.size:
+    batch_end = position + length + LENGTH_OVERHEAD
+    if length < _LEAST or batch_end + HEADER_BYTES > file.size:
         return False
-    if bytes(_HOLE_BYTES) in file.read(position, behind - position):
+    if bytes(_HOLE_BYTES) in file.read(position, batch_end - position):
         return False
-    base, length, later, magic, crc, delta = _CHECKED.unpack_from(file.read(behind, HEADER_BYTES))
-    end = behind + length + LENGTH_OVERHEAD
+    base, length, later, magic, crc, delta = _CHECKED.unpack_from(
+        file.read(batch_end, HEADER_BYTES)
+    )
+    end = batch_end + length + LENGTH_OVERHEAD
     if (
         later > epoch
         or base <= offset
@@ -137,5 +139,5 @@ def good_behind(file: LogFile, position: int, offset: int, epoch: int) -> bool:
         or end > file.size
     ):
         return False
-    batch = file.read(behind, end - behind)
+    batch = file.read(batch_end, end - batch_end)
     return bool(crc32c(memoryview(batch)[CRC_FROM:]) == crc)

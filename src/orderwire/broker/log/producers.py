@@ -93,10 +93,10 @@ class ProducerTable:
         """Copy a producer's state from another table."""
         known = other._producers.get(producer_id)
         if known is not None:
-            mine = self._producers[producer_id] = _Producer(known.epoch)
-            mine.batches.extend(known.batches)
-            mine.seen_ms = known.seen_ms
-            mine.gap = known.gap
+            adopted = self._producers[producer_id] = _Producer(known.epoch)
+            adopted.batches.extend(known.batches)
+            adopted.seen_ms = known.seen_ms
+            adopted.gap = known.gap
 
     def forget(self, producer_id: int) -> None:
         """Remove a producer's state."""
@@ -128,7 +128,7 @@ class ProducerTable:
         expected = (newest.last_sequence + 1) & 0x7FFF_FFFF
         if first == expected:
             return None
-        if producer.gap is not None and self._goes_on(producer, expected, first):
+        if producer.gap is not None and self._may_resume_at(producer, expected, first):
             return None
         for batch in producer.batches:
             if batch.first_sequence == first and batch.last_sequence == last:
@@ -153,7 +153,7 @@ class ProducerTable:
             if producer.batches and producer.batches[-1].last_offset < offset:
                 producer.gap = _ANY_GAP
 
-    def _goes_on(self, producer: _Producer, expected: int, first: int) -> bool:
+    def _may_resume_at(self, producer: _Producer, expected: int, first: int) -> bool:
         ahead = (first - expected) & 0x7FFF_FFFF
         if ahead >= 1 << 30:
             return False

@@ -122,7 +122,7 @@ def open_segments(
     if clean is not None and knows_start and bases and bases[0] > start:
         raise LogDamaged(f"the log begins at {start}, but its first segment at {bases[0]}")
     if clean is not None:
-        opened = _trust(storage, bases, clean)
+        opened = _open_after_clean_stop(storage, bases, clean)
         if opened is not None and clean.version < SUMMARY_VERSION:
             _rebuild_times(storage, opened.segments, opened.epochs, config)
     if opened is None:
@@ -153,7 +153,7 @@ def open_segments(
         # The lost tail included the durable start offset, so restart the log there.
         _drop(storage, [segment.base_offset for segment in opened.segments])
         opened.segments = [new_segment(storage, opened.start_offset, now_ms)]
-        opened.producers = _noted(storage, opened.start_offset) or opened.producers
+        opened.producers = _producer_snapshot(storage, opened.start_offset) or opened.producers
         storage.sync_directory()
     opened.epochs.forget(opened.segments[0].base_offset)
     first = max(opened.segments[0].base_offset, compaction.state.mapped)
@@ -201,7 +201,7 @@ def new_segment(storage: Storage, base_offset: int, now_ms: int) -> Segment:
     )
 
 
-def _trust(storage: Storage, bases: list[int], clean: CleanStop) -> Opened | None:
+def _open_after_clean_stop(storage: Storage, bases: list[int], clean: CleanStop) -> Opened | None:
     """Open a log from the summary of a clean stop; None if the files do not match it."""
     rows = clean.segments
     if not rows or [row.base_offset for row in rows] != bases:
@@ -294,7 +294,7 @@ def _recover(
         else:
             if base == durable.end:  # even if the earlier segments are deleted
                 producers = durable.producers
-            if (noted := _noted(storage, base)) is not None:
+            if (noted := _producer_snapshot(storage, base)) is not None:
                 producers = noted
         found = segment.scan(
             epochs,
@@ -333,7 +333,7 @@ def _recover(
         raise LogDamaged(f"the log ends at offset {end}; it was durable up to {durable_end}")
     if not segments:
         segments = [new_segment(storage, start, now_ms)]
-        producers = _noted(storage, start) or producers
+        producers = _producer_snapshot(storage, start) or producers
     if checkpoint is not None and checkpoint.version < SUMMARY_VERSION:
         _rebuild_times(storage, segments, epochs, config)
     for segment in segments[:-1]:
@@ -349,7 +349,7 @@ def _recover(
     return Opened(segments, 0, epochs, producers, recovery, history=durable.history)
 
 
-def _noted(storage: Storage, base: int) -> ProducerTable | None:
+def _producer_snapshot(storage: Storage, base: int) -> ProducerTable | None:
     """Read the producer snapshot at this offset, if there is a valid one."""
     return ProducerTable.from_bytes(storage.read_file(segment_name(base, PRODUCERS)), base)
 

@@ -20,7 +20,7 @@ HEAR_NS = 100 * NS_PER_MS
 """The timeout of a probe."""
 
 
-class _Call(msgspec.Struct):
+class _Probe(msgspec.Struct):
     """A probe of one broker, which names any partition that the broker should lead."""
 
     topic: Topic
@@ -37,7 +37,7 @@ class Hearing:
         self._cluster = cluster
         self._since: dict[BrokerId, Instant] = {}
         """The start time of each probe in flight."""
-        self._next: dict[BrokerId, _Call] = {}
+        self._next: dict[BrokerId, _Probe] = {}
 
     def is_silent(self, broker: BrokerId, now: Instant) -> bool:
         """Whether a broker's probe has timed out. No request waits for it until it responds."""
@@ -49,23 +49,23 @@ class Hearing:
     ) -> None:
         """Call `heard` once a broker responds to a probe sent from now on, or is unreachable."""
         if broker not in self._since:
-            self._ask(broker, _Call(topic, index, [heard], now))
+            self._send_probe(broker, _Probe(topic, index, [heard], now))
         elif broker in self._next:
-            call = self._next[broker]
-            call.heard.append(heard)
-            call.asked_at = now
+            probe = self._next[broker]
+            probe.heard.append(heard)
+            probe.asked_at = now
         else:
-            self._next[broker] = _Call(topic, index, [heard], now)
+            self._next[broker] = _Probe(topic, index, [heard], now)
 
-    def _ask(self, broker: BrokerId, call: _Call) -> None:
-        self._since[broker] = call.asked_at
+    def _send_probe(self, broker: BrokerId, probe: _Probe) -> None:
+        self._since[broker] = probe.asked_at
 
-        def told(result: int | Refused) -> None:  # any result ends the probe, even an error
+        def responded(result: int | Refused) -> None:  # any result ends the probe, even an error
             self._since.pop(broker, None)
             then = self._next.pop(broker, None)
             if then is not None:
-                self._ask(broker, then)
-            for heard in call.heard:
+                self._send_probe(broker, then)
+            for heard in probe.heard:
                 heard()
 
-        self._cluster.ask(broker, Question.START, call.topic, call.index, 0, told)
+        self._cluster.ask(broker, Question.START, probe.topic, probe.index, 0, responded)

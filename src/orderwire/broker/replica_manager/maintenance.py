@@ -52,22 +52,22 @@ class Upkeep:
     def __init__(self, broker: PartitionLookup, replicas: UpkeepOwner) -> None:
         self._broker = broker
         self._replicas = replicas
-        self._look_at: Instant | None = None
+        self._check_at: Instant | None = None
         self._finish_at: Instant | None = None
         self._finishing: set[bytes] = set()
         """Topics whose moves are being finished."""
         self._changing = False
         """Whether a topic update that adds replicas is in flight."""
-        self._elsewhere: dict[Partition, Instant] = {}
+        self._transferable_since: dict[Partition, Instant] = {}
         """Since when this broker has led each partition whose preferred replica could lead it."""
-        self._bereft: dict[tuple[bytes, int], Instant] = {}
+        self._leaderless_since: dict[tuple[bytes, int], Instant] = {}
         """Since when each partition that allows unclean elections has had no leader."""
 
     def look_soon(self, now: Instant) -> None:
         """Schedule a check within `SETTLE_NS`, after a metadata change."""
         due = Instant(now + SETTLE_NS)
-        if self._look_at is None or due < self._look_at:
-            self._look_at = due
+        if self._check_at is None or due < self._check_at:
+            self._check_at = due
 
     def finish_soon(self, now: Instant) -> None:
         """A partition may have switched to the target of its move."""
@@ -76,34 +76,34 @@ class Upkeep:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        if self._finish_at is None or self._look_at is None:
-            return self._finish_at or self._look_at
-        return min(self._finish_at, self._look_at)
+        if self._finish_at is None or self._check_at is None:
+            return self._finish_at or self._check_at
+        return min(self._finish_at, self._check_at)
 
     def wake(self, now: Instant) -> None:
         """Run the checks that are due."""
         if self._finish_at is not None and now >= self._finish_at:
             self._finish_at = None
             self._finish_moves(now)
-        if self._look_at is None or now < self._look_at:
+        if self._check_at is None or now < self._check_at:
             return
         self._finish_moves(now)
         after_ns = self._broker.settings.preferred_after_ns
-        self._look_at = Instant(now + min(PERIOD_NS, after_ns or PERIOD_NS))
-        self._fill_up(now)
-        self._go_on_without(now)
+        self._check_at = Instant(now + min(PERIOD_NS, after_ns or PERIOD_NS))
+        self._add_missing_replicas(now)
+        self._hold_unclean_elections(now)
         if after_ns:
-            self._give_back(now, after_ns)
+            self._restore_preferred_leaders(now, after_ns)
 
-    def _give_back(self, now: Instant, after_ns: int) -> None:
+    def _restore_preferred_leaders(self, now: Instant, after_ns: int) -> None:
         """Transfer a limited number of partitions to their preferred leaders.
 
         The preferred replica must have been in sync and reachable for `after_ns`, so a flapping
         broker gets no partitions.
         """
         replicas = self._replicas
-        before, self._elsewhere = self._elsewhere, {}
-        given, bad = 0, replicas.disks.bad()
+        before, self._transferable_since = self._transferable_since, {}
+        transfers, bad = 0, replicas.disks.bad()
         for partition in self._broker.all_partitions():
             view = None if partition.replica is None else partition.replica.view
             if (
@@ -115,25 +115,27 @@ class Upkeep:
                 or view.preferred in bad
             ):
                 continue
-            since = self._elsewhere[partition] = before.get(partition, now)
-            if now - since >= after_ns and given < HAND_OVERS_MAX:
-                given += 1
-                self._elsewhere[partition] = now  # a failed transfer is retried after `after_ns`
+            since = self._transferable_since[partition] = before.get(partition, now)
+            if now - since >= after_ns and transfers < HAND_OVERS_MAX:
+                transfers += 1
+                self._transferable_since[partition] = (
+                    now  # a failed transfer is retried after `after_ns`
+                )
                 replicas.questions.hand_over(partition, now)
 
-    def _is_first(self) -> bool:
+    def _has_lowest_live_id(self) -> bool:
         """Whether this is the live broker with the lowest id, and its session is not in doubt."""
         cluster = self._replicas.cluster
         alive = [one.broker_id for one in cluster.brokers()]
         return bool(alive) and alive[0] == self._replicas.me and cluster.is_sure()
 
-    def _go_on_without(self, now: Instant) -> None:
+    def _hold_unclean_elections(self, now: Instant) -> None:
         """Hold unclean elections for leaderless partitions whose topic allows them.
 
         A live in-sync replica with all committed records is elected long before this applies.
         """
-        before, self._bereft = self._bereft, {}
-        if not self._is_first():
+        before, self._leaderless_since = self._leaderless_since, {}
+        if not self._has_lowest_live_id():
             return
         topics = self._broker.topics
         for topic in topics:
@@ -144,15 +146,15 @@ class Upkeep:
                 if view is None or view.original is not None:
                     continue
                 key = (topic.topic_id, index)
-                since = self._bereft[key] = before.get(key, now)
+                since = self._leaderless_since[key] = before.get(key, now)
                 if now - since >= UNCLEAN_AFTER_NS:
-                    self._bereft[key] = now
-                    put_in_place(self._broker, topic, index, _later, waits=False)
+                    self._leaderless_since[key] = now
+                    put_in_place(self._broker, topic, index, _ignore_outcome, waits=False)
 
     def _finish_moves(self, now: Instant) -> None:
         """Remove the old replicas of the partitions that have switched.  [S004:4.9]"""
         cluster = self._replicas.cluster
-        for topic in self._broker.topics if self._is_first() else ():
+        for topic in self._broker.topics if self._has_lowest_live_id() else ():
             ready = [
                 i for i, move in topic.moves.items() if may_finish(cluster.view(topic, i), move)
             ]
@@ -167,7 +169,7 @@ class Upkeep:
         if refusal is None:
             self.finish_soon(now)
 
-    def _fill_up(self, now: Instant) -> None:
+    def _add_missing_replicas(self, now: Instant) -> None:
         """Add the missing replicas of one topic.
 
         The live broker with the lowest id does this for the cluster. If two brokers try, the
@@ -175,7 +177,7 @@ class Upkeep:
         ISR [S004:R8], and the partition stays available meanwhile.
         """
         replicas, topics = self._replicas, self._broker.topics
-        if self._changing or not self._is_first():
+        if self._changing or not self._has_lowest_live_id():
             return
         alive = [one.broker_id for one in eligible_brokers(replicas.cluster)]
         racks = {one.broker_id: one.rack for one in replicas.cluster.brokers()}
@@ -195,7 +197,7 @@ class Upkeep:
             return
 
 
-def _later(refusal: Refusal | None) -> None:
+def _ignore_outcome(refusal: Refusal | None) -> None:
     """Ignore the outcome of an election, because a later check retries it."""
 
 

@@ -30,7 +30,7 @@ HELD_MAX = 10_000
 """The most requests that wait at once. Further ones are served without delay."""
 HELD_BYTES_MAX = 64 << 20
 """The limit on the total size of the waiting requests."""
-_LOOK_NS = 25 * NS_PER_MS
+_POLL_NS = 25 * NS_PER_MS
 """The polling interval while requests wait, since no event reports a peer's liveness."""
 
 _LANES = Mode.ACTIVE_ACTIVE_LANES.value
@@ -104,28 +104,28 @@ class Settling:
     def __init__(self, broker: PartitionLookup, replicas: ClusterMember) -> None:
         self._broker = broker
         self._replicas = replicas
-        self._missed: dict[_Key, Instant] = {}
+        self._leaderless_since: dict[_Key, Instant] = {}
         """When each partition was first found without a ready leader."""
         self._waiting: dict[_Key, list[_Waiting]] = {}
-        self._to_learn: list[_Waiting] = []
+        self._awaiting_next_refresh: list[_Waiting] = []
         """The requests that wait for the next refresh from ZooKeeper."""
-        self._learning: list[_Waiting] = []
+        self._awaiting_refresh: list[_Waiting] = []
         """The requests that wait for the refresh in flight."""
-        self._asked_at: Instant | None = None
-        self._hearing = Hearing(replicas.cluster)
-        self._unheard: dict[_Waiting, None] = {}
+        self._refresh_started_at: Instant | None = None
+        self._probes = Hearing(replicas.cluster)
+        self._awaiting_probes: dict[_Waiting, None] = {}
         """The requests that wait for leader probes."""
         self._count = 0
         self._bytes = 0
-        self._look_at: Instant | None = None
-        self._news = 0
+        self._poll_at: Instant | None = None
+        self._update_count = 0
         """Counts the partition updates received."""
 
     def lack(self, named: Sequence[Named], now: Instant, bytes_held: int = 0) -> Lack | None:
         """Return what a request must wait for; None if nothing, or if a limit is reached."""
         if self._count >= HELD_MAX or self._bytes + bytes_held > HELD_BYTES_MAX:
             return None
-        return self._look_for(named, now, bytes_held) or None
+        return self._find_missing(named, now, bytes_held) or None
 
     def wait(
         self,
@@ -147,21 +147,21 @@ class Settling:
     def wait_for(self, lack: Lack, then: Callable[[Instant], None], now: Instant) -> None:
         """Like `wait`, with a result that `lack` has just returned."""
         waiting = _Waiting(lack, then, Instant(now + HOLD_NS))
-        self._take(waiting, now)
+        self._hold(waiting, now)
         if not lack.unknown:
-            self._hear(waiting, now)
+            self._probe_leaders(waiting, now)
             return
-        self._to_learn.append(waiting)
-        if self._asked_at is None:
-            self._ask(now)
+        self._awaiting_next_refresh.append(waiting)
+        if self._refresh_started_at is None:
+            self._refresh_topics(now)
 
-    def _take(self, waiting: _Waiting, now: Instant) -> None:
+    def _hold(self, waiting: _Waiting, now: Instant) -> None:
         self._count += 1
         self._bytes += waiting.lack.bytes_held
-        due = Instant(now + _LOOK_NS)
-        self._look_at = due if self._look_at is None else min(self._look_at, due)
+        due = Instant(now + _POLL_NS)
+        self._poll_at = due if self._poll_at is None else min(self._poll_at, due)
 
-    def _go(self, waiting: _Waiting, now: Instant) -> None:
+    def _resume(self, waiting: _Waiting, now: Instant) -> None:
         if not waiting.is_over:
             waiting.is_over = True
             self._count -= 1
@@ -179,68 +179,68 @@ class Settling:
             return topic is not None
         return all(index < topic.partitions for index in one.indexes)
 
-    def _may_ask(self, now: Instant) -> bool:
+    def _may_refresh(self, now: Instant) -> bool:
         """Whether ZooKeeper seems available: no refresh has been in flight for `HOLD_NS`."""
-        return self._asked_at is None or now < self._asked_at + HOLD_NS
+        return self._refresh_started_at is None or now < self._refresh_started_at + HOLD_NS
 
-    def _ask(self, now: Instant) -> None:
+    def _refresh_topics(self, now: Instant) -> None:
         """Start a refresh from ZooKeeper. Requests that arrive meanwhile need the next one."""
-        self._asked_at = now
-        self._learning, self._to_learn = self._to_learn, []
+        self._refresh_started_at = now
+        self._awaiting_refresh, self._awaiting_next_refresh = self._awaiting_next_refresh, []
         names = {
             one.topic
-            for waiting in self._learning
+            for waiting in self._awaiting_refresh
             for one in waiting.lack.named
             if isinstance(one.topic, str)
             and (one.anew or not self._is_known(one, self._topic(one.topic)))
         }
-        self._replicas.cluster.learn(sorted(names), self._learnt)
+        self._replicas.cluster.learn(sorted(names), self._topics_refreshed)
 
-    def _learnt(self, now: Instant) -> None:
+    def _topics_refreshed(self, now: Instant) -> None:
         """Continue after a refresh, whose topic updates have already been applied."""
-        self._asked_at = None
-        learning, self._learning = self._learning, []
-        if self._to_learn:
-            self._ask(now)
-        for waiting in learning:
+        self._refresh_started_at = None
+        refreshed, self._awaiting_refresh = self._awaiting_refresh, []
+        if self._awaiting_next_refresh:
+            self._refresh_topics(now)
+        for waiting in refreshed:
             if not waiting.is_over:
-                waiting.lack = self._look_again(waiting.lack, now)
-                self._hear(waiting, now)
+                waiting.lack = self._recheck(waiting.lack, now)
+                self._probe_leaders(waiting, now)
 
     # -- brokers ----------------------------------------------------------------------------
 
-    def _hear(self, waiting: _Waiting, now: Instant) -> None:
+    def _probe_leaders(self, waiting: _Waiting, now: Instant) -> None:
         """Probe the brokers that the response would report as leaders."""
         lack = waiting.lack
         if not lack.leaders:
-            self._await(waiting, lack.missing, now)
+            self._await_leaders(waiting, lack.missing, now)
             return
         waiting.silent = set(lack.leaders)
         waiting.until = Instant(now + HEAR_NS)
-        self._unheard[waiting] = None
+        self._awaiting_probes[waiting] = None
         for broker, (topic, index) in sorted(lack.leaders.items()):
 
-            def heard(broker: BrokerId = broker) -> None:
+            def responded(broker: BrokerId = broker) -> None:
                 waiting.silent.discard(broker)
-                if not waiting.silent and waiting in self._unheard:
-                    del self._unheard[waiting]
-                    self._settle(waiting, now)
+                if not waiting.silent and waiting in self._awaiting_probes:
+                    del self._awaiting_probes[waiting]
+                    self._probes_finished(waiting, now)
 
-            self._hearing.ask(broker, topic, index, heard, now)
+            self._probes.ask(broker, topic, index, responded, now)
 
-    def _settle(self, waiting: _Waiting, now: Instant) -> None:
+    def _probes_finished(self, waiting: _Waiting, now: Instant) -> None:
         """Wait for the leaderless partitions. Usually nothing has changed, which saves a check."""
         lack = waiting.lack
-        if lack.missing or lack.news != self._news or lack.leading != self._leading():
-            lack = self._look_again(lack, now)
-        self._await(waiting, lack.missing, now)
+        if lack.missing or lack.news != self._update_count or lack.leading != self._live_brokers():
+            lack = self._recheck(lack, now)
+        self._await_leaders(waiting, lack.missing, now)
 
     # -- partitions -------------------------------------------------------------------------
 
-    def _look_for(self, named: Sequence[Named], now: Instant, bytes_held: int = 0) -> Lack:
+    def _find_missing(self, named: Sequence[Named], now: Instant, bytes_held: int = 0) -> Lack:
         """Check all topics in one pass, since a Metadata request can name hundreds."""
-        leading = self._leading()
-        lack = Lack(named, bytes_held, leading, self._news)
+        leading = self._live_brokers()
+        lack = Lack(named, bytes_held, leading, self._update_count)
         leaders: dict[BrokerId, tuple[Topic, int]] = {}
         for one in named:
             topic = self._topic(one.topic)
@@ -259,20 +259,20 @@ class Settling:
                             leaders[broker] = topic, index
                 if not self._is_ready(topic, index, found, here=one.here or not lanes):
                     key = topic.topic_id, index, one.here
-                    if now < self._missed.setdefault(key, now) + HOLD_NS:
+                    if now < self._leaderless_since.setdefault(key, now) + HOLD_NS:
                         lack.missing.add(key)
-        lack.unknown = lack.unknown and self._may_ask(now)
+        lack.unknown = lack.unknown and self._may_refresh(now)
         lack.leaders = {
             broker: place
             for broker, place in leaders.items()
-            if broker != self._replicas.me and not self._hearing.is_silent(broker, now)
+            if broker != self._replicas.me and not self._probes.is_silent(broker, now)
         }
         return lack
 
-    def _look_again(self, lack: Lack, now: Instant) -> Lack:
-        return self._look_for(lack.named, now, lack.bytes_held)
+    def _recheck(self, lack: Lack, now: Instant) -> Lack:
+        return self._find_missing(lack.named, now, lack.bytes_held)
 
-    def _leading(self) -> set[BrokerId]:
+    def _live_brokers(self) -> set[BrokerId]:
         cluster = self._replicas.cluster
         alive = (one.broker_id for one in cluster.brokers())
         return {broker for broker in alive if not cluster.may_have_ended(broker)}
@@ -303,12 +303,12 @@ class Settling:
 
     def _is_led(self, topic: Topic, index: int, *, here: bool) -> bool:
         lanes = has_lanes(self._broker.topics, topic)
-        leaders = self._leaders(topic, index, self._leading(), lanes=lanes)
+        leaders = self._leaders(topic, index, self._live_brokers(), lanes=lanes)
         return self._is_ready(topic, index, leaders, here=here or not lanes)
 
-    def _await(self, waiting: _Waiting, missing: set[_Key], now: Instant) -> None:
+    def _await_leaders(self, waiting: _Waiting, missing: set[_Key], now: Instant) -> None:
         if not missing:
-            self._go(waiting, now)
+            self._resume(waiting, now)
             return
         waiting.missing = missing
         for key in missing:
@@ -322,48 +322,48 @@ class Settling:
     @property
     def misses_any(self) -> bool:
         """Whether any partition is tracked as leaderless, so that `look` has work to do."""
-        return bool(self._missed)
+        return bool(self._leaderless_since)
 
     def look(self, topic_id: bytes, index: int, now: Instant) -> None:
         """Check a partition whose leader may have changed, and resume its requests."""
-        self._news += 1
+        self._update_count += 1
         for here in (False, True):
-            self._look((topic_id, index, here), now)
+            self._check_partition((topic_id, index, here), now)
 
-    def _look(self, key: _Key, now: Instant) -> None:
+    def _check_partition(self, key: _Key, now: Instant) -> None:
         topic_id, index, here = key
-        since = self._missed.get(key)
+        since = self._leaderless_since.get(key)
         if since is None:
             return
         topic = self._broker.topics.by_id(topic_id)
         is_led = topic is None or self._is_led(topic, index, here=here)
         if is_led:
-            del self._missed[key]
+            del self._leaderless_since[key]
         elif now < since + HOLD_NS:
             return
         for waiting in self._waiting.pop(key, ()):
             waiting.missing.discard(key)
             if not waiting.missing:
-                self._go(waiting, now)
+                self._resume(waiting, now)
 
     # -- time -------------------------------------------------------------------------------
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        return self._look_at
+        return self._poll_at
 
     def wake(self, now: Instant) -> None:
         """Poll the leaderless partitions, and resume the requests that have timed out."""
-        if self._look_at is None or now < self._look_at:
+        if self._poll_at is None or now < self._poll_at:
             return
-        for key in list(self._missed):
-            self._look(key, now)
-        for waiting in [*self._learning, *self._to_learn]:
+        for key in list(self._leaderless_since):
+            self._check_partition(key, now)
+        for waiting in [*self._awaiting_refresh, *self._awaiting_next_refresh]:
             if now >= waiting.until:
-                self._go(waiting, now)
-        for waiting in [each for each in self._unheard if now >= each.until]:
-            del self._unheard[waiting]
-            self._settle(waiting, now)
-        self._look_at = None
-        if self._count or self._missed:
-            self._look_at = Instant(now + (_LOOK_NS if self._count else HOLD_NS))
+                self._resume(waiting, now)
+        for waiting in [each for each in self._awaiting_probes if now >= each.until]:
+            del self._awaiting_probes[waiting]
+            self._probes_finished(waiting, now)
+        self._poll_at = None
+        if self._count or self._leaderless_since:
+            self._poll_at = Instant(now + (_POLL_NS if self._count else HOLD_NS))

@@ -20,14 +20,14 @@ ASK_AGAIN_NS = 25 * NS_PER_MS
 """The retry interval for a member that has not confirmed a new log start offset."""
 SPREAD_MAX_NS = 60 * NS_PER_S
 """The longest wait for all members to confirm it."""
-_OF_THE_ORIGINAL = (Question.DELETE_RECORDS, Question.END, Question.HAND_OVER)
-_NOT_ORIGINAL = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
-_NOT_IN_TIME = Refused(
+_LEADER_REQUESTS = (Question.DELETE_RECORDS, Question.END, Question.HAND_OVER)
+_NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
+_TIMED_OUT = Refused(
     ErrorCode.REQUEST_TIMED_OUT, "timed out waiting for all replicas to acknowledge"
 )
 
 
-class _Spreading:
+class _StartPropagation:
     """A new log start offset that is being propagated to the in-sync replicas."""
 
     __slots__ = ("asked_at", "done", "knowing", "partition", "start", "until", "waiting")
@@ -60,7 +60,7 @@ class Questions:
     def __init__(self, broker: PartitionOwner, replicas: QuestionsOwner) -> None:
         self._broker = broker
         self._replicas = replicas
-        self._again: list[tuple[Instant, int, _Spreading]] = []
+        self._retries: list[tuple[Instant, int, _StartPropagation]] = []
         self._count = 0
 
     # -- incoming requests ------------------------------------------------------------------
@@ -74,12 +74,12 @@ class Questions:
             find = ranks.known if question is Question.KNOWN_RANK else ranks.allocate
             done(find(topic_id, value))
             return
-        if question in _OF_THE_ORIGINAL:
+        if question in _LEADER_REQUESTS:
 
-            def go(then: Instant) -> None:
+            def resume(then: Instant) -> None:
                 self._answer(question, topic_id, index, value, done, then)
 
-            if self._replicas.settling.wait([Named(topic_id, (index,))], go, now):
+            if self._replicas.settling.wait([Named(topic_id, (index,))], resume, now):
                 return
         self._answer(question, topic_id, index, value, done, now)
 
@@ -111,14 +111,14 @@ class Questions:
             or not replicas.is_original(partition)
             or not replicas.is_confirmed(partition)
         ):
-            return _NOT_ORIGINAL
+            return _NOT_LEADER
         return replica.assigned_end
 
     def hand_over(self, partition: Partition, now: Instant) -> Refused | None:
         """As leader, start a transfer to the preferred replica, or return why it is refused."""
         replicas, replica = self._replicas, partition.replica
         if replica is None or replica.view is None or not replicas.is_original(partition):
-            return _NOT_ORIGINAL
+            return _NOT_LEADER
         preferred = replica.view.preferred
         if preferred is None or preferred == replicas.me:
             return Refused(
@@ -143,12 +143,12 @@ class Questions:
 
     def _end_of(self, partition: Partition, done: Told) -> None:
         replica = partition.replica
-        original = None if replica is None or replica.view is None else replica.view.original
-        if original is None or original == self._replicas.me:
-            done(_NOT_ORIGINAL)
+        leader = None if replica is None or replica.view is None else replica.view.original
+        if leader is None or leader == self._replicas.me:
+            done(_NOT_LEADER)
         else:
             cluster = self._replicas.cluster
-            cluster.ask(original, Question.END, partition.of, partition.index, 0, done)
+            cluster.ask(leader, Question.END, partition.of, partition.index, 0, done)
 
     # -- a new log start --------------------------------------------------------------------
 
@@ -161,69 +161,71 @@ class Questions:
         broker, offset = self._broker, partition.high_watermark if before == -1 else before
 
         def delete(later: Instant) -> None:
-            result: int | Refused = _NOT_ORIGINAL
+            result: int | Refused = _NOT_LEADER
             if broker.has(partition):
                 result = broker.delete_records(partition, offset, later)
             if isinstance(result, Refused):
                 done(result)
             else:
                 until = Instant(later + SPREAD_MAX_NS)
-                self._spread(_Spreading(partition, result, done, until), later)
+                self._propagate_start(_StartPropagation(partition, result, done, until), later)
 
         broker.store_start(partition, offset, delete, now)
 
-    def _spread(self, spreading: _Spreading, now: Instant) -> None:
+    def _propagate_start(self, propagation: _StartPropagation, now: Instant) -> None:
         """Query the unconfirmed members. The new start precedes the query on each connection."""
-        partition = spreading.partition
+        partition = propagation.partition
         replicas = self._replicas
         if not (self._broker.has(partition) and replicas.is_original(partition)):
-            spreading.done(_NOT_ORIGINAL)
+            propagation.done(_NOT_LEADER)
             return
         members = [
             member
             for member in replicas.readers(partition)
-            if member != replicas.me and member not in spreading.knowing
+            if member != replicas.me and member not in propagation.knowing
         ]
         if not members:
-            spreading.done(spreading.start)
+            propagation.done(propagation.start)
             return
-        if now >= spreading.until:
-            spreading.done(_NOT_IN_TIME)
+        if now >= propagation.until:
+            propagation.done(_TIMED_OUT)
             return
-        spreading.asked_at = now
-        spreading.waiting = len(members)
+        propagation.asked_at = now
+        propagation.waiting = len(members)
         for member in members:
 
-            def told(result: int | Refused, member: int = member) -> None:
-                spreading.waiting -= 1
-                if isinstance(result, int) and result >= spreading.start:
-                    spreading.knowing.add(member)
-                if not spreading.waiting:
-                    self._told(spreading)
+            def responded(result: int | Refused, member: int = member) -> None:
+                propagation.waiting -= 1
+                if isinstance(result, int) and result >= propagation.start:
+                    propagation.knowing.add(member)
+                if not propagation.waiting:
+                    self._finish_or_retry(propagation)
 
-            replicas.cluster.ask(member, Question.START, partition.of, partition.index, 0, told)
+            replicas.cluster.ask(
+                member, Question.START, partition.of, partition.index, 0, responded
+            )
 
-    def _told(self, spreading: _Spreading) -> None:
-        members = self._replicas.readers(spreading.partition)
-        if all(one in spreading.knowing for one in members if one != self._replicas.me):
-            spreading.done(spreading.start)
+    def _finish_or_retry(self, propagation: _StartPropagation) -> None:
+        members = self._replicas.readers(propagation.partition)
+        if all(one in propagation.knowing for one in members if one != self._replicas.me):
+            propagation.done(propagation.start)
             return
         self._count += 1
-        due = Instant(spreading.asked_at + ASK_AGAIN_NS)
-        heapq.heappush(self._again, (due, self._count, spreading))
+        due = Instant(propagation.asked_at + ASK_AGAIN_NS)
+        heapq.heappush(self._retries, (due, self._count, propagation))
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        return self._again[0][0] if self._again else None
+        return self._retries[0][0] if self._retries else None
 
     def wake(self, now: Instant) -> None:
         """Send the new start again, and query the members that have not confirmed it."""
         due = []
-        while self._again and self._again[0][0] <= now:
-            due.append(heapq.heappop(self._again)[2])
-        for spreading in due:
-            partition = spreading.partition
+        while self._retries and self._retries[0][0] <= now:
+            due.append(heapq.heappop(self._retries)[2])
+        for propagation in due:
+            partition = propagation.partition
             if partition.replica is not None and self._broker.has(partition):
                 effects = partition.replica.start_moved(now)
                 self._replicas.carry_out(partition, effects, now)
-            self._spread(spreading, now)
+            self._propagate_start(propagation, now)

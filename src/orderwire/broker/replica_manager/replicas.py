@@ -133,7 +133,7 @@ class Replicas:
         self.me = cluster.me
         self._broker = broker
         self._open = open_replica
-        self._asked: dict[int, tuple[Asker, int, Partition, Batch | None]] = {}
+        self._pending_produces: dict[int, tuple[Asker, int, Partition, Batch | None]] = {}
         self.refused = broker.refused
         """The producers that must retry a refused batch."""
         self._next_number = count(1).__next__
@@ -167,7 +167,7 @@ class Replicas:
         self._removed = RemovedReplicas(broker, self)
         self._progress = PeerProgress()
         self._throttle = Throttle(broker, self.me)
-        self._making = 0
+        self._creating_partitions = 0
         """The number of partitions in the topics that are being created."""
         self._unready: dict[bytes, list[Callable[[], None]]] = {}
         self._elections: dict[tuple[bytes, int], list[tuple[Fits, Done]]] = {}
@@ -208,10 +208,10 @@ class Replicas:
         if self._in_doubt and self.is_original(partition) and not self.leases.holds(partition):
             refusal = _IN_DOUBT
         if refusal is not None:
-            self._note_refused(partition, batch)
+            self._record_refused(partition, batch)
             asker.answered(position, refusal)
             return number
-        self._asked[number] = (asker, position, partition, batch)
+        self._pending_produces[number] = (asker, position, partition, batch)
         partition.taken_bytes += memoryview(records).nbytes
         try:
             effects = partition.replica.produce(number, connection, records, acks, now)
@@ -226,13 +226,13 @@ class Replicas:
 
     def forget(self, partition: Partition, number: int) -> None:
         """Stop waiting for the result of a `produce` call."""
-        asked = self._asked.pop(number, None)
-        if asked is not None:
-            self._note_refused(asked[2], asked[3])
+        pending = self._pending_produces.pop(number, None)
+        if pending is not None:
+            self._record_refused(pending[2], pending[3])
             if partition.replica is not None:
                 partition.replica.forget(number)
 
-    def _note_refused(self, partition: Partition, batch: Batch | None) -> None:
+    def _record_refused(self, partition: Partition, batch: Batch | None) -> None:
         if batch is not None:
             self.refused.refused(partition.of.topic_id, partition.index, batch)
 
@@ -388,10 +388,10 @@ class Replicas:
 
     def refuse_asked(self, partition: Partition, result: Refused) -> None:
         """Fail the produce requests that wait for a closed replica."""
-        for number, asked in list(self._asked.items()):
-            if asked[2] is partition and self._asked.pop(number, None) is not None:
-                self._note_refused(asked[2], asked[3])
-                asked[0].answered(asked[1], result)
+        for number, pending in list(self._pending_produces.items()):
+            if pending[2] is partition and self._pending_produces.pop(number, None) is not None:
+                self._record_refused(pending[2], pending[3])
+                pending[0].answered(pending[1], result)
 
     def carry_out(self, partition: Partition, effects: Effects, now: Instant) -> None:
         """Apply a replica's effects in order."""
@@ -404,12 +404,12 @@ class Replicas:
         for effect in effects:
             kind = type(effect)
             if kind is Answer:
-                asked = self._asked.pop(effect.token, None)  # type: ignore[union-attr]
-                if asked is not None:
+                pending = self._pending_produces.pop(effect.token, None)  # type: ignore[union-attr]
+                if pending is not None:
                     result = effect.result  # type: ignore[union-attr]
                     if type(result) is Refused:
-                        self._note_refused(asked[2], asked[3])
-                    asked[0].answered(asked[1], result)
+                        self._record_refused(pending[2], pending[3])
+                    pending[0].answered(pending[1], result)
             elif kind is Advance:
                 if self.on_advance is not None:
                     self.on_advance(partition, effect.high_watermark)  # type: ignore[union-attr]
@@ -420,7 +420,7 @@ class Replicas:
                 broker.dirty(partition)
             elif self._throttle.active and isinstance(effect, Tell):
                 self._send_throttled(partition, effect, now)
-            elif kind is Tell or self._may_ask(partition, effect, now):
+            elif kind is Tell or self._leases_allow(partition, effect, now):
                 self.cluster.carry_out(partition.of, partition.index, effect)
                 if kind is Note and partition.topic in INTERNAL_TOPICS:
                     event = type(effect.event)  # type: ignore[union-attr]
@@ -439,7 +439,7 @@ class Replicas:
             for work in later:
                 work(now)
 
-    def _may_ask(self, partition: Partition, effect: Effect, now: Instant) -> bool:
+    def _leases_allow(self, partition: Partition, effect: Effect, now: Instant) -> bool:
         if isinstance(effect, ChangeIsr):
             self.leases.changing(partition, effect)
         return not (isinstance(effect, Elect) and self.leases.postpones(partition, effect, now))
@@ -611,7 +611,7 @@ class Replicas:
             if broker in partition.of.replicas[index]:
                 self._connect(partition, broker, now)
         for source, message in opening.held:
-            self._take(partition, source, message, now)
+            self._deliver(partition, source, message, now)
 
     def release(self, topic_id: bytes, index: int) -> bool:
         """Stop trying to open a replica. Returns whether no thread still uses its files."""
@@ -675,10 +675,10 @@ class Replicas:
         partition = self.found(topic_id, index)
         if partition is not None and partition.replica is not None:
             self.have(partition, lambda it: it.viewed(view, now), now)
-            self._go_back(partition)
+            self._lower_high_watermark(partition)
             self.leases.viewed(partition)
         self._begin_opening(topic_id, index, now)
-        self._look_ready(topic_id)
+        self._notify_if_ready(topic_id)
         if view.switched:
             self.upkeep.finish_soon(now)
         self.settling.look(topic_id, index, now)
@@ -689,7 +689,7 @@ class Replicas:
             if fits(view):
                 done(None)
 
-    def _go_back(self, partition: Partition) -> None:
+    def _lower_high_watermark(self, partition: Partition) -> None:
         """Lower the high watermark after a loss of committed records, and retry parked fetches."""
         replica = partition.replica
         if replica is not None and replica.high_watermark < partition.high_watermark:
@@ -800,16 +800,16 @@ class Replicas:
         partition = self.found(topic_id, index)
         if partition is not None and partition.replica is not None:
             if self._throttle.active:
-                take = partial(self._take, partition, source, message)
-                if self._throttle.delays(partition, source, message, take, now, outgoing=False):
+                deliver = partial(self._deliver, partition, source, message)
+                if self._throttle.delays(partition, source, message, deliver, now, outgoing=False):
                     return
-            self._take(partition, source, message, now)
+            self._deliver(partition, source, message, now)
             return
         opening = self._opening.get((topic_id, index))
         if opening is not None and len(opening.held) < HELD_MAX:
             opening.held.append((source, message))
 
-    def _take(
+    def _deliver(
         self, partition: Partition, source: BrokerId, message: msgspec.Struct, now: Instant
     ) -> None:
         if self._closed_at and self._is_closed_at(source, partition):
@@ -832,14 +832,14 @@ class Replicas:
 
     def make(self, topic: Topic, done: Done) -> None:
         """Create a topic in the cluster, unless all pending creations would exceed the limit."""
-        refusal = self._broker.topics.room_for(self._making + topic.partitions)
+        refusal = self._broker.topics.room_for(self._creating_partitions + topic.partitions)
         if refusal is not None:
             done(refusal)
             return
-        self._making += topic.partitions
+        self._creating_partitions += topic.partitions
 
         def made(refusal: Refusal | None) -> None:
-            self._making -= topic.partitions
+            self._creating_partitions -= topic.partitions
             done(refusal)
 
         self.cluster.create(topic, made)
@@ -862,9 +862,9 @@ class Replicas:
     def when_ready(self, topic: Topic, then: Callable[[], None]) -> None:
         """Call back when a new topic is known here and each partition has a leader."""
         self._unready.setdefault(topic.topic_id, []).append(then)
-        self._look_ready(topic.topic_id)
+        self._notify_if_ready(topic.topic_id)
 
-    def _look_ready(self, topic_id: bytes) -> None:
+    def _notify_if_ready(self, topic_id: bytes) -> None:
         waiting = self._unready.get(topic_id)
         topic = self._broker.topics.by_id(topic_id)
         if not waiting or topic is None:

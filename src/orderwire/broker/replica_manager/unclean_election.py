@@ -38,12 +38,12 @@ def put_in_place(
     if replicas is None or (view is not None and view.original is not None):
         done(Refusal(ErrorCode.ELECTION_NOT_NEEDED, "the partition already has a leader"))
         return
-    living = {one.broker_id for one in replicas.cluster.brokers()}
-    candidates = [] if view is None else [each for each in view.replicas if each in living]
+    alive = {one.broker_id for one in replicas.cluster.brokers()}
+    candidates = [] if view is None else [each for each in view.replicas if each in alive]
     if view is None or not candidates:
-        done(_nobody(topic, index, "all replicas are offline"))
+        done(_no_eligible_leader(topic, index, "all replicas are offline"))
         return
-    _Search(replicas, topic, index, view, candidates, done, waits=waits).begin()
+    _Election(replicas, topic, index, view, candidates, done, waits=waits).begin()
 
 
 def standing(partition: Partition, question: Question) -> int | Refused:
@@ -75,7 +75,7 @@ def has_later_quarantined_log(partition: Partition) -> bool:
     return log.quarantined > (log.epochs.latest, log.end_offset)
 
 
-class _Search:
+class _Election:
     """One unclean election: queries every candidate's log, and chooses the most recent."""
 
     def __init__(
@@ -97,37 +97,39 @@ class _Search:
         self._candidates = candidates
         self._done = done
         self._waits = waits
-        self._told: dict[tuple[BrokerId, Question], int | Refused] = {}
+        self._responses: dict[tuple[BrokerId, Question], int | Refused] = {}
 
     def begin(self) -> None:
         """Query each candidate for its last epoch and its end offset."""
         replicas, topic, index = self._replicas, self._topic, self._index
         for one, question in product(self._candidates, _QUESTIONS):
             if one == replicas.me:
-                mine = replicas.found(topic.topic_id, index)
-                self._answered(one, question, standing(mine, question) if mine else _NOT_OPEN)
+                local = replicas.found(topic.topic_id, index)
+                self._answered(one, question, standing(local, question) if local else _NOT_OPEN)
             else:
                 answered = partial(self._answered, one, question)
                 replicas.cluster.ask(one, question, topic, index, 0, answered)
 
-    def _answered(self, who: BrokerId, question: Question, result: int | Refused) -> None:
-        self._told[who, question] = result
-        if len(self._told) == len(self._candidates) * len(_QUESTIONS):
+    def _answered(self, candidate: BrokerId, question: Question, result: int | Refused) -> None:
+        self._responses[candidate, question] = result
+        if len(self._responses) == len(self._candidates) * len(_QUESTIONS):
             self._decide()
 
     def _decide(self) -> None:
         view, topic, index = self._view, self._topic, self._index
         best: tuple[tuple[int, int], BrokerId] | None = None
         for one in self._candidates:
-            epoch, end = (self._told[one, question] for question in _QUESTIONS)
+            epoch, end = (self._responses[one, question] for question in _QUESTIONS)
             if _RESTORING in (epoch, end):
-                self._done(_nobody(topic, index, f"broker {one} is {_RESTORING.message}"))
+                self._done(
+                    _no_eligible_leader(topic, index, f"broker {one} is {_RESTORING.message}")
+                )
                 return
             if isinstance(epoch, Refused) or isinstance(end, Refused):
                 if one not in view.isr:
                     continue
                 reason = f"broker {one} is alive and in sync, but has not reported its log state"
-                self._done(_nobody(topic, index, reason))
+                self._done(_no_eligible_leader(topic, index, reason))
                 return
             if one in view.isr and epoch >= -1:
                 message = f"broker {one} is in sync and has all committed records"
@@ -137,18 +139,18 @@ class _Search:
             if best is None or log > best[0]:
                 best = log, one
         if best is None:
-            self._done(_nobody(topic, index, "no replica is open"))
+            self._done(_no_eligible_leader(topic, index, "no replica is open"))
             return
         if self._waits:
-            self._replicas.when(topic, index, _has_original, self._done)
-        wish = Replace(best[1], view.version, view.epoch)
-        self._replicas.cluster.carry_out(topic, index, wish)
+            self._replicas.when(topic, index, _has_leader, self._done)
+        replacement = Replace(best[1], view.version, view.epoch)
+        self._replicas.cluster.carry_out(topic, index, replacement)
 
 
-def _has_original(view: PartitionView) -> bool:
+def _has_leader(view: PartitionView) -> bool:
     return view.original is not None
 
 
-def _nobody(topic: Topic, index: int, reason: str) -> Refusal:
+def _no_eligible_leader(topic: Topic, index: int, reason: str) -> Refusal:
     message = f"{topic.name}-{index}: {reason}"
     return Refusal(ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE, message)

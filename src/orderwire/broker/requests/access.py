@@ -57,7 +57,7 @@ from orderwire.kernel.errors import LocalProtocolError
 
 _WAIT_MS = 30_000
 _NO_GUARD = Refusal(ErrorCode.SECURITY_DISABLED, "ACLs need a broker started with --authorize")
-_MAY_NOT = Refusal(
+_NOT_AUTHORIZED = Refusal(
     ErrorCode.CLUSTER_AUTHORIZATION_FAILED, "not authorized to manage users and ACLs"
 )
 _TOO_MANY_ACLS = Refusal(
@@ -211,7 +211,7 @@ def _refusal(
     guard = broker.users if users else broker.guard
     if guard is None or guard.store is None or not (users or guard.settings.authorize):
         return _NO_GUARD
-    return None if may_cluster(broker, request, operation) else _MAY_NOT
+    return None if may_cluster(broker, request, operation) else _NOT_AUTHORIZED
 
 
 def _binding(ask: AclCreation) -> Binding | Refusal:
@@ -323,7 +323,7 @@ def _altering(broker: BrokerState, request: Request, name: str) -> Part:
                 revoke_listed_password(kept)
         for one in request.body.upsertions:
             if one.name == name:
-                made = _made(one)
+                made = _credential_of(one)
                 kept[made.mechanism.value] = made.to_text()
     except LocalProtocolError as error:
         return Refusal(ErrorCode.UNACCEPTABLE_CREDENTIAL, str(error))
@@ -334,7 +334,7 @@ def _altering(broker: BrokerState, request: Request, name: str) -> Part:
     return put
 
 
-def _made(ask: ScramCredentialUpsertion) -> Credential:
+def _credential_of(ask: ScramCredentialUpsertion) -> Credential:
     mechanism = _NUMBERS.get(ask.mechanism)
     if mechanism is None:
         raise LocalProtocolError(

@@ -130,7 +130,10 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
         ]
     else:
         create = body.allow_auto_topic_creation and broker.topics.auto_create
-        topics = [_wanted(broker, request, ask, described, now, create=create) for ask in wanted]
+        topics = [
+            _describe_requested(broker, request, ask, described, now, create=create)
+            for ask in wanted
+        ]
     if body.include_topic_authorized_operations:
         topics = [_with_operations(broker, request, topic) for topic in topics]
     response = MetadataResponse(
@@ -143,8 +146,8 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
         topics=topics,
         cluster_authorized_operations=_cluster_operations(broker, request),
     )
-    hasty = any(topic.error_code in RETRIED_AT_ONCE for topic in topics)
-    return reply(request, response, delay_ns=RETRY_DELAY_NS if hasty else 0)
+    needs_delay = any(topic.error_code in RETRIED_AT_ONCE for topic in topics)
+    return reply(request, response, delay_ns=RETRY_DELAY_NS if needs_delay else 0)
 
 
 def _with_operations(
@@ -199,7 +202,7 @@ def _controller(broker: BrokerState, request: Request) -> int:
     return next(filter(replicas.reaches, alive), replicas.me)
 
 
-def _wanted(
+def _describe_requested(
     broker: BrokerState,
     request: Request,
     ask: MetadataRequestTopic,
@@ -387,7 +390,7 @@ def _coordinator(
         return Coordinator(key, -1, "", -1, error, "not authorized to describe the group")
     node = broker.settings.node_id
     if broker.replicas is not None:
-        found = _original_for(broker, broker.replicas, name, key, now)
+        found = _coordinator_id(broker, broker.replicas, name, key, now)
         if found is None:
             error = ErrorCode.COORDINATOR_NOT_AVAILABLE
             return Coordinator(key, -1, "", -1, error, f"the partition of {name} has no leader yet")
@@ -399,7 +402,7 @@ def _coordinator(
     return Coordinator(key, -1, "", -1, error, f"broker {node} is offline")
 
 
-def _original_for(
+def _coordinator_id(
     broker: BrokerState, replicas: Replicas, name: str, key: str, now: Instant
 ) -> int | None:
     """Return the broker that coordinates a key. The first lookup creates the internal topic."""

@@ -42,7 +42,7 @@ def elect_leaders(broker: BrokerState, request: Request, now: Instant) -> Reply 
         asked = [
             (topic.name, index) for topic in broker.topics for index in range(topic.partitions)
         ]
-        parts = [_begun(broker, kind, *each, now) for each in asked]
+        parts = [_plan_election(broker, kind, *each, now) for each in asked]
         kept = [
             number
             for number, part in enumerate(parts)
@@ -51,7 +51,7 @@ def elect_leaders(broker: BrokerState, request: Request, now: Instant) -> Reply 
         asked, parts = [asked[number] for number in kept], [parts[number] for number in kept]
     else:
         asked = [(one.topic, index) for one in body.topic_partitions for index in one.partitions]
-        parts = [_begun(broker, kind, *each, now) for each in asked]
+        parts = [_plan_election(broker, kind, *each, now) for each in asked]
 
     def respond(results: list[Refusal | None]) -> ElectLeadersResponse:
         found: dict[str, list[PartitionResult]] = {}
@@ -69,7 +69,7 @@ def elect_leaders(broker: BrokerState, request: Request, now: Instant) -> Reply 
     return carried_out(broker, request, parts, respond, body.timeout_ms, now)
 
 
-def _begun(broker: BrokerState, kind: int, name: str, index: int, now: Instant) -> Part:
+def _plan_election(broker: BrokerState, kind: int, name: str, index: int, now: Instant) -> Part:
     topic = broker.topics.get(name)
     if topic is None or not broker.exists(name, index):
         return Refusal(
@@ -81,19 +81,19 @@ def _begun(broker: BrokerState, kind: int, name: str, index: int, now: Instant) 
         if stays:
             return Refusal(ErrorCode.ELECTION_NOT_NEEDED, "the partition already has a leader")
         return partial(put_in_place, broker, topic, index)
-    if stays and (view is None or _as_preferred(view)):
+    if stays and (view is None or _preferred_leads(view)):
         return Refusal(ErrorCode.ELECTION_NOT_NEEDED, "the preferred replica is already the leader")
     if view is None or view.original is None or view.preferred not in view.isr:
         message = f"{name}-{index}: the preferred replica is not in sync, or there is no leader"
         return Refusal(ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE, message)
-    return _Asking(broker, topic, index, now)
+    return _LeaderTransfer(broker, topic, index, now)
 
 
-def _as_preferred(view: PartitionView) -> bool:
+def _preferred_leads(view: PartitionView) -> bool:
     return view.original == view.preferred
 
 
-class _Asking:
+class _LeaderTransfer:
     """The step that transfers one partition's leadership to its preferred replica."""
 
     def __init__(self, broker: BrokerState, topic: Topic, index: int, now: Instant) -> None:
@@ -107,16 +107,16 @@ class _Asking:
         replicas = self._broker.replicas
         assert replicas is not None
         view = replicas.cluster.view(self._topic, self._index)
-        original = None if view is None else view.original
+        leader = None if view is None else view.original
 
-        def told(result: int | Refused) -> None:
+        def responded(result: int | Refused) -> None:
             if isinstance(result, Refused):
                 done(Refusal(result.error, result.message))
 
-        replicas.when(self._topic, self._index, _as_preferred, done)
-        if original == replicas.me:
+        replicas.when(self._topic, self._index, _preferred_leads, done)
+        if leader == replicas.me:
             partition = self._broker.partition(self._topic.name, self._index)
             assert partition is not None
-            told(replicas.questions.hand_over(partition, self._now) or 0)
-        elif original is not None:
-            replicas.cluster.ask(original, Question.HAND_OVER, self._topic, self._index, 0, told)
+            responded(replicas.questions.hand_over(partition, self._now) or 0)
+        elif leader is not None:
+            replicas.cluster.ask(leader, Question.HAND_OVER, self._topic, self._index, 0, responded)

@@ -60,12 +60,12 @@ def fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcom
 class FetchPlan:
     """One fetch request, with its partitions resolved."""
 
-    __slots__ = ("_broker", "_elsewhere", "_ends", "_topics", "request")
+    __slots__ = ("_broker", "_ends", "_read_replicas", "_topics", "request")
 
     def __init__(self, broker: BrokerState, request: Request, now: Instant) -> None:
         self._broker = broker
         self.request = request
-        self._elsewhere: dict[Partition, int] = {}
+        self._read_replicas: dict[Partition, int] = {}
         """The preferred read replica of each partition that is redirected to another broker."""
         self._ends: dict[Partition, int] = {}
         """The log end offsets that leaders have reported since this request arrived."""
@@ -115,7 +115,7 @@ class FetchPlan:
                     reader = readers[partition.readers_turn % len(readers)]
                     partition.readers_turn += 1
                     if reader != replicas.me:
-                        self._elsewhere[partition] = reader
+                        self._read_replicas[partition] = reader
 
     def is_beyond(self, broker: BrokerState) -> bool:
         """Whether a fetch offset is above the high watermark of a local follower.
@@ -134,12 +134,12 @@ class FetchPlan:
         """Request the leader's log end, to decide whether the fetch offset is out of range."""
         assert broker.replicas is not None
 
-        def told(end: int | Refused) -> None:
+        def responded(end: int | Refused) -> None:
             if isinstance(end, int):
                 self._ends[partition] = end
                 broker.parked.look_again({self.token: self})
 
-        broker.replicas.questions.end_of(partition, told, now)
+        broker.replicas.questions.end_of(partition, responded, now)
 
     def want(self, broker: BrokerState, now: Instant) -> None:
         """Notify the replicas whose high watermark this fetch waits at.  [S004:R9]"""
@@ -177,7 +177,7 @@ class FetchPlan:
         left = min(body.max_bytes, self._broker.settings.fetch_bytes_max)
         total = 0
         failed = False
-        hasty = False
+        needs_delay = False
         responses: list[FetchableTopicResponse] = []
         sizes: list[tuple[Partition, int, int]] = []
         sent_empty = self.request.client.sent_empty
@@ -197,7 +197,7 @@ class FetchPlan:
                 )
                 if answer.error_code:
                     failed = True
-                    hasty = hasty or answer.error_code in RETRIED_AT_ONCE
+                    needs_delay = needs_delay or answer.error_code in RETRIED_AT_ONCE
                 elif answer.records:
                     size = len(answer.records)
                     total += size
@@ -213,7 +213,7 @@ class FetchPlan:
                 answers.append(answer)
             responses.append(FetchableTopicResponse(name, topic_id, answers))
         if not (
-            at_deadline or failed or self._elsewhere or new >= body.min_bytes or not responses
+            at_deadline or failed or self._read_replicas or new >= body.min_bytes or not responses
         ) and not (new and (batches >= CHECKED_BATCHES_MAX or self._has_later_segment())):
             return None
         if failed and RESPONSE_ERRORS.enabled:
@@ -225,7 +225,7 @@ class FetchPlan:
         parts = encode_fetch_response_parts(
             FetchResponse(responses=responses), self.request.version
         )
-        delay_ns = RETRY_DELAY_NS if hasty and not total else 0
+        delay_ns = RETRY_DELAY_NS if needs_delay and not total else 0
         return reply_of_parts(self.request, parts, delay_ns=delay_ns)
 
     def _has_later_segment(self) -> bool:
@@ -278,8 +278,8 @@ class FetchPlan:
                 return PartitionData(ask.partition, certain.error, -1, records=b"")
             upper = certain
         records: Part = b""
-        elsewhere = self._elsewhere.get(partition, -1)
-        if elsewhere >= 0:  # some clients drop records that come with a redirect
+        read_replica = self._read_replicas.get(partition, -1)
+        if read_replica >= 0:  # some clients drop records that come with a redirect
             limit = 0
             first = False
         else:
@@ -304,7 +304,7 @@ class FetchPlan:
             aborted_transactions=_aborted(log, ask.fetch_offset, len(records))
             if committed
             else None,
-            preferred_read_replica=elsewhere,
+            preferred_read_replica=read_replica,
             records=records,
         )
 

@@ -94,7 +94,7 @@ def join_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         refused = join_response(request, JoinResult(error=at, member_id=body.member_id))
-        return _elsewhere(request, refused)
+        return _delayed_reply(request, refused)
     if at.groups.is_full_for(body.group_id):
         warn_of_limit(broker, body.group_id, now)
     at.expect(request)
@@ -121,7 +121,7 @@ def coordinator_for(
     return broker.coordinator(group_id)
 
 
-def _elsewhere(request: Request, response: msgspec.Struct) -> Reply:
+def _delayed_reply(request: Request, response: msgspec.Struct) -> Reply:
     """Delay the response to a failed coordinator lookup, which clients may retry at once."""
     return reply(request, response, delay_ns=RETRY_DELAY_NS)
 
@@ -142,7 +142,7 @@ def sync_group(broker: BrokerState, request: Request, now: Instant) -> Reply | O
     if at is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:  # fatal for clients in this response
         at = ErrorCode.REBALANCE_IN_PROGRESS
     if isinstance(at, ErrorCode):
-        return _elsewhere(request, sync_response(SyncResult(error=at)))
+        return _delayed_reply(request, sync_response(SyncResult(error=at)))
     at.expect(request)
     at.apply(at.groups.sync(command, request.token, now), now)
     return Outcome.PARKED
@@ -155,7 +155,7 @@ def heartbeat(broker: BrokerState, request: Request, now: Instant) -> Reply | Ou
     if at is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:  # as in Kafka: sessions restart once loaded
         at = ErrorCode.NONE
     if isinstance(at, ErrorCode):
-        return _elsewhere(request, HeartbeatResponse(error_code=at))
+        return _delayed_reply(request, HeartbeatResponse(error_code=at))
     error = at.groups.heartbeat(
         body.group_id, body.member_id, body.group_instance_id, body.generation_id, now
     )
@@ -170,7 +170,7 @@ def leave_group(broker: BrokerState, request: Request, now: Instant) -> Reply | 
         leaving = [(one.member_id, one.group_instance_id) for one in body.members]
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
-        return _elsewhere(request, LeaveGroupResponse(error_code=at))
+        return _delayed_reply(request, LeaveGroupResponse(error_code=at))
     error, results, effects = at.groups.leave(body.group_id, leaving, now)
     at.apply(effects, now)
     if request.version < 3:
@@ -189,12 +189,14 @@ def offset_commit(broker: BrokerState, request: Request, now: Instant) -> Reply 
 
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
-        return _elsewhere(request, respond({}, at))
+        return _delayed_reply(request, respond({}, at))
     error = at.groups.commit_error(
         body.group_id, body.member_id, body.group_instance_id, body.generation_id_or_member_epoch
     )
-    lapse = body.retention_time_ms
-    expires = Instant(min(now + lapse * NS_PER_MS, _LATEST_NS)) if lapse >= 0 else None
+    retention_ms = body.retention_time_ms
+    expires = (
+        Instant(min(now + retention_ms * NS_PER_MS, _LATEST_NS)) if retention_ms >= 0 else None
+    )
     return _commit(broker, request, at, error, respond, now, expires=expires)
 
 
@@ -211,7 +213,7 @@ def txn_offset_commit(broker: BrokerState, request: Request, now: Instant) -> Re
         return reply(request, respond({}, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED))
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
-        return _elsewhere(request, respond({}, at))
+        return _delayed_reply(request, respond({}, at))
     if not broker.upgraded:
         return reply(request, respond({}, ErrorCode.UNSUPPORTED_VERSION))
     producer = body.producer_id, body.producer_epoch
@@ -219,7 +221,7 @@ def txn_offset_commit(broker: BrokerState, request: Request, now: Instant) -> Re
     def verified(refused: Refused | None, later: Instant) -> Reply | Outcome:
         shard = broker.coordinator(body.group_id) if refused is None else refused.error
         if isinstance(shard, ErrorCode):
-            return _elsewhere(request, respond({}, shard))
+            return _delayed_reply(request, respond({}, shard))
         error = shard.groups.transactional_commit_error(
             body.group_id, body.member_id, body.group_instance_id, body.generation_id, producer
         )
@@ -314,7 +316,7 @@ def offset_delete(broker: BrokerState, request: Request, now: Instant) -> Reply 
     body = request.body
     at = coordinator_for(broker, request, Operation.DELETE, body.group_id, now)
     if isinstance(at, ErrorCode):
-        return _elsewhere(request, OffsetDeleteResponse(at))
+        return _delayed_reply(request, OffsetDeleteResponse(at))
     readable, errors = _readable(broker, request)
     error, deleted, effects = at.groups.delete_offsets(body.group_id, readable)
     if error:
@@ -343,8 +345,8 @@ def offset_fetch(broker: BrokerState, request: Request, now: Instant) -> Reply |
             return _fetch_response(request, [error] * len(asked))
 
         return kept_by_all(broker, list(keeping), request, response, failed, now)
-    hasty = any(each in RETRIED_AT_ONCE for each in results if isinstance(each, ErrorCode))
-    return reply(request, response, delay_ns=RETRY_DELAY_NS if hasty else 0)
+    needs_delay = any(each in RETRIED_AT_ONCE for each in results if isinstance(each, ErrorCode))
+    return reply(request, response, delay_ns=RETRY_DELAY_NS if needs_delay else 0)
 
 
 def _fetch(

@@ -34,7 +34,7 @@ from orderwire.broker.wire.generated.offset_for_leader_epoch import (
 from orderwire.kernel import NS_PER_MS, Instant
 
 _DELETION_WAIT_MS = 20_000
-_MAY_NOT = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+_NOT_AUTHORIZED = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 LATEST = -1
 EARLIEST = -2
 MAX_TIMESTAMP = -3
@@ -45,19 +45,19 @@ LATEST_TIERED = -5
 def list_offsets(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Find offsets by timestamp, or the earliest and the latest offset."""
     topics = []
-    hasty = False
+    needs_delay = False
     for topic in request.body.topics:
         found = []
         for ask in topic.partitions:
             if may_topic(broker, request, Operation.DESCRIBE, topic.name):
                 answer = _offset_at(broker, topic.name, ask, request.body.isolation_level)
             else:
-                answer = ListOffsetsPartitionResponse(ask.partition_index, _MAY_NOT)
-            hasty = hasty or answer.error_code in RETRIED_AT_ONCE
+                answer = ListOffsetsPartitionResponse(ask.partition_index, _NOT_AUTHORIZED)
+            needs_delay = needs_delay or answer.error_code in RETRIED_AT_ONCE
             found.append(answer)
         topics.append(ListOffsetsTopicResponse(topic.name, found))
     response = ListOffsetsResponse(topics=topics)
-    return reply(request, response, delay_ns=RETRY_DELAY_NS if hasty else 0)
+    return reply(request, response, delay_ns=RETRY_DELAY_NS if needs_delay else 0)
 
 
 def _offset_at(
@@ -67,7 +67,7 @@ def _offset_at(
     partition = broker.partition(topic, index)
     if partition is None:
         return ListOffsetsPartitionResponse(index, broker.missing(topic, index))
-    error = partition.epoch_error(ask.current_leader_epoch) or _place_error(broker, partition)
+    error = partition.epoch_error(ask.current_leader_epoch) or _leadership_error(broker, partition)
     if error is not ErrorCode.NONE:
         return ListOffsetsPartitionResponse(index, error)
     log = partition.log
@@ -127,7 +127,7 @@ def _found(partition: Partition, timestamp_ms: int, offset: int) -> ListOffsetsP
     )
 
 
-def _place_error(broker: BrokerState, partition: Partition) -> ErrorCode:
+def _leadership_error(broker: BrokerState, partition: Partition) -> ErrorCode:
     """Return why this replica cannot report the partition's offsets, or NONE.
 
     With replication lanes each client has its own leader. In the other modes only the leader
@@ -157,12 +157,12 @@ def offset_for_leader_epoch(broker: BrokerState, request: Request, now: Instant)
         for ask in topic.partitions:
             partition = broker.partition(topic.topic, ask.partition)
             if not may_topic(broker, request, Operation.DESCRIBE, topic.topic):
-                error = _MAY_NOT
+                error = _NOT_AUTHORIZED
             elif partition is None:
                 error = broker.missing(topic.topic, ask.partition)
             else:
                 error = partition.epoch_error(ask.current_leader_epoch)
-                error = error or _place_error(broker, partition)
+                error = error or _leadership_error(broker, partition)
             if partition is None or error is not ErrorCode.NONE:
                 found.append(EpochEndOffset(error, ask.partition))
             else:
@@ -193,7 +193,7 @@ def delete_records(broker: BrokerState, request: Request, now: Instant) -> Reply
     parts = [
         of_the_cluster(broker, one[0]) or _deletion(broker, *one, starts, now)
         if may_topic(broker, request, Operation.DELETE, one[0])
-        else Refusal(_MAY_NOT, "")
+        else Refusal(_NOT_AUTHORIZED, "")
         for one in asked
     ]
 
@@ -228,40 +228,42 @@ def _deletion(
     if partition is None:
         return Refusal(broker.missing(name, index), "")
 
-    def noted(result: int | Refused) -> Refusal | None:
+    def record_result(result: int | Refused) -> Refusal | None:
         if isinstance(result, Refused):
             return Refusal(result.error, result.message)
         starts[name, index] = result
         return None
 
     replica = partition.replica
-    original = None if replica is None or replica.view is None else replica.view.original
+    leader = None if replica is None or replica.view is None else replica.view.original
     if (
         partition.mode is Mode.ACTIVE_ACTIVE_LANES
         and broker.replicas is not None
-        and original is not None
-        and original != broker.replicas.me
+        and leader is not None
+        and leader != broker.replicas.me
     ):  # this broker leads the client's lane, but only the partition's leader moves the start
         cluster, topic = broker.replicas.cluster, partition.of
 
         def begin(done: Done) -> None:
-            def told(result: int | Refused) -> None:
+            def responded(result: int | Refused) -> None:
                 if isinstance(result, int) and broker.has(partition):  # this client reads here
                     until = min(result, partition.high_watermark)
                     partition.log.delete_records(until, now // NS_PER_MS)
-                done(noted(result))
+                done(record_result(result))
 
-            cluster.ask(original, Question.DELETE_RECORDS, topic, index, before, told)
+            cluster.ask(leader, Question.DELETE_RECORDS, topic, index, before, responded)
 
         return begin
     if (replicas := broker.replicas) is not None:
         delete_replicated = replicas.questions.delete_records
-        return lambda done: delete_replicated(partition, before, lambda it: done(noted(it)), now)
+        return lambda done: delete_replicated(
+            partition, before, lambda it: done(record_result(it)), now
+        )
     offset = partition.high_watermark if before == -1 else before
 
     def delete(done: Done, later: Instant) -> None:
         if broker.has(partition):
-            done(noted(broker.delete_records(partition, offset, later)))
+            done(record_result(broker.delete_records(partition, offset, later)))
         else:
             done(Refusal(broker.missing(name, index), ""))
 

@@ -82,31 +82,31 @@ def produce(
         names = ["" if error else name for name, error in found]
         if recompress(broker, request, names, produce, now):
             return Outcome.BUSY
-    whole = ErrorCode.NONE
+    request_error = ErrorCode.NONE
     if acks not in _ACKS:
-        whole = ErrorCode.INVALID_REQUIRED_ACKS
+        request_error = ErrorCode.INVALID_REQUIRED_ACKS
     elif body.transactional_id is None:
         if broker.guard is not None and any(transactional_batches(broker, request, now)):
-            whole = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            request_error = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     elif not verified:
         if not may_transaction(broker, request, Operation.WRITE, body.transactional_id):
-            whole = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            request_error = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         elif acks == 0:
-            whole = ErrorCode.INVALID_REQUIRED_ACKS
+            request_error = ErrorCode.INVALID_REQUIRED_ACKS
         elif verifies_produce(
             broker, request, partial(produce, broker, unconverted=unconverted, verified=True), now
         ):
             return Outcome.PARKED
     responses: list[TopicProduceResponse] = []
     waiting = ProduceWaiting(broker, request, responses)
-    failed = hasty = durable = False
+    failed = needs_delay = durable = False
     for topic in body.topic_data:
         name, missing = _topic_name(broker, request, topic, now, by_id=by_id)
         answers: list[PartitionProduceResponse] = []
         for data in topic.partition_data:
             partition = broker.partition(name, data.index)
-            if whole is not ErrorCode.NONE or missing in FORBIDDEN:
-                answer = PartitionProduceResponse(data.index, whole or missing, -1)
+            if request_error is not ErrorCode.NONE or missing in FORBIDDEN:
+                answer = PartitionProduceResponse(data.index, request_error or missing, -1)
             elif partition is None:
                 error = missing or broker.missing(name, data.index)
                 if broker.replicas is not None or broker.exists(name, data.index):
@@ -125,7 +125,7 @@ def produce(
                 answer = _append(broker, partition, data, now)
             if answer.error_code:
                 failed = True
-                hasty = hasty or answer.error_code in RETRIED_AT_ONCE
+                needs_delay = needs_delay or answer.error_code in RETRIED_AT_ONCE
             elif partition is not None and broker.awaits_sync(partition):
                 durable = True
             answers.append(answer)
@@ -140,7 +140,7 @@ def produce(
         return Outcome.PENDING
     if broker.replicas is not None:
         return waiting.reply()
-    delay_ns = RETRY_DELAY_NS if hasty else 0
+    delay_ns = RETRY_DELAY_NS if needs_delay else 0
     return reply(request, ProduceResponse(responses), durable=durable, delay_ns=delay_ns)
 
 

@@ -76,7 +76,7 @@ def produce_run(
         if not partition.replica.takes_produce:
             return None
         count_max = min(requests_max, partition.log.config.batches_per_append_max)
-        found = _alike(shape, data, at, count_max, request_bytes_max)
+        found = _matching_requests(shape, data, at, count_max, request_bytes_max)
         return _ask_replica(broker, shape, partition, found, client, token, now)
     log = partition.log
     now_ms = now // NS_PER_MS
@@ -180,7 +180,7 @@ def produce_run(
     return Run(Reply([frames], len(frames), broker.awaits_sync(partition)), len(stored), at)
 
 
-class _Alike(msgspec.Struct, frozen=True, gc=False):
+class _MatchingRequests(msgspec.Struct, frozen=True, gc=False):
     """Requests of one shape from non-idempotent producers. Only their headers are checked."""
 
     parts: list[memoryview]
@@ -193,9 +193,9 @@ class _Alike(msgspec.Struct, frozen=True, gc=False):
     """The position of the frame after the last one."""
 
 
-def _alike(
+def _matching_requests(
     shape: ProduceShape, data: memoryview, at: int, requests_max: int, request_bytes_max: int
-) -> _Alike:
+) -> _MatchingRequests:
     """Collect the requests from `at` on that can share an append, which validates them."""
     unpack = shape.head.unpack_from
     key, prefix, around, tags_bytes = shape.key, shape.prefix, shape.around, shape.tags_bytes
@@ -252,14 +252,14 @@ def _alike(
         asked.append((correlation_id, offset))
         offset += count
         at = end
-    return _Alike(parts, asked, offset, at)
+    return _MatchingRequests(parts, asked, offset, at)
 
 
 def _ask_replica(
     broker: BrokerState,
     shape: ProduceShape,
     partition: Partition,
-    found: _Alike,
+    found: _MatchingRequests,
     client: Client,
     token: int,
     now: Instant,

@@ -19,7 +19,7 @@ from orderwire.broker.wire.produce_run import ProduceShape
 from orderwire.broker.wire.single_produce import BY_ID_FROM, single_produce_frame
 from orderwire.kernel import NS_PER_MS, Instant
 
-_OF_THE_CONTENT = frozenset(
+_CONTENT_ERRORS = frozenset(
     {
         ErrorCode.CORRUPT_MESSAGE,
         ErrorCode.INVALID_RECORD,
@@ -98,8 +98,8 @@ class ProduceWaiting:
     def reply(self) -> Reply:
         """Encode the response with the results so far."""
         errors = {one.error_code for topic in self._responses for one in topic.partition_responses}
-        hasty = not errors.isdisjoint(RETRIED_AT_ONCE)
-        delay_ns = RETRY_DELAY_NS if hasty else 0
+        needs_delay = not errors.isdisjoint(RETRIED_AT_ONCE)
+        delay_ns = RETRY_DELAY_NS if needs_delay else 0
         return reply(self._request, ProduceResponse(self._responses), delay_ns=delay_ns)
 
     def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
@@ -122,7 +122,7 @@ class ProduceWaiting:
             replicas.forget(self._slots[position][2], number)
 
 
-class _AskedOnce:
+class _ReplicaCall:
     """A single produce call to one replica. The reply is encoded when the result arrives."""
 
     __slots__ = ("_broker", "_number", "_partition", "done", "parked", "token")
@@ -168,7 +168,7 @@ class _AskedOnce:
         raise NotImplementedError
 
 
-class SingleWaiting(_AskedOnce):
+class SingleWaiting(_ReplicaCall):
     """A fast-path request for one partition, which is never fully decoded."""
 
     __slots__ = ("_correlation_id", "_topic", "_version")
@@ -202,7 +202,7 @@ class SingleWaiting(_AskedOnce):
         return refused_single(self._version, self._correlation_id, self._topic, partition, result)
 
 
-class RunWaiting(_AskedOnce):
+class RunWaiting(_ReplicaCall):
     """Consecutive fast-path requests that were passed to a replica as one."""
 
     __slots__ = ("_asked", "_count", "_shape", "is_content_refused")
@@ -229,10 +229,10 @@ class RunWaiting(_AskedOnce):
         if isinstance(result, Appended):
             base = result.base_offset
             assert result.last_offset - base + 1 == self._count, "offsets of a request are a run"
-            stored = [(correlation, base + behind) for correlation, behind in self._asked]
+            stored = [(correlation, base + delta) for correlation, delta in self._asked]
             frames = shape.answers(stored, self._partition.log.start_offset)
             return Reply([frames], len(frames))
-        self.is_content_refused = result.error in _OF_THE_CONTENT
+        self.is_content_refused = result.error in _CONTENT_ERRORS
         parts: list[Part] = []
         delay_ns = 0
         for correlation, _ in self._asked:

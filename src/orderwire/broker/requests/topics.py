@@ -55,7 +55,7 @@ def create_topics(broker: BrokerState, request: Request, now: Instant) -> Reply 
         if names.count(one.name) > 1:
             made: Topic | Refusal = Refusal(ErrorCode.INVALID_REQUEST, _TWICE.format(one.name))
         elif not may_create(broker, request, one.name):
-            made = _may_not(one.name)
+            made = _not_authorized(one.name)
         else:
             made = of_the_cluster(broker, one.name) or _checked(broker, one)
         checked.append(made)
@@ -64,7 +64,7 @@ def create_topics(broker: BrokerState, request: Request, now: Instant) -> Reply 
         elif body.validate_only:
             parts.append(None)
         else:
-            parts.append(_making(broker, made, now))
+            parts.append(_create(broker, made, now))
 
     def respond(results: list[Refusal | None]) -> CreateTopicsResponse:
         return CreateTopicsResponse(
@@ -77,12 +77,12 @@ def create_topics(broker: BrokerState, request: Request, now: Instant) -> Reply 
     return carried_out(broker, request, parts, respond, body.timeout_ms, now)
 
 
-def _may_not(name: str) -> Refusal:
+def _not_authorized(name: str) -> Refusal:
     message = f"not authorized to create or alter topic {name!r}"
     return Refusal(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
 
 
-def _making(broker: BrokerState, topic: Topic, now: Instant) -> Part:
+def _create(broker: BrokerState, topic: Topic, now: Instant) -> Part:
     if broker.replicas is not None:
         warn_of_single_replica(broker, topic, now)
         return creation(broker, topic)
@@ -104,26 +104,26 @@ def _store(broker: BrokerState, topic: Topic, now: Instant) -> Part:
 
 def _checked(broker: BrokerState, ask: CreatableTopic) -> Topic | Refusal:
     """Validate a creation, and return the topic without storing it."""
-    alone = broker.replicas is None
+    standalone = broker.replicas is None
     partitions = ask.num_partitions
     assigned: list[tuple[int, ...]] = []
     if ask.assignments:
         by_index = {one.partition_index: tuple(one.broker_ids) for one in ask.assignments}
         partitions = len(by_index)
-        allowed = (-1, _REPLICAS) if alone else (-1,)
+        allowed = (-1, _REPLICAS) if standalone else (-1,)
         if ask.num_partitions not in (-1, partitions) or ask.replication_factor not in allowed:
             message = "partition count and replication factor must be -1 with a replica assignment"
             return Refusal(ErrorCode.INVALID_REQUEST, message)
         here = (broker.settings.node_id,)
         if sorted(by_index) != list(range(partitions)) or (
-            alone and any(brokers != here for brokers in by_index.values())
+            standalone and any(brokers != here for brokers in by_index.values())
         ):
             message = "partitions must be 0 … n-1"
-            if alone:
+            if standalone:
                 message += f", each assigned only to broker {broker.settings.node_id}"
             return Refusal(ErrorCode.INVALID_REPLICA_ASSIGNMENT, message)
         assigned = [by_index[index] for index in range(partitions)]
-    elif alone and ask.replication_factor not in (-1, _REPLICAS):
+    elif standalone and ask.replication_factor not in (-1, _REPLICAS):
         message = (
             f"replication factor {ask.replication_factor} needs a cluster; this broker is "
             "standalone"
@@ -135,7 +135,7 @@ def _checked(broker: BrokerState, ask: CreatableTopic) -> Topic | Refusal:
             return Refusal(ErrorCode.INVALID_CONFIG, f"no value for config {config.name!r}")
         configs[config.name] = config.value
     made = broker.topics.create(ask.name, partitions, configs, dry_run=True)
-    if alone or isinstance(made, Refusal):
+    if standalone or isinstance(made, Refusal):
         return made
     refusal = None if broker.upgraded else upgrade_refusal(made.configs)
     return refusal or with_replicas(broker, made, ask.replication_factor, assigned)
@@ -226,7 +226,7 @@ def create_partitions(broker: BrokerState, request: Request, now: Instant) -> Re
         if names.count(one.name) > 1:
             grown: Topic | Refusal = Refusal(ErrorCode.INVALID_REQUEST, _TWICE.format(one.name))
         elif not may_topic(broker, request, Operation.ALTER, one.name):
-            grown = _may_not(one.name)
+            grown = _not_authorized(one.name)
         else:
             grown = of_the_cluster(broker, one.name) or _grown(broker, one)
         if isinstance(grown, Refusal):
@@ -257,18 +257,18 @@ def _grown(broker: BrokerState, ask: CreatePartitionsTopic) -> Topic | Refusal:
     if topic is None:
         message = f"topic {ask.name!r} does not exist"
         return Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
-    alone = broker.replicas is None
+    standalone = broker.replicas is None
     new = ask.count - topic.partitions
     assigned = [] if ask.assignments is None else [list(one.broker_ids) for one in ask.assignments]
     if ask.assignments is not None:
         here = [broker.settings.node_id]
-        if len(assigned) != new or (alone and any(brokers != here for brokers in assigned)):
+        if len(assigned) != new or (standalone and any(brokers != here for brokers in assigned)):
             message = f"{new} new partitions each need a replica assignment"
-            if alone:
+            if standalone:
                 message = f"{new} new partitions must each be assigned only to broker {here[0]}"
             return Refusal(ErrorCode.INVALID_REPLICA_ASSIGNMENT, message)
     grown = broker.topics.grow(topic, ask.count, dry_run=True)
-    if alone or isinstance(grown, Refusal):
+    if standalone or isinstance(grown, Refusal):
         return grown
-    copies = -1 if topic.replication else len(topic.target(0))
-    return with_replicas(broker, grown, copies, assigned)
+    replication = -1 if topic.replication else len(topic.target(0))
+    return with_replicas(broker, grown, replication, assigned)

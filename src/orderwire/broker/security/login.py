@@ -31,7 +31,7 @@ class Accounts:
         self._users: dict[str, dict[Mechanism, Credential]] = {}
         self.stored: dict[str, Mapping[str, str]] = {}
         """The store's entries, including those of revoked users."""
-        self._right: OrderedDict[bytes, None] = OrderedDict()
+        self._verified: OrderedDict[bytes, None] = OrderedDict()
 
     @property
     def users(self) -> Mapping[str, Mapping[Mechanism, Credential]]:
@@ -69,7 +69,7 @@ class Accounts:
     def is_known_password(self, login: PlainLogin) -> bool:
         """Whether this password was verified before, against a credential that is unchanged."""
         return any(
-            self._mark(login, each) in self._right
+            self._cache_key(login, each) in self._verified
             for each in self._users.get(login.user, {}).values()
         )
 
@@ -82,13 +82,13 @@ class Accounts:
     def note_right(self, login: PlainLogin) -> None:
         """Cache a verified password."""
         for each in list(self._users.get(login.user, {}).values())[:1]:
-            self._right[self._mark(login, each)] = None
-        while len(self._right) > PASSWORDS_KNOWN_MAX:
-            self._right.popitem(last=False)
+            self._verified[self._cache_key(login, each)] = None
+        while len(self._verified) > PASSWORDS_KNOWN_MAX:
+            self._verified.popitem(last=False)
 
-    def _mark(self, login: PlainLogin, credential: Credential) -> bytes:
-        said = f"{login.user}\0{login.password}\0".encode() + credential.stored_key
-        return hmac.digest(self.secret, said, "sha256")
+    def _cache_key(self, login: PlainLogin, credential: Credential) -> bytes:
+        message = f"{login.user}\0{login.password}\0".encode() + credential.stored_key
+        return hmac.digest(self.secret, message, "sha256")
 
 
 class Challenge(msgspec.Struct, frozen=True):
@@ -129,7 +129,7 @@ class Login:
         self._nonce = nonce
         self._mechanism: Mechanism | None = None
         self._scram: ScramServer | None = None
-        self._aside: PlainLogin | None = None
+        self._pending_login: PlainLogin | None = None
         self._user: str | None = None
         self._is_over = False
         self.principal: str | None = None
@@ -160,7 +160,7 @@ class Login:
     def authenticate(self, data: bytes) -> Challenge | LoggedIn | CheckAside | Refusal:
         """Handle the client's next SASL message."""
         mechanism = self._mechanism
-        if mechanism is None or self._aside is not None or self._is_over:
+        if mechanism is None or self._pending_login is not None or self._is_over:
             self._is_over = True
             return Refusal(ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request")
         try:
@@ -182,12 +182,12 @@ class Login:
         self._user = login.user
         if self._accounts.is_known_password(login):
             return self._done(login.user, b"")
-        self._aside = login
+        self._pending_login = login
         return CheckAside(login)
 
     def checked(self, *, is_right: bool) -> LoggedIn | Refusal:
         """Finish the login with the result of a `CheckAside`."""
-        login, self._aside = self._aside, None
+        login, self._pending_login = self._pending_login, None
         assert login is not None
         if not is_right:
             self._is_over = True

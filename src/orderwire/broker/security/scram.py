@@ -38,7 +38,7 @@ class ScramServer:
         self._credential: Credential | None = None
         self._is_known = False
         self._binding = ""
-        self._said = ""
+        self._first_messages = ""
         self.user = ""
 
     def first(self, data: bytes) -> bytes:
@@ -67,10 +67,10 @@ class ScramServer:
         self._nonce = nonce + self._nonce
         found = self._find(self.user, self._mechanism)
         self._is_known = found is not None
-        self._credential = found if found is not None else self._made_up()
+        self._credential = found if found is not None else self._decoy_credential()
         salt = b64encode(self._credential.salt).decode()
         answer = f"r={self._nonce},s={salt},i={self._credential.iterations}"
-        self._said = f"{bare},{answer}"
+        self._first_messages = f"{bare},{answer}"
         return answer.encode()
 
     def final(self, data: bytes) -> bytes:
@@ -86,8 +86,8 @@ class ScramServer:
         if _bytes(fields["c"]) != self._binding.encode():
             raise RemoteProtocolError("the SCRAM channel binding changed during authentication")
         digest = self._mechanism.digest
-        said = f"{self._said},{without}".encode()
-        signature = hmac.digest(credential.stored_key, said, digest)
+        auth_message = f"{self._first_messages},{without}".encode()
+        signature = hmac.digest(credential.stored_key, auth_message, digest)
         if len(proof) != len(signature):
             raise RemoteProtocolError(
                 f"the SCRAM proof has {len(proof)} bytes; expected {len(signature)}"
@@ -98,10 +98,10 @@ class ScramServer:
         same_nonce = hmac.compare_digest(fields["r"].encode(), self._nonce.encode())
         if not (is_right and same_nonce and self._is_known):
             raise LoginRefused(NO_SUCH_LOGIN)
-        verifier = hmac.digest(credential.server_key, said, digest)
+        verifier = hmac.digest(credential.server_key, auth_message, digest)
         return b"v=" + b64encode(verifier)
 
-    def _made_up(self) -> Credential:
+    def _decoy_credential(self) -> Credential:
         """Return a decoy credential for an unknown user."""
         salt = hmac.digest(self._secret, f"{self._mechanism.value} {self.user}".encode(), "sha256")
         key = hmac.digest(self._secret, salt, self._mechanism.digest)
