@@ -1,37 +1,37 @@
-"""How an address is called: a second attempt soon after the first, so many at a time."""
+"""Opens outgoing connections, with staggered retries and a limit on concurrent attempts."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 _LAG = 0.25
-"""A timer that is later than this share of its time says that the process was held up."""
+"""A timer that is late by more than this fraction of its delay shows that our process stalled."""
 _GRANTS_MAX = 3
-"""How often that grants the time once more."""
+"""How many times such a stall may restart the connect timeout."""
 
 
 class Session:
-    """All that one link does to connect, until it is or gives up."""
+    """One link's attempts to connect, until it succeeds or times out."""
 
     def __init__(self) -> None:
         self.attempts: dict[asyncio.Task[None], None] = {}
-        """Attempts that have neither brought a connection nor failed."""
+        """Attempts in flight."""
         self.begun = 0
-        """Attempts so far."""
+        """Number of attempts started."""
         self.established = False
-        """The other side's kernel has answered: more attempts would bring nothing more."""
+        """A TCP handshake has completed, so no further attempt is started."""
         self.ended = False
         self.timers: list[asyncio.TimerHandle] = []
         self.queue: dict[Session, Caller] = {}
-        """Where it waits for room, if it does."""
+        """The dialler's queue, if the session was put there."""
 
     @property
     def busy(self) -> bool:
-        """Whether something may still come of it."""
+        """Whether an attempt is in flight, or the first has yet to start."""
         return not self.begun or bool(self.attempts)
 
     def end(self) -> None:
-        """Stop what is under way."""
+        """Cancel the attempts and timers, and leave the queue."""
         self.ended = True
         self.queue.pop(self, None)
         for timer in self.timers:
@@ -42,29 +42,29 @@ class Session:
 
 
 class Caller(Protocol):
-    """The link that calls."""
+    """The part of a link that the dialler uses."""
 
     address: str
 
     @property
     def has_candidates(self) -> bool:
-        """Whether connections stand that one could be chosen of."""
+        """Whether the link has open connections that are not chosen yet."""
         ...
 
     def attempt_failed(self, why: str) -> None:
-        """One attempt has failed."""
+        """Handle the failure of one attempt."""
         ...
 
     def give_up(self, why: str) -> None:
-        """It took too long."""
+        """Stop connecting, after a timeout or because the queue is full."""
         ...
 
 
 class Dialler:
-    """Runs the sessions of all links: different addresses in parallel, never one after the other.
+    """Runs the sessions of all links in parallel, so that one slow address delays no other.
 
-    `connect(address, established)` makes one connection, and calls `established` when the kernel
-    has; it raises OSError where that fails.
+    `connect(address, established)` opens one connection, and calls `established` after the TCP
+    handshake. It raises OSError on failure.
     """
 
     def __init__(
@@ -86,20 +86,20 @@ class Dialler:
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._queue: dict[Session, Caller] = {}
-        """Those that wait for room, the first first."""
+        """Sessions that wait because of `half_open_max`, oldest first."""
 
     @property
     def half_open(self) -> int:
-        """Attempts under way."""
+        """Number of attempts in flight."""
         return len(self._tasks)
 
     @property
     def waiting(self) -> int:
-        """Sessions that wait for room."""
+        """Number of queued sessions."""
         return len(self._queue)
 
     def dial(self, link: Caller, session: Session) -> None:
-        """Begin, or wait until there is room; where too many wait already, the link gives up."""
+        """Start a session, or queue it at the limit. The link fails if the queue is full too."""
         if len(self._tasks) < self._half_open_max:
             self._begin(link, session)
         elif len(self._queue) < self._waiting_max:
@@ -114,7 +114,7 @@ class Dialler:
 
     def _begin(self, link: Caller, session: Session) -> None:
         self._watch(link, session, _GRANTS_MAX)
-        if link.has_candidates:  # The other side was quicker; only if nothing comes of it.
+        if link.has_candidates:  # The peer connected first; dial only as a fallback.
             self._attempt_in(self._attempt_s, link, session)
         else:
             self._attempt(link, session)
@@ -124,14 +124,14 @@ class Dialler:
         session.timers.append(self._loop.call_at(due, self._late, link, session, due, grants))
 
     def _late(self, link: Caller, session: Session, due: float, grants: int) -> None:
-        """Give up, unless it was us who had no time: then answers may wait to be read."""
+        """Time out, unless our process stalled: a response may then be waiting to be read."""
         if grants and self._loop.time() - due > self._connect_s * _LAG:
             self._watch(link, session, grants - 1)
         else:
             self._loop.call_soon(self._give_up, link, session)
 
     def _give_up(self, link: Caller, session: Session) -> None:
-        """Who accepts and is slow to speak gets as long as others do."""
+        """Fail the link unless TCP has connected; the handshake has a timeout of its own."""
         if not (session.ended or session.established or link.has_candidates):
             link.give_up(f"connection timed out after {self._connect_s:g} s")
 
@@ -140,9 +140,9 @@ class Dialler:
         session.timers.append(self._loop.call_at(due, self._again, link, session, due, wait_s))
 
     def _again(self, link: Caller, session: Session, due: float, wait_s: float) -> None:
-        """Attempt once more, after what the loop has in hand: it may be the answer."""
+        """Retry after the event loop's pending callbacks, which may include the response."""
         if self._loop.time() - due > wait_s * _LAG:
-            self._attempt_in(wait_s, link, session)  # It was us who had no time.
+            self._attempt_in(wait_s, link, session)  # Our process stalled.
         else:
             self._loop.call_soon(self._attempt, link, session)
 
@@ -150,7 +150,7 @@ class Dialler:
         if session.ended or session.established:
             return
         if session.begun and len(self._tasks) >= self._half_open_max:
-            return  # First attempts of others come first.
+            return  # Leave the capacity to other sessions' first attempts.
         session.begun += 1
         task = self._loop.create_task(self._try(link, session))
         session.attempts[task] = None
@@ -186,7 +186,7 @@ class Dialler:
             self._begin(self._queue.pop(session), session)
 
     async def close(self) -> None:
-        """End all attempts."""
+        """Cancel all attempts."""
         self._queue.clear()
         tasks = list(self._tasks)
         for task in tasks:

@@ -1,4 +1,4 @@
-"""What the other side of a connection may do wrong, in a word each, to be counted by."""
+"""Categories of peer errors on discovery connections, and the refusals sent in response."""
 
 from enum import IntEnum, StrEnum
 
@@ -7,22 +7,22 @@ from orderwire.kernel import RemoteProtocolError
 
 
 class Fault(StrEnum):
-    """Why a connection was refused or cut."""
+    """Why a connection was refused or closed. The values are the keys of counters."""
 
     STRANGER = "stranger"
-    """Of another domain, or not who or where it says."""
+    """The peer is in another domain, or its identity, address or ticket is invalid."""
     MALFORMED = "malformed"
-    """It broke the rules of frames and connections."""
+    """The peer violated the framing or connection protocol."""
     OVERSIZED = "oversized"
-    """It began a message larger than is taken, or all unfinished ones together are."""
+    """One message, or all incomplete messages together, exceeded the size limit."""
     SLOW = "slow"
-    """A message did not arrive in time, or nothing was taken of what waits for it."""
+    """A message arrived too slowly, or the peer stopped reading."""
     SILENT = "silent"
-    """It did not say in time who it is, as those that are open on one side alone."""
+    """The handshake or the response to BYE timed out, as on a half-open connection."""
     UNPROTECTED = "unprotected"
     """No TLS handshake with a certificate of the domain's CA."""
     TOO_MANY = "too many"
-    """So many connections are open already."""
+    """The limit on inbound connections is reached."""
 
 
 class Reason(IntEnum):
@@ -31,7 +31,7 @@ class Reason(IntEnum):
     TEMPORARY = 0
     """Retry."""
     PERMANENT = 1
-    """Nothing, until somebody changes a setting or a certificate."""
+    """Nothing, until a setting or a certificate changes."""
     ADDRESS = 2
     """Use a rendezvous server: the connection does not fit the two discovery addresses."""
     IN_USE = 3
@@ -62,13 +62,13 @@ class Refusal(ConnectionError):
 
 
 class PeerFault(RemoteProtocolError):
-    """A fault of the other side that has a word."""
+    """A peer's protocol error, with its category."""
 
     def __init__(self, fault: Fault, why: str, told: Refusal | None = None) -> None:
         super().__init__(why)
         self.fault = fault
         self.told = told
-        """What the other side may learn."""
+        """The refusal to send to the peer, if any."""
 
 
 def other_domain(theirs: str, ours: str) -> PeerFault:
@@ -79,5 +79,5 @@ def other_domain(theirs: str, ours: str) -> PeerFault:
 
 
 def fault_of(error: RemoteProtocolError) -> Fault:
-    """Return the word of any fault of the other side."""
+    """Return the category of any protocol error."""
     return error.fault if isinstance(error, PeerFault) else Fault.MALFORMED

@@ -1,20 +1,20 @@
-"""Frames of a discovery stream: a head of three bytes (little endian), then the content.
+"""Frames of a discovery stream: a 3-byte header (little endian), then the content.
 
     length u16 · kind u8
 
-    HELLO     who speaks: the first frame of either side, a MessagePack array behind a magic
-    CHOSEN    this is the one connection of the two: messages may follow, both ways
+    HELLO     the first frame of either side: a magic number and a MessagePack `Hello`
+    CHOSEN    selects this connection for the pair; messages may follow in both directions
     MESSAGE   one whole message
     FIRST     begins a message too long for a frame: its length (u32), then its first bytes
-    NEXT      the bytes behind those; the message ends where FIRST said
-    BYE       the speaker sends nothing more on this connection
-    END       as BYE, and nobody will listen at its address: the process ends
+    NEXT      a further fragment; the message ends at the length given in FIRST
+    BYE       the last message has been sent on this connection
+    END       as BYE, and the sender is shutting down
     BYE_ACK   all frames up to the peer's BYE or END have arrived; only if both HELLOs offer it
     REFUSED   instead of a HELLO: why the connection is closed
     ATTACH    instead of a HELLO: the first frame of either side of a rendezvous connection
     TUNNEL    a ticket, sent before any TLS; the bytes that follow belong to a tunnel
 
-Between the frames of a long message whole urgent ones may come, and no others: see `Outgoing`.
+Only urgent, unfragmented messages may come between the fragments of another; see `Outgoing`.
 """
 
 import struct
@@ -31,9 +31,9 @@ from orderwire.aio.security.tls_layer import require_plaintext
 from orderwire.kernel import RemoteProtocolError, parsed
 
 CONTENT_BYTES_MAX = (1 << 16) - 1
-"""Longest content of a frame."""
+"""Size limit of a frame's content."""
 HELLO_BYTES_MAX = 1_024
-"""Longest content of the first frame: nobody has said yet who it is."""
+"""Size limit of the first frame's content, which comes from an unidentified peer."""
 VERSION = 1
 
 _HEAD = struct.Struct("<HB")
@@ -41,7 +41,7 @@ _TOTAL = struct.Struct("<I")
 _MAGIC = b"OWD1"
 _Text = Annotated[str, msgspec.Meta(max_length=255)]
 _Number = Annotated[int, msgspec.Meta(ge=0)]
-"""MessagePack has none of more than 64 bits."""
+"""MessagePack itself limits integers to 64 bits."""
 
 
 class FrameKind(IntEnum):
@@ -61,18 +61,18 @@ class FrameKind(IntEnum):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who speaks, and to whom."""
+    """The handshake, which identifies both ends of a connection."""
 
     version: _Number
     domain: _Text
     address: _Text
-    """Where the speaker listens."""
+    """The sender's discovery address."""
     to: _Text
-    """Where the speaker thinks that the other side listens."""
+    """The receiver's discovery address, as the sender knows it."""
     nonce: _Number
-    """Drawn at the speaker's start: another one is another process."""
+    """A random number that identifies the sender's process."""
     turn: _Number
-    """Grows whenever the speaker has lost or given up its connection with the other side."""
+    """A generation number that increases after each lost or closed connection to the peer."""
     acknowledges_bye: bool = False
     """The sender supports BYE_ACK. Releases before 0.4.0 omit this field, and ignore it."""
 
@@ -106,10 +106,9 @@ def frame(kind: FrameKind, content: bytes | memoryview = b"") -> bytes:
 
 
 class FrameReader:
-    """Cuts a stream into frames and puts long messages together again.
+    """Splits a stream into frames, and reassembles fragmented messages.
 
-    It holds a frame that is not whole yet, and what has come of a long message: never more than
-    has come, whatever length was announced.
+    It buffers only the bytes that have arrived, whatever length the peer has announced.
     """
 
     def __init__(self, message_bytes_max: int) -> None:
@@ -123,18 +122,18 @@ class FrameReader:
         )
         self._long = bytearray()
         self._long_bytes = 0
-        """Length of the long message that has begun; 0: none."""
+        """Total length of the message that is being reassembled, or 0."""
         self._first = True
 
     @property
     def held_bytes(self) -> int:
-        """Bytes that wait for what belongs to them."""
+        """Buffered bytes of an incomplete frame or message."""
         return self._buffer.held_bytes + len(self._long)
 
     def feed(self, data: bytes) -> Iterator[tuple[FrameKind, bytes | bytearray]]:
-        """Yield what is complete with these bytes: long messages as one MESSAGE.
+        """Yield the frames that these bytes complete. A reassembled message is one MESSAGE.
 
-        Raises RemoteProtocolError on what a correct peer would not send.
+        Raises RemoteProtocolError for invalid frames.
         """
         for kind, view in self._buffer.feed(data):
             content = bytes(view)
@@ -196,11 +195,11 @@ _EMPTY = frozenset({FrameKind.CHOSEN, FrameKind.BYE, FrameKind.END, FrameKind.BY
 
 
 class Outgoing:
-    """Messages that wait for a connection, in order, and urgent ones that may overtake them.
+    """A link's send queue, in which urgent messages overtake the others.
 
-    Urgent ones go out between two frames of a long message, so that a heartbeat is not stuck
-    behind a JOIN_ACK. [FDP/1 R18]  All others keep their order: a change must not overtake the MAP
-    that it changes.
+    Urgent messages are sent even between the fragments of a large one, so that a JOIN_ACK does not
+    delay a heartbeat. [FDP/1 R18] All others keep their order, because a delta must not overtake
+    the MAP that it changes.
     """
 
     def __init__(self) -> None:
@@ -208,21 +207,21 @@ class Outgoing:
         self._usual: deque[bytes] = deque()
         self._long: bytes | None = None
         self._at = 0
-        """Bytes of the long message that are on their way."""
+        """Offset of the next fragment in the message that is being sent."""
         self.waiting_bytes = 0
 
     def __len__(self) -> int:
         return len(self._urgent) + len(self._usual) + (self._long is not None)
 
     def add(self, message: bytes, *, urgent: bool = False) -> None:
-        """Let a message wait.  A long one is never urgent."""
+        """Queue a message. One that needs fragmenting is never urgent."""
         assert message, "an empty message"
         urgent = urgent and len(message) <= CONTENT_BYTES_MAX
         (self._urgent if urgent else self._usual).append(message)
         self.waiting_bytes += len(message)
 
     def take(self, bytes_max: int) -> list[bytes]:
-        """Return the next frames, about so many bytes of them."""
+        """Remove and return frames until they reach `bytes_max` or the queue is empty."""
         frames: list[bytes] = []
         size = 0
         while size < bytes_max:
@@ -259,14 +258,14 @@ class Outgoing:
         return frame(FrameKind.NEXT, piece)
 
     def begin_again(self) -> None:
-        """Send a long message that was under way from its beginning: over a new connection."""
+        """Requeue a partly sent message, so that a new connection sends it from the start."""
         if self._long is not None:
             self._usual.appendleft(self._long)
             self.waiting_bytes += self._at
             self._long = None
 
     def drop_oldest(self) -> bool:
-        """Drop the message that waits longest and is not under way; False when there is none."""
+        """Drop the oldest unsent message, urgent ones last. Return False if there is none."""
         queue = self._usual or self._urgent
         if not queue:
             return False
@@ -281,7 +280,7 @@ class Outgoing:
         return messages
 
     def clear(self) -> int:
-        """Drop all; return how many."""
+        """Drop all messages, and return their number."""
         count = len(self)
         self._urgent.clear()
         self._usual.clear()

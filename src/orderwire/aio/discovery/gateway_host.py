@@ -12,13 +12,13 @@ from orderwire.discovery.gateway import Gateway, GatewayEffects, PostOn
 from orderwire.kernel import Instant
 
 HOME = ""
-"""What the gateway calls the side of its home domain."""
+"""The name of the gateway's side in its home domain. Other sides have their backbone's name."""
 
 Route = Callable[[str, GatewayEffects], DiscoveryEffects]
 
 
 class _Side:
-    """The gateway, as the host of one of its transports runs it."""
+    """Presents the gateway as a `DiscoveryCore` to the host of one transport."""
 
     def __init__(self, gateway: Gateway, name: str, route: Route) -> None:
         self._gateway = gateway
@@ -36,22 +36,22 @@ class _Side:
         return self._route(self._name, self._gateway.wake(now))
 
     def next_deadline(self) -> Instant | None:
-        """The home side has the timer for all."""
+        """Only the home side runs the gateway's timer."""
         return self._gateway.next_deadline() if self._name == HOME else None
 
 
 class _SideHost(DiscoveryHost[Command, Any]):
     def apply(self, effects: DiscoveryEffects) -> None:
-        """Carry out what the core returned to another side's host, and re-arm."""
+        """Apply effects that another side's input has caused, and re-arm the timer."""
         self._apply(effects)
         self._timer.rearm()
 
 
 class GatewayHost(_SideHost):
-    """Runs a gateway; to its user it is the host of the home domain.
+    """Runs a gateway, with the interface of its home domain's host.
 
-    A backbone's transport listens from the start.  What comes there while this participant is no
-    gateway is dropped, as the core has it.
+    Each backbone's transport listens from the start. The core drops its messages while this
+    participant is not an active gateway.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class GatewayHost(_SideHost):
         backbones: Mapping[str, DiscoveryTransport],
         tell: Callable[[Any], None],
     ) -> None:
-        """`backbones` are the gateway's, by their names."""
+        """`backbones` maps each backbone's name to its transport."""
         self.sides: dict[str, _SideHost] = {}
         super().__init__(_Side(gateway, HOME, self._routed), home, tell, unreachable=_unreachable)
         for name, transport in backbones.items():
@@ -71,16 +71,16 @@ class GatewayHost(_SideHost):
 
     @property
     def hosts(self) -> tuple[DiscoveryHost[Command, Any], ...]:
-        """This one and those of the backbones."""
+        """The hosts of the home domain and of the backbones."""
         return (self, *self.sides.values())
 
     async def close(self) -> None:
-        """Feed the core no more, write what it posted, and close all transports."""
+        """Stop the core, flush queued messages and close all transports."""
         await asyncio.gather(*(side.close() for side in self.sides.values()))
         await super().close()
 
     def _routed(self, at: str, effects: GatewayEffects) -> DiscoveryEffects:
-        """Return what that side is to carry out, and have the others carry out the rest."""
+        """Return the effects for side `at`, and apply the rest on their own sides."""
         shares: dict[str, DiscoveryEffects] = {at: [], HOME: []}
         for effect in effects:
             if isinstance(effect, PostOn):
@@ -88,7 +88,7 @@ class GatewayHost(_SideHost):
             else:
                 shares[HOME].append(effect)
         mine = shares.pop(at)
-        for name, share in shares.items():  # Home in any case: its timer is for all.
+        for name, share in shares.items():  # Includes HOME, whose timer must be re-armed.
             (self if name == HOME else self.sides[name]).apply(share)
         return mine
 

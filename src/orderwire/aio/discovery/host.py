@@ -20,14 +20,14 @@ IndicationT = TypeVar("IndicationT")
 
 
 class DiscoveryCore(Protocol[CommandT_contra]):
-    """What a host can run: as `orderwire.kernel.Core`, with addresses in place of ids."""
+    """Like `orderwire.kernel.Core`, but peers are identified by address instead of id."""
 
     def submit(self, command: CommandT_contra, now: Instant) -> DiscoveryEffects:
         """Take a command from the application.  Raises LocalProtocolError."""
         ...
 
     def receive(self, source: Address, message: Any, now: Instant) -> DiscoveryEffects:
-        """Take a message that the network brought at `now`.  Raises RemoteProtocolError."""
+        """Handle a message that was received at `now`. Raises RemoteProtocolError."""
         ...
 
     def wake(self, now: Instant) -> DiscoveryEffects:
@@ -40,21 +40,22 @@ class DiscoveryCore(Protocol[CommandT_contra]):
 
 
 class Record(Protocol):
-    """What is told of every message, for a trace."""
+    """Observes every message, for a trace."""
 
     def posted(self, now: Instant, message: Any, size_bytes: int) -> None:
-        """This message left."""
+        """Record a sent message."""
         ...
 
     def heard(self, now: Instant, message: Any, size_bytes: int) -> None:
-        """This message came, and was taken."""
+        """Record a received message that the core has accepted."""
         ...
 
 
 def is_urgent(message: Any) -> bool:
     """Whether a message may overtake others to the same address.
 
-    Those that carry no MAP and no change of one: the receiver takes them in any order. [FDP/1 R11]
+    That holds if it carries neither a MAP nor a delta, because the receiver then accepts it in any
+    order. [FDP/1 R11]
     """
     if isinstance(message, JoinAck):
         return message.maps is None
@@ -62,15 +63,15 @@ def is_urgent(message: Any) -> bool:
 
 
 def monotonic_now() -> Instant:
-    """Return the time that hosts give to cores: what cores are made with must fit it."""
+    """Return the time on the hosts' clock. Cores must be created with the same clock."""
     return Instant(time.monotonic_ns())
 
 
 class DiscoveryHost(Generic[CommandT, IndicationT]):
     """Runs one core on one transport, on the monotonic clock.
 
-    `tell(indication)` may call `submit`: those effects follow the ones being applied.
-    `unreachable(address)` makes the core's command for an address that failed, where it cares.
+    `tell(indication)` may call `submit`; the new effects follow those that are being applied.
+    `unreachable(address)`, if given, builds the command that reports a failed address to the core.
     """
 
     def __init__(
@@ -85,7 +86,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         urgent: Callable[[Any], bool] = is_urgent,
         record: Record | None = None,
     ) -> None:
-        """Begin to accept; the core's first command is the caller's to submit."""
+        """Start accepting connections. The caller submits the core's first command."""
         self._core = core
         self.transport = transport
         self._tell = tell
@@ -101,21 +102,21 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         self._closed = False
         self._now = monotonic_now()
         self.malformed = Tally()
-        """Messages dropped as a peer's fault, by the address that it has."""
+        """Invalid messages that were dropped, by source address."""
         self.received: Counter[str] = Counter()
-        """Messages by kind, and …"""
+        """Received messages, by type."""
         self.posted: Counter[str] = Counter()
-        """… messages sent."""
+        """Sent messages, by type."""
         transport.start(self._on_message, self._on_unreachable)
 
     @property
     def address(self) -> Address:
-        """Where others reach the core."""
+        """The advertised discovery address."""
         return self.transport.address
 
     @property
     def hosts(self) -> "tuple[DiscoveryHost[CommandT, IndicationT], ...]":
-        """The hosts that run the core: this one, and others where it has several transports."""
+        """All hosts that run the core, one per transport."""
         return (self,)
 
     @property
@@ -132,7 +133,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         self._timer.rearm()
 
     async def close(self) -> None:
-        """Feed the core no more, write what it posted, and close the transport."""
+        """Stop the core, flush queued messages and close the transport."""
         self._closed = True
         self._timer.close()
         await self.transport.close()
@@ -158,7 +159,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
             self._timer.rearm()
 
     def _apply(self, effects: DiscoveryEffects) -> None:
-        """Carry out effects, in order; those of a call from inside `tell` come after them."""
+        """Apply effects in order. Those of a reentrant call are queued after them."""
         self._pending.append(effects)
         if self._applying:
             return
@@ -177,7 +178,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
                         try:
                             self._tell(effect.indication)
                         except Exception as error:
-                            self._failed(error)  # the effects behind it must not be lost for it
+                            self._failed(error)  # the remaining effects must still be applied
         finally:
             self._applying = False
 

@@ -1,7 +1,7 @@
 """The server side of `rendezvous`: it forwards discovery messages and joins tunnels.
 
-It never connects to anybody, and sends only on connections that members have opened. A tunnel
-carries the members' own handshake and TLS, so the server cannot read encrypted data.
+It opens no connections, and sends only on those that members have opened. A tunnel carries the
+members' own handshake and TLS, so the server cannot read encrypted data.
 """
 
 import asyncio

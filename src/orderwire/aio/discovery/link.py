@@ -1,8 +1,8 @@
-"""What one process has with the process at another address: at most one connection that is used.
+"""The link to one peer address, which uses at most one connection at a time.
 
-Both may call at the same time, each several times.  The side with the smaller address chooses: the
-first connection on which both have said hello.  It says CHOSEN there; only then do messages flow,
-and all other connections of the two are closed.  [FDP/1 R18, decision 0015]
+Both sides may connect at the same time, each with several attempts. The side with the smaller
+address chooses the first connection on which both have sent HELLO, and sends CHOSEN on it. Only
+then do messages flow, and the other connections are closed. [FDP/1 R18, decision 0015]
 
 Each side ends its half of the connection with BYE, and the peer confirms with BYE_ACK that all
 messages before it have arrived. A break while messages are unconfirmed is reported.
@@ -18,40 +18,40 @@ from orderwire.kernel import RemoteProtocolError
 
 
 class LinkOwner(Protocol):
-    """What a link asks of the transport, and tells it."""
+    """The part of the transport that a link uses."""
 
     @property
     def closing(self) -> bool:
-        """Whether links end as soon as nothing waits."""
+        """Whether each link must close as soon as its send queue is empty."""
         ...
 
     def next_turn(self) -> int:
-        """Return a number larger than all before."""
+        """Return a value for `Hello.turn` that exceeds all earlier ones."""
         ...
 
     def greet(self, stream: DiscoveryStream, link: "Link") -> None:
-        """Say hello on this connection, unless that was said."""
+        """Send HELLO on this connection, unless it was sent already."""
         ...
 
     def dial(self, link: "Link", session: Session) -> None:
-        """Begin to connect, now or when there is room for one more."""
+        """Start connecting, or queue the session if too many attempts are in flight."""
         ...
 
     def dirty(self, link: "Link") -> None:
-        """Write what waits, when the loop turns."""
+        """Flush the link's send queue in the next event-loop iteration."""
         ...
 
     def failed(self, link: "Link", why: str, dropped: int) -> None:
-        """The other side cannot be reached, or its connection broke: what waited is gone."""
+        """Report an unreachable peer or a broken connection, and the number of messages dropped."""
         ...
 
     def ended(self, link: "Link") -> None:
-        """Nothing is left of this link."""
+        """Remove an idle link."""
         ...
 
 
 class Link:
-    """The connections with one address, and what waits for them."""
+    """The connections to one address, and their send queue."""
 
     def __init__(self, owner: LinkOwner, mine: str, address: str) -> None:
         self._owner = owner
@@ -60,15 +60,15 @@ class Link:
         self.turn = owner.next_turn()
         self.chosen: DiscoveryStream | None = None
         self.candidates: dict[DiscoveryStream, None] = {}
-        """Connections that are not chosen yet, in the order in which they came."""
+        """Connections that are not chosen yet, oldest first."""
         self.outgoing = Outgoing()
         self.session: Session | None = None
-        """What we do to connect."""
+        """Our attempts to connect, while they last."""
         self.divert: Callable[[Link], bool] = lambda link: False
-        """Sends what waits another way and ends the link, if it can."""
+        """Moves the queue to a rendezvous server and ends the link. Returns whether it could."""
 
     def post(self, message: bytes, *, urgent: bool) -> None:
-        """Send this, or let it wait for a connection."""
+        """Queue a message, and connect if necessary."""
         self.outgoing.add(message, urgent=urgent)
         if self.chosen is None:
             self._want()
@@ -76,21 +76,21 @@ class Link:
             self._owner.dirty(self)
 
     def _want(self) -> None:
-        """Connect, unless that is under way."""
+        """Start connecting, unless the link is connecting or connected."""
         if self.session is None and self.chosen is None:
             self.session = Session()
             self._owner.dial(self, self.session)
 
-    # What the connections bring.
+    # Connection events.
 
     def joined(self, stream: DiscoveryStream) -> None:
-        """Take a connection that we dialled."""
+        """Add an outgoing connection as a candidate, and send HELLO."""
         stream.peer = self.address
         self.candidates[stream] = None
         self._owner.greet(stream, self)
 
     def greeted(self, stream: DiscoveryStream) -> None:
-        """Take a connection on which the other side has said hello."""
+        """Handle the peer's HELLO on a connection."""
         stream.peer = self.address
         self.candidates[stream] = None
         chosen = self.chosen
@@ -101,17 +101,17 @@ class Link:
                 self._discard(stream)  # The other side has the chosen one, or soon will.
                 return
             if chosen.said_bye:
-                return  # What that one still brings comes first.
+                return  # The closing connection's remaining messages come first.
         self._consider(stream)
 
     def _is_of_chosen(self, stream: DiscoveryStream) -> bool:
-        """Whether the process that has the chosen connection has this one, too."""
+        """Whether this connection and the chosen one lead to the same process."""
         assert self.chosen is not None
         ours, new = self.chosen.hello, stream.hello
         return ours is not None and new is not None and ours.nonce == new.nonce
 
     def _consider(self, stream: DiscoveryStream) -> None:
-        """Answer a hello: choose the connection, or leave the choice to the other side."""
+        """Respond to a HELLO, and choose the connection if this side has the smaller address."""
         assert stream.hello is not None
         if not self._chooses:
             self._owner.greet(stream, self)
@@ -121,7 +121,7 @@ class Link:
         self._use(stream)
 
     def told(self, stream: DiscoveryStream) -> None:
-        """Use this connection: the other side has chosen it.  Raises RemoteProtocolError."""
+        """Handle the peer's CHOSEN by using that connection. Raises RemoteProtocolError."""
         if self._chooses or stream.hello is None or stream not in self.candidates:
             raise RemoteProtocolError(f"{self.address} chose a connection that it may not choose")
         self._use(stream)
@@ -133,7 +133,7 @@ class Link:
         for other in list(self.candidates):
             self._discard(other)
         if old is not None:
-            # It broke, or its process ended, and only the other side has noticed.
+            # The old connection broke or its process exited, and we had not noticed.
             old.abort()
             self.outgoing.begin_again()
             self._owner.failed(self, "the peer reconnected", 0)
@@ -152,7 +152,7 @@ class Link:
     # Sending.
 
     def pump(self) -> None:
-        """Write what waits, as far as the kernel takes it; say BYE when that is all."""
+        """Write until the socket is full. If the link is closing, send BYE after the queue."""
         stream = self.chosen
         if stream is None:
             if self._owner.closing and not self.outgoing:
@@ -176,7 +176,7 @@ class Link:
         self._close_if_done(stream)
 
     def bye(self, stream: DiscoveryStream, *, ends: bool) -> None:
-        """The other side sends nothing more; when its process ends, it takes nothing more either.
+        """Handle the peer's BYE, or with `ends` its END, which also discards our send queue.
 
         Raises RemoteProtocolError.
         """
@@ -200,7 +200,7 @@ class Link:
         stream.got_bye_ack, stream.unconfirmed = True, False
         self._close_if_done(stream)
 
-    # Endings.
+    # Closing.
 
     def _close_if_done(self, stream: DiscoveryStream) -> None:
         """After our BYE: close the connection if the peer has no frame left to send."""
@@ -210,7 +210,7 @@ class Link:
             self._next()
 
     def _next(self) -> None:
-        """After a connection: another turn, with what came meanwhile."""
+        """Start a new generation, with the candidates and messages that arrived meanwhile."""
         self.turn = self._owner.next_turn()
         for stream in list(self.candidates):
             if stream.hello is not None and self.chosen is None:
@@ -220,7 +220,7 @@ class Link:
         self._look()
 
     def lost(self, stream: DiscoveryStream, why: str) -> None:
-        """A connection is gone."""
+        """Handle a closed connection."""
         if stream is self.chosen:
             self.chosen = None
             if stream.got_bye and not (self.outgoing or stream.unconfirmed):
@@ -232,7 +232,7 @@ class Link:
             self.attempt_failed(why)
 
     def attempt_failed(self, why: str) -> None:
-        """One way to connect is gone; give up when it was the last."""
+        """Handle a failed attempt. After the last one, divert the queue or fail the link."""
         if self.session is not None and not self.session.busy and not self.candidates:
             if not self.divert(self):
                 self._fail(why)
@@ -240,7 +240,7 @@ class Link:
             self._look()
 
     def give_up(self, why: str) -> None:
-        """It took too long."""
+        """Stop connecting, and divert the queue or fail the link."""
         for stream in list(self.candidates):
             self._discard(stream)
         if not self.divert(self):
@@ -258,16 +258,16 @@ class Link:
 
     @property
     def has_candidates(self) -> bool:
-        """Whether connections stand that one could be chosen of."""
+        """Whether any open connection is not chosen yet."""
         return bool(self.candidates)
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is left of this link."""
+        """Whether the link has no connection, attempt or queued message."""
         return not (self.chosen or self.candidates or self.session or self.outgoing)
 
     def abort(self) -> None:
-        """End all at once and tell nobody."""
+        """Close all connections and discard the queue, without reporting a failure."""
         self._stop_dialling()
         self.outgoing.clear()
         for stream in list(self.candidates):

@@ -1,4 +1,4 @@
-"""Connections that others open: accepted, counted, and closed when nobody says who it is."""
+"""Accepts inbound connections, limits their number and evicts stalled handshakes."""
 
 import asyncio
 import contextlib
@@ -22,17 +22,17 @@ _LOG = logging.getLogger(__name__)
 
 _BACKLOG = 1_024
 _GRACE_S = 0.2
-"""How long a connection may take to say who it is, however many want to."""
+"""A younger handshake is never evicted, however many connections are waiting."""
 _KEYS_MAX = 4_096
 _OTHERS = "others"
 _TUNNEL_HEAD = frame(FrameKind.TUNNEL, bytes(TICKET_BYTES))[:-TICKET_BYTES]
 
 
 class Tally(Counter[str]):
-    """Counts by who it was; when there are too many of them, the rest is counted together."""
+    """A counter with a bounded number of keys. Further keys are counted together as "others"."""
 
     def note(self, key: str, count: int = 1) -> int:
-        """Count, and return how many that makes for this one."""
+        """Add to a key's count, and return the new count."""
         if key not in self and len(self) >= _KEYS_MAX:
             key = _OTHERS
         self[key] += count
@@ -40,7 +40,7 @@ class Tally(Counter[str]):
 
 
 class Listener:
-    """One listening socket and the connections that came from it."""
+    """A listening socket and its accepted connections."""
 
     def __init__(
         self,
@@ -51,9 +51,9 @@ class Listener:
     ) -> None:
         self.refusals = Tally()
         self.last_refusal = ""
-        """Connections refused or cut as the other side's fault, by host, and …"""
+        """The host and reason of the latest refusal. `refusals` counts them by host."""
         self.faults: Counter[Fault] = Counter()
-        """… by what it did."""
+        """Connections refused or closed because of a peer's error, by category."""
         self.enter_tunnel: Callable[[bytes, socket.socket], bool] = lambda ticket, accepted: False
         self._is_secured = context is not None
         self._listening = listening
@@ -64,31 +64,31 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._open = 0
         self._unknown: dict[asyncio.Task[None] | DiscoveryStream, tuple[str, float]] = {}
-        """Connections that have not said who they are, tasks while TLS begins: host, since when."""
+        """Host and start time of each unidentified connection. During TLS, the key is its task."""
         self.tasks = self._acceptor.tasks
 
     def start(self) -> None:
-        """Begin to accept."""
+        """Start accepting connections."""
         self._listening.listen(_BACKLOG)
         self._acceptor.start()
 
     async def close(self) -> None:
-        """Accept nothing more; what is on its way in is dropped."""
+        """Stop accepting, and cancel the TLS handshakes in progress."""
         self._acceptor.close()
         await self._acceptor.wait_closed()
 
     def opened(self, stream: DiscoveryStream) -> None:
-        """Wait for this connection's hello."""
+        """Track a connection as unidentified until its handshake arrives."""
         assert stream.attempt is not None
         self._unknown.pop(stream.attempt, None)
         self._unknown[stream] = stream.source, stream.opened
 
     def known(self, stream: DiscoveryStream) -> None:
-        """It has said who it is."""
+        """Record that a connection's peer has identified itself."""
         self._unknown.pop(stream, None)
 
     def gone(self, stream: DiscoveryStream) -> None:
-        """It is closed."""
+        """Stop counting a closed connection."""
         self._unknown.pop(stream, None)
         self._open -= 1
 
@@ -147,7 +147,7 @@ class Listener:
         return False
 
     def _evict(self) -> bool:
-        """Close the connection that has said nothing for longest, if it had time to speak."""
+        """Close the oldest unidentified connection; return False if it is in its grace period."""
         oldest, (host, since) = next(iter(self._unknown.items()))
         if self._loop.time() - since < _GRACE_S:
             return False
@@ -166,7 +166,7 @@ class Listener:
         host: str,
         task: "asyncio.Task[None]",
     ) -> None:
-        """Forget a connection of which no stream came: its task may never have begun."""
+        """Clean up if accepting produced no stream. A cancelled task may never have started."""
         if not task.cancelled() and (error := task.exception()) is not None:
             if isinstance(error, TimeoutError):
                 fault = Fault.UNPROTECTED if self._is_secured else Fault.SILENT

@@ -1,4 +1,4 @@
-"""How discovery uses the network: every queue, wait and retry has its limit here."""
+"""The limits and timeouts of the discovery transport."""
 
 import msgspec
 
@@ -8,48 +8,46 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 
 class TransportSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How discovery uses the network.  Times are nanoseconds."""
+    """Limits and timeouts of discovery connections. Times are in nanoseconds."""
 
     connect_ns: int = 3 * NS_PER_S
-    """An address whose kernel has not answered by then is unreachable."""
+    """Timeout of the TCP handshake, after which the address is unreachable."""
     attempt_ns: int = 100 * NS_PER_MS
-    """Without an answer for so long, a second attempt starts beside the first, a third after twice
-    as long again."""
+    """Delay before a second, concurrent attempt to connect. It doubles for each further one."""
     attempts_max: int = 3
     half_open_max: int = 128
-    """Attempts under way, to all addresses."""
+    """Limit on connection attempts in flight, to all addresses together."""
     dialling_max: int = MEMBERS_MAX
-    """Addresses that wait for room among these; a further one is unreachable."""
+    """Limit on addresses queued because of `half_open_max`. Further ones count as unreachable."""
     hello_ns: int = 10 * NS_PER_S
-    """A connection that has not said who it is by then is closed."""
+    """Timeout of the handshake, and of the response to BYE."""
     frame_ns: int = 10 * NS_PER_S
-    """How long one message may take to arrive, beside its length's share."""
+    """Timeout for receiving a message, plus its size divided by `frame_bytes_per_s_min`."""
     frame_bytes_per_s_min: int = 16 << 10
-    """Slowest arrival of a long message."""
+    """Minimum transfer rate of a large message."""
     stuck_ns: int = 10 * NS_PER_S
-    """A peer that takes nothing of what waits for so long is unreachable."""
+    """A peer that reads none of our pending data for this long is unreachable."""
     silence_ns: int = 10 * NS_PER_S
-    """A host that does not answer for so long is unreachable: TCP keepalive, user timeout."""
+    """Timeout for an unresponsive host, enforced by TCP keepalive and TCP_USER_TIMEOUT."""
     idle_ns: int = 30 * NS_PER_S
-    """A connection without messages for so long is closed. [FDP/1 R18]"""
+    """A connection without messages for this long is closed. [FDP/1 R18]"""
     close_ns: int = 2 * NS_PER_S
-    """How long closing waits for what was posted to be written."""
+    """How long closing waits for queued messages to be sent."""
     inbound_max: int = 4_096
-    """Connections that others have opened."""
+    """Limit on inbound connections."""
     unknown_max: int = 1_024
-    """Those of them that have not said who they are; the oldest makes room, once it had time to."""
+    """Limit on inbound handshakes. At the limit, the oldest is evicted after a grace period."""
     waiting_bytes_max: int = 32 << 20
-    """Bytes of messages that wait for one address; the oldest are dropped."""
+    """Limit of one address's send queue. Beyond it, the oldest messages are dropped."""
     waiting_total_bytes_max: int = 128 << 20
-    """Bytes of messages that wait for all addresses."""
+    """Limit of all send queues together."""
     held_bytes_max: int = 64 << 20
-    """Bytes received of messages that are not whole."""
+    """Limit on the buffered bytes of all incomplete incoming messages."""
     message_bytes_max: int = MESSAGE_BYTES_MAX
     same_host: bool = True
-    """Take a hello only from the host that it names; not between hosts behind translated
-    addresses."""
+    """Accept a HELLO only from the host that it advertises, which is not the case behind a NAT."""
 
 
 def seconds(value_ns: int) -> float:
-    """Return nanoseconds as the loop's seconds."""
+    """Convert nanoseconds to seconds."""
     return value_ns / NS_PER_S

@@ -1,4 +1,4 @@
-"""One connection between two addresses: its socket, its frames, what came of it so far."""
+"""One discovery connection: its socket, framing and handshake state."""
 
 import asyncio
 import socket
@@ -15,44 +15,42 @@ from orderwire.aio.security.tls_layer import HandshakeError
 from orderwire.kernel import RemoteProtocolError
 
 UNSENT_BYTES_MAX = 128 << 10
-"""Bytes handed to the kernel, or waiting for it, that have not left: an urgent message waits for
-them."""
+"""Limit on unsent bytes in the kernel, and in asyncio. Urgent messages cannot overtake them."""
 
 _NOTSENT_LOWAT: int | None = getattr(
     socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None
 )
-"""Not in every Python's socket module, nor is …"""
+"""Some Python builds lack this constant."""
 _THIN_LINEAR_TIMEOUTS = 16 if sys.platform == "linux" else None
-"""… TCP_THIN_LINEAR_TIMEOUTS: what is sent again while little is under way waits no longer each
-time."""
+"""TCP_THIN_LINEAR_TIMEOUTS disables retransmission backoff while few packets are in flight."""
 
 
 class StreamOwner(Protocol):
-    """What a stream tells."""
+    """Callbacks for a stream's events."""
 
     def stream_opened(self, stream: "DiscoveryStream") -> None:
-        """The connection stands; nothing has been read."""
+        """The connection is established, and nothing has been read yet."""
         ...
 
     def stream_frame(
         self, stream: "DiscoveryStream", kind: FrameKind, content: bytes | bytearray
     ) -> None:
-        """Take one frame, or a long message as one.
+        """Handle a frame or a reassembled message.
 
-        Raises RemoteProtocolError, upon which the connection is cut.
+        Raises RemoteProtocolError, which closes the connection.
         """
         ...
 
     def stream_fed(self, stream: "DiscoveryStream") -> None:
-        """All frames of one read have been handed over."""
+        """All frames of one read have been handled."""
         ...
 
     def stream_ready(self, stream: "DiscoveryStream") -> None:
-        """The kernel takes more again."""
+        """The socket is writable again."""
         ...
 
     def stream_closed(self, stream: "DiscoveryStream", error: Exception | None) -> None:
-        """The connection is gone."""
+        """The connection has closed."""
         ...
 
 
@@ -75,40 +73,39 @@ class DiscoveryStream(asyncio.Protocol):
         self._closing = False
         self._reader = FrameReader(message_bytes_max)
         self.dialled = dialled
-        """The address that we called, when it was us."""
+        """The address that we connected to; None for an inbound connection."""
         self.attempt: asyncio.Task[None] | None = None
-        """What called it, or accepted it."""
+        """The task that opened or accepted the connection."""
         self.was_opened = False
         self.peer: str | None = None
-        """The address at the other side, once it is known."""
+        """The peer's discovery address, once it is known."""
         self.source = ""
-        """The host at the other side, as the kernel says."""
+        """The socket's remote IP address."""
         self.local_host = ""
         self.hello: Hello | None = None
-        """What the other side said first."""
+        """The peer's HELLO, once it has arrived."""
         self.greeted = False
-        """We have said who we are."""
+        """Whether we have sent our HELLO."""
         self.said_bye = False
         self.got_bye = False
         self.got_bye_ack = False
         self.unconfirmed = False
         """Messages were written that are neither acknowledged nor reported as possibly lost."""
         self.paused = False
-        """The kernel takes nothing more for now."""
+        """Whether the write buffer is full."""
         self.written_bytes = 0
         self.opened = self.begun = self.used = now()
-        """Times of the loop in seconds: it opened; a frame or a long message began that is not
-        whole yet; something was received or written."""
+        """Loop times of the opening, of the incomplete message's start, and of the last I/O."""
         self._taken_bytes = 0
         self._progressed = self.opened
-        """When the kernel was last seen to have taken something, or to lack nothing."""
+        """When `stuck_s` last saw progress or an empty write buffer."""
         self.counted_bytes = 0
-        """Held bytes that the owner has counted."""
+        """The value of `held_bytes` that the owner's total includes."""
 
-    # What asyncio calls.
+    # asyncio callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Set the socket's options and tell the owner."""
+        """Set the socket's options and notify the owner."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
         self.was_opened = True
         peer = transport.get_extra_info("peername") or ("",)
@@ -127,7 +124,7 @@ class DiscoveryStream(asyncio.Protocol):
         watch_peer(transport.get_extra_info("ssl_object"), self._transport)
 
     def data_received(self, data: bytes) -> None:
-        """Hand over what is whole."""
+        """Pass complete frames to the owner."""
         if self._closing:
             return
         now = self.used = self._now()
@@ -160,11 +157,11 @@ class DiscoveryStream(asyncio.Protocol):
         return False
 
     def pause_writing(self) -> None:
-        """The kernel takes no more for now."""
+        """Record that the write buffer is full."""
         self.paused = True
 
     def resume_writing(self) -> None:
-        """The kernel has room again."""
+        """Notify the owner that it may write again."""
         self.paused = False
         # The owner may close the transport, and asyncio fails if that happens during this call.
         asyncio.get_running_loop().call_soon(self._ready)
@@ -174,12 +171,12 @@ class DiscoveryStream(asyncio.Protocol):
             self._owner.stream_ready(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the owner."""
+        """Notify the owner."""
         self._transport = None
         self._closing = True
         self._owner.stream_closed(self, exc)
 
-    # What the owner calls.
+    # The owner's interface.
 
     @property
     def open(self) -> bool:
@@ -193,7 +190,7 @@ class DiscoveryStream(asyncio.Protocol):
 
     @property
     def held_bytes(self) -> int:
-        """Bytes received that are no whole message yet."""
+        """Buffered bytes of an incomplete incoming message."""
         return self._reader.held_bytes
 
     @property
@@ -202,7 +199,7 @@ class DiscoveryStream(asyncio.Protocol):
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def stuck_s(self, now: float) -> float:
-        """How long the other side has taken nothing of what waits, as far as was looked."""
+        """Return how long pending writes have made no progress. Call it periodically."""
         unsent = self.unsent_bytes
         taken = self.written_bytes - unsent
         if taken != self._taken_bytes or not unsent:
@@ -223,7 +220,7 @@ class DiscoveryStream(asyncio.Protocol):
         self._transport.write(data)
 
     def close(self) -> None:
-        """Close when all that was written has gone out."""
+        """Close after flushing the write buffer."""
         self._closing = True
         if self._transport is not None:
             self._transport.close()

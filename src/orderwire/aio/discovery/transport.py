@@ -1,4 +1,4 @@
-"""Discovery's network: messages to addresses over TCP, or TLS; what strangers may do is bounded."""
+"""Carries discovery messages over TCP or TLS, and bounds the resources that peers can use."""
 
 import asyncio
 import contextlib
@@ -44,7 +44,7 @@ from orderwire.kernel import LocalProtocolError, RemoteProtocolError
 _LOG = logging.getLogger(__name__)
 
 _TICK_S = 1.0
-"""How often time limits of connections are looked at."""
+"""Interval between checks of the connections' timeouts."""
 DIVERT_S = 0.5
 """Messages go through a rendezvous server if a host has not accepted a connection by then."""
 ATTACH_S = 1.0
@@ -57,10 +57,10 @@ _CERTIFICATE_REFUSED = (
 
 
 class DiscoveryTransport:
-    """One process's place in a domain.  Make one with `await DiscoveryTransport.open(…)`.
+    """One process's endpoint in a discovery domain. Create it with `open`.
 
-    Messages to one address arrive in order and at most once, urgent ones maybe earlier.  When
-    `unreachable(address)` is told, what was posted there before and has not arrived may be gone.
+    Messages to one address arrive at most once and in order, except that urgent ones may overtake.
+    After `unreachable(address)` is called, earlier messages to that address may have been lost.
     """
 
     def __init__(
@@ -73,16 +73,18 @@ class DiscoveryTransport:
         credentials: Credentials | None,
     ) -> None:
         self.source = source
-        """The host that our connections come from, and our other sockets bind; none in particular,
-        as 0.0.0.0, where what we say that we are is another machine's to translate."""
+        """The local host of our outgoing connections and data sockets.
+
+        It is a wildcard if we serve all interfaces, or if the advertised address belongs to a NAT.
+        """
         self.address = address
-        """Where others reach us, and what they call us."""
+        """The advertised address, which also identifies this process to its peers."""
         self.domain = domain
         self.settings = settings
         self.dropped = Tally()
         """Messages that were posted and never written, by address."""
         self.last_failure = ""
-        """Which address could not be reached last, and why."""
+        """The address and reason of the latest failure."""
         self.closing = False
         self._listener = Listener(
             listener,
@@ -103,7 +105,7 @@ class DiscoveryTransport:
         self._contacts: Sequence[Address] = ()
         self._contacts_are_members = False
         self._relayed: dict[Address, tuple[Hub | Rendezvous, float]] = {}
-        """The addresses that cannot be reached directly: the way there, and its last use."""
+        """For each address that cannot be reached directly: its route, and its time of last use."""
         self.next_turn = count(1).__next__
         self._loop = asyncio.get_running_loop()
         self._dialler = Dialler(
@@ -119,7 +121,7 @@ class DiscoveryTransport:
         self._dirty: dict[Link, None] = {}
         self._held_bytes = 0
         self._waiting_bytes = 0
-        """No less than what waits for all addresses."""
+        """An upper bound on the bytes in all send queues."""
         self._ticker: asyncio.TimerHandle | None = None
         self._quiet = asyncio.Event()
         self._message: Callable[[Address, bytes | bytearray], None] | None = None
@@ -139,10 +141,9 @@ class DiscoveryTransport:
     ) -> Self:
         """Bind an address; port 0 is any free port.  Nothing is accepted before `start`.
 
-        Others know it as `advertise`, a host with or without a port. A wildcard `address` needs
-        that, or else serves all interfaces under the host that `named()` returns. Without
-        credentials it listens on this machine only, unless `insecure`.
-
+        `advertise` is the address for peers, a host with or without a port. A wildcard `address`
+        needs that, or else serves all interfaces under the host that `named()` returns. An address
+        other than loopback requires `credentials` or `insecure`.
         Raises LocalProtocolError, and OSError when the address cannot be bound.
         """
         host, _ = split_address(address)
@@ -191,7 +192,7 @@ class DiscoveryTransport:
         message: Callable[[Address, bytes | bytearray], None],
         unreachable: Callable[[Address], None],
     ) -> None:
-        """Accept connections and hand over what comes."""
+        """Set the callbacks and start accepting connections."""
         self._message = message
         self._unreachable = unreachable
         self._listener.start()
@@ -222,7 +223,7 @@ class DiscoveryTransport:
         raise ConnectionError(f"no rendezvous server leads to {to}")
 
     def _way_to(self, to: Address) -> Hub | Rendezvous | None:
-        """Return an indirect way that may lead to an address."""
+        """Return an indirect route that may lead to an address."""
         attached = [each for each in self.rendezvous if each.stream is not None]
         for each in attached:
             if to in (each.contact, each.name):
@@ -302,9 +303,10 @@ class DiscoveryTransport:
                 self.on_refused(address, refusal)
 
     def post(self, to: Address, message: bytes, *, urgent: bool = False) -> None:
-        """Send a message to the process that listens there, connecting to it where needed.
+        """Send a message, connecting first if necessary.
 
-        What it has to say is never refused here: `unreachable` tells of addresses that are none.
+        An invalid address is reported through `unreachable`, not raised. Raises LocalProtocolError
+        if the message is too large.
         """
         if len(message) > self.settings.message_bytes_max:
             raise LocalProtocolError(
@@ -346,7 +348,7 @@ class DiscoveryTransport:
 
     @property
     def refusals(self) -> Tally:
-        """Connections refused or cut as the other side's fault, by host."""
+        """Connections refused or closed because of a peer's error, by host."""
         return self._listener.refusals
 
     def connection_failures(self) -> list[str]:
@@ -356,26 +358,26 @@ class DiscoveryTransport:
 
     @property
     def faults(self) -> Counter[Fault]:
-        """The same, by what the other side did."""
+        """Connections refused or closed because of a peer's error, by category."""
         return self._listener.faults
 
     @property
     def connections(self) -> list[Address]:
-        """The addresses with which a connection stands, in ascending order."""
+        """The directly connected addresses, in ascending order."""
         return sorted(each.address for each in self._links.values() if each.chosen)
 
     @property
     def open_sockets(self) -> int:
-        """Connections that are open or being opened, whatever for."""
+        """Number of connections that are open or being opened, whether chosen or not."""
         return len(self._streams) + len(self._listener.tasks) + self._dialler.half_open
 
     @property
     def held_bytes(self) -> int:
-        """Bytes received of messages that are not whole."""
+        """Buffered bytes of all incomplete incoming messages."""
         return self._held_bytes
 
     async def close(self) -> None:
-        """Write what was posted, say goodbye, and close; what takes too long is cut off."""
+        """Flush the queues, send END and close. Links that outlast `close_ns` are aborted."""
         if self.closing:
             return
         self.closing = True
@@ -398,7 +400,7 @@ class DiscoveryTransport:
         await asyncio.gather(self.hub.close(), *(each.close() for each in self.rendezvous))
         if self._ticker is not None:
             self._ticker.cancel()
-        # Let the transports tell that they are closed, or their sockets are left to the collector.
+        # Wait for `connection_lost`, or the sockets are left to the garbage collector.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds(self.settings.close_ns)):
                 while self._streams:
@@ -439,7 +441,7 @@ class DiscoveryTransport:
         """Open a TCP connection. Raises OSError."""
         try:
             host, port = _numeric(address)
-        except LocalProtocolError as error:  # It came from a peer: no fault of the caller.
+        except LocalProtocolError as error:  # The address came from a peer, not from the caller.
             raise OSError(str(error)) from None
         called = socket.socket(family_of(host), socket.SOCK_STREAM)
         try:
@@ -477,10 +479,10 @@ class DiscoveryTransport:
         except ConnectionResetError as error:
             raise ConnectionResetError(explain(error)) from error
 
-    # What streams tell.
+    # Stream callbacks.
 
     def stream_opened(self, stream: DiscoveryStream) -> None:
-        """Take a connection: one that we dialled says hello first."""
+        """Register a connection. The side that opened it sends the first HELLO."""
         self._streams.add(stream)
         self._tick_later()
         if stream.dialled is None:
@@ -571,7 +573,7 @@ class DiscoveryTransport:
         self._link(hello.address).greeted(stream)
 
     def stream_fed(self, stream: DiscoveryStream) -> None:
-        """Count what is held of messages that are not whole."""
+        """Account for the stream's incomplete message, and enforce `held_bytes_max`."""
         held = stream.held_bytes
         self._held_bytes += held - stream.counted_bytes
         stream.counted_bytes = held
@@ -580,13 +582,13 @@ class DiscoveryTransport:
             self._cut(stream, Fault.OVERSIZED, why)
 
     def stream_ready(self, stream: DiscoveryStream) -> None:
-        """Write on."""
+        """Resume writing."""
         link = self._links.get(stream.peer or "")
         if link is not None and link.chosen is stream:
             link.pump()
 
     def stream_closed(self, stream: DiscoveryStream, error: Exception | None) -> None:
-        """Forget a connection, and tell its link."""
+        """Unregister a connection, and notify its link."""
         if stream not in self._streams:
             return
         self._streams.discard(stream)
@@ -610,28 +612,28 @@ class DiscoveryTransport:
             link.lost(stream, why)
 
     def _cut(self, stream: DiscoveryStream, fault: Fault, why: str) -> None:
-        """End a connection for the other side's fault."""
+        """Close a connection because of a peer's error."""
         self.stream_closed(stream, PeerFault(fault, why))
         stream.abort()
 
-    # What links ask and tell.
+    # Link callbacks.
 
     def greet(self, stream: DiscoveryStream, link: Link) -> None:
-        """Say hello on this connection, unless that was said."""
+        """Send HELLO on this connection, unless it was sent already."""
         if not stream.greeted:
             stream.greeted = True
             fields = VERSION, self.domain, self.address, link.address, self.nonce, link.turn
             stream.send(FrameKind.HELLO, Hello(*fields, acknowledges_bye=True).encode())
 
     def dial(self, link: Link, session: Session) -> None:
-        """Begin to connect, now or when there is room for one more."""
+        """Start connecting, or queue the session if too many attempts are in flight."""
         self._dialler.dial(link, session)
-        if self.rendezvous or self.hub.members:  # one more turn, for the result that may be waiting
+        if self.rendezvous or self.hub.members:  # `call_soon` lets a pending result go first
             check = partial(self._divert_if_slow, link, session)
             session.timers.append(self._loop.call_later(DIVERT_S, self._loop.call_soon, check))
 
     def dirty(self, link: Link) -> None:
-        """Write what waits for this address when the loop turns: one write for all of it."""
+        """Flush the link in the next event-loop iteration, so that its messages share a write."""
         if not self._dirty:
             self._loop.call_soon(self._flush)
         self._dirty[link] = None
@@ -642,7 +644,7 @@ class DiscoveryTransport:
             link.pump()
 
     def failed(self, link: Link, why: str, dropped: int) -> None:
-        """Tell that an address cannot be reached."""
+        """Report that an address is unreachable."""
         self._count_dropped(link, dropped)
         self.last_failure = f"{link.address}: {why}"
         _LOG.debug("%s is unreachable: %s", link.address, why)
@@ -657,7 +659,7 @@ class DiscoveryTransport:
             self._unreachable(address)
 
     def ended(self, link: Link) -> None:
-        """Forget a link of which nothing is left."""
+        """Remove an idle link."""
         if self._links.get(link.address) is link:
             del self._links[link.address]
             self._quiet.set()
@@ -711,7 +713,7 @@ class DiscoveryTransport:
 
 @lru_cache(4_096)
 def _numeric(address: Address) -> tuple[str, int]:
-    """Return host and port; names are refused: a peer shall not make us ask for them.
+    """Return host and port. Host names are refused, so that a peer cannot cause DNS lookups.
 
     Raises LocalProtocolError.
     """

@@ -1,8 +1,9 @@
-"""ZooKeeper in place of a bootstrap server: ids, a total order of joins, and who is there.  [S002]
+"""ZooKeeper as the bootstrap server: it assigns ids, orders joins and lists members. [S002]
 
-A newcomer makes its znode and reads all others' names once, in one request; nobody watches them, as
-n joins would tell n²/2.  Later each reads them now and then, as it would renew a lease, and meets
-who is new to it. [FDP/1 R16]  What the names say: `orderwire.aio.discovery.zookeeper_entries`.
+A joining participant creates its znode and lists all others in one request. It sets no watch,
+because n joins would cause n²/2 notifications. Instead, it lists them again periodically, in place
+of a lease renewal, and contacts any new members. [FDP/1 R16] See `zookeeper_entries` for the
+format.
 """
 
 import asyncio
@@ -42,25 +43,25 @@ from orderwire.kernel.backoff import Backoff
 _LOG = logging.getLogger(__name__)
 
 _DRAWS_MAX = 100
-"""Ids tried that turn out to be somebody's before the folder is read again."""
+"""Attempts to claim a random id before the ids in use are read again."""
 
 
 class BootstrapTimes(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When ZooKeeper is asked, in nanoseconds."""
+    """Intervals between ZooKeeper requests, in nanoseconds."""
 
     refresh_ns: int = 10 * NS_PER_S
-    """A participant reads who is there this often, up to a half more or less."""
+    """Interval between reads of the member list, with a jitter of ±50 %."""
     retry_min_ns: int = 100 * NS_PER_MS
     retry_max_ns: int = 5 * NS_PER_S
-    """Pause after what failed, doubling from the first to the second."""
+    """Bounds of the exponential backoff after a failure."""
 
 
 class ZookeeperBootstrap:
     """Gives one participant its id: drives an `FdpNode` with an `ExternalIdSource`.
 
-    `submit` takes `Granted` and `Meet` in the loop, e.g. a `DiscoveryHost`'s; every `IdWanted` that
-    the host tells is passed to `wanted`.  While no ZooKeeper answers the domain goes on: only
-    newcomers wait.  `close` before the node is told to end, so that newcomers do not hear of it.
+    `submit`, usually that of a `DiscoveryHost`, is called on the event loop with `Granted` and
+    `Meet`. Pass each `IdWanted` indication to `wanted`. A ZooKeeper outage blocks only joining
+    participants. Call `close` before ending the node, so that those do not find it any more.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class ZookeeperBootstrap:
         client: ClientSettings | None = None,
         access: ZookeeperAccess | None = None,
     ) -> None:
-        """`address` is where others reach the participant; `id_space` holds for a new domain.
+        """`address` is the advertised address. A new domain is created with `id_space`.
 
         Raises LocalProtocolError.
         """
@@ -87,12 +88,12 @@ class ZookeeperBootstrap:
             raise LocalProtocolError(f"wish={wish} must be below the id space of {id_space}")
         self.client = ZookeeperClient(ensemble, client, access=access, on_session=self._on_session)
         self.malformed = 0
-        """Znodes that no correct participant makes, each time they were read."""
+        """Invalid znodes, counted at each read."""
         self.granted = 0
         self.entered = 0
-        """Times that this participant has made its znode."""
+        """How many times this participant has created its znode."""
         self.trouble: str | None = None
-        """Why ZooKeeper does not help at the moment; None when it does."""
+        """Why ZooKeeper is unusable at present, or None."""
         self._domain = domain
         self._address = address
         self._submit = submit
@@ -102,26 +103,26 @@ class ZookeeperBootstrap:
         self._nonce = secrets.token_hex(8)
         self._chance = Random(self._nonce)
         self._lost_inc: int | None = None
-        """An id is wanted, and this incarnation's is gone."""
+        """While an id is wanted: the incarnation that has lost its id."""
         self._held: tuple[int, int] | None = None
         self._known: Folder | None = None
         self._tried = False
-        """There may be znodes of ours."""
+        """Whether an earlier attempt may have left znodes."""
         self._name: str | None = None
-        """Of our znode of this session."""
+        """The name of our znode in this session."""
         self._claim: str | None = None
-        """Our last znode among the ids."""
+        """The path of the id znode that we last tried to create."""
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Begin to connect."""
+        """Start connecting."""
         await self.client.open()
         self._task = asyncio.get_running_loop().create_task(self._work())
         self._task.add_done_callback(_report)
 
     async def close(self) -> None:
-        """Take the participant's znode away and end the session."""
+        """End the session, which deletes the participant's znodes."""
         task, self._task = self._task, None
         try:
             if task is not None:
@@ -132,14 +133,14 @@ class ZookeeperBootstrap:
             await self.client.close()
 
     def wanted(self, indication: IdWanted) -> None:
-        """The node has no id: get it one."""
+        """Obtain an id for the node, which has none."""
         self._lost_inc = indication.lost_inc
         self._held = None
         self._changed.set()
 
     def _on_session(self, session: Session) -> None:
         if session is Session.LOST:
-            self._known = self._name = None  # The ensemble may have begun anew.
+            self._known = self._name = None  # The ensemble may have lost its data.
         self._changed.set()
 
     # -- the work ---------------------------------------------------------------------------
@@ -174,7 +175,7 @@ class ZookeeperBootstrap:
         return half + self._chance.randrange(2 * half + 1)
 
     async def _step(self) -> None:
-        """Bring ZooKeeper and the node to where they should be."""
+        """Obtain an id if one is wanted; otherwise check our znode and report the members."""
         if self._lost_inc is None and self._held is None:
             return
         folder = await self._folder()
@@ -193,11 +194,11 @@ class ZookeeperBootstrap:
     def _tell(self, command: Granted | Meet) -> None:
         try:
             self._submit(command)
-        except LocalProtocolError as error:  # The host has been closed, and we shall be.
+        except LocalProtocolError as error:  # The host is closed, and `close` will follow.
             _LOG.debug("domain %s: %s", self._domain, error)
 
     async def _folder(self) -> Folder:
-        """Return the domain, begun if it is not there."""
+        """Return the domain's folder, creating it if necessary."""
         if self._known is not None:
             return self._known
         path = domain_path(self._domain)
@@ -217,7 +218,7 @@ class ZookeeperBootstrap:
         return self._known
 
     async def _grant(self, folder: Folder) -> None:
-        """Enter the participant anew, and give the node its id and all that came before."""
+        """Register a new incarnation, and give the node its id and the earlier members."""
         lost_inc = self._lost_inc
         lost = self.client.sessions_lost
         if self._tried:
@@ -238,12 +239,13 @@ class ZookeeperBootstrap:
         self._tell(Granted(own.id, own.inc, folder.id_space, members))
 
     async def _enter_again(self, folder: Folder, identity: int, inc: int) -> None:
-        """After the end of a session: the same id, unless another has drawn it meanwhile.
+        """Register the same id after a session has ended, unless another member has claimed it.
 
-        Then the node learns that from the other, and wants a new one. [R11.1]
+        In that case the node learns of the conflict from that member, and requests a new id.
+        [R11.1]
         """
         lost = self.client.sessions_lost
-        await self._withdraw(folder)  # What is there of a session that we gave up.
+        await self._withdraw(folder)  # An abandoned session may have left znodes.
         if folder.id_space != ID_SPACE_MAX and not await self._take(folder, identity):
             return
         await self._enter(folder, identity, inc, lost)
@@ -251,7 +253,7 @@ class ZookeeperBootstrap:
     async def _enter(
         self, folder: Folder, identity: int | None, inc: int | None, lost: int
     ) -> Entry:
-        """Make our znode in the session that came after `lost` others."""
+        """Create our znode. Raises SessionExpired if `client.sessions_lost` is no longer `lost`."""
         wish = Entry(self._address, self._nonce, identity, inc, 0)
         path = await self.client.create(
             f"{folder.participants}/{wish.prefix()}", ephemeral=True, sequence=True
@@ -265,7 +267,7 @@ class ZookeeperBootstrap:
         return entry
 
     async def _withdraw(self, folder: Folder) -> None:
-        """Delete what is ours: of a lost id, or of an attempt whose answer was lost."""
+        """Delete our znodes, which remain after a lost id or a lost response."""
         for entry, name in await self._entries(folder):
             if entry.nonce == self._nonce:
                 with contextlib.suppress(NoZnode):
@@ -280,9 +282,9 @@ class ZookeeperBootstrap:
     # -- ids of a small space ---------------------------------------------------------------
 
     async def _draw(self, folder: Folder) -> int:
-        """Take a free id.  Raises _Unusable when there is none."""
+        """Claim a free id, preferably the wished one. Raises _Unusable if none is found."""
         taken: set[int] = set()
-        with contextlib.suppress(NoZnode):  # Nobody has taken any yet.
+        with contextlib.suppress(NoZnode):  # No id has been claimed yet.
             taken.update(map(folder.taken, await self.client.children(folder.ids)))
         taken.discard(-1)
         if self._wish is not None and self._wish < folder.id_space:
@@ -299,7 +301,7 @@ class ZookeeperBootstrap:
         raise _Unusable(f"all {folder.id_space} ids of domain {self._domain!r} are taken")
 
     def _free(self, folder: Folder, taken: set[int]) -> int:
-        """Draw an id that is not among these, at random: their order matters. [FDP/1 R1]"""
+        """Pick a free id at random, so that ids do not follow the order of joining. [FDP/1 R1]"""
         start = self._chance.randrange(folder.id_space)
         for step in range(len(taken) + 1):
             identity = (start + step) % folder.id_space
@@ -308,7 +310,7 @@ class ZookeeperBootstrap:
         raise AssertionError((folder, len(taken)))
 
     async def _take(self, folder: Folder, identity: int) -> bool:
-        """Make the id's znode; False when it is another's."""
+        """Create the id's znode; return False if it exists."""
         path = folder.id_path(identity)
         self._claim = path
         try:
@@ -322,7 +324,7 @@ class ZookeeperBootstrap:
             return False
         return True
 
-    # -- who is there -----------------------------------------------------------------------
+    # -- the member list --------------------------------------------------------------------
 
     async def _entries(self, folder: Folder) -> list[tuple[Entry, str]]:
         """Read the participants' znodes, in no order."""
@@ -338,7 +340,7 @@ class ZookeeperBootstrap:
     def _contacts(
         self, folder: Folder, entries: list[tuple[Entry, str]], before: int | None
     ) -> tuple[Contact, ...]:
-        """Return whom these name, in the order of joining, one an address; not ourselves."""
+        """Return the other members in order of joining, with each address's newest incarnation."""
         newest: dict[Address, tuple[int, Contact]] = {}
         for entry, _ in entries:
             contact = folder.contact(entry)
@@ -354,7 +356,7 @@ class ZookeeperBootstrap:
 
 
 class _Unusable(Exception):
-    """The domain's znodes are not as ours; the message says how."""
+    """The domain's data is invalid or incompatible, or it has no free id."""
 
 
 def _by_number(each: tuple[int, Any]) -> int:
@@ -362,7 +364,7 @@ def _by_number(each: tuple[int, Any]) -> int:
 
 
 def _report(task: "asyncio.Task[None]") -> None:
-    """Tell of a fault of ours at once, not when the task is waited for."""
+    """Report an unexpected exception now, instead of when `close` awaits the task."""
     if not task.cancelled() and task.exception() is not None:
         context = {"message": "the ZooKeeper bootstrap failed", "exception": task.exception()}
         task.get_loop().call_exception_handler(context)

@@ -1,16 +1,16 @@
-"""How a domain and its participants are written in ZooKeeper.  [S002]
+"""The layout of a discovery domain in ZooKeeper. [S002]
 
-Below `/orderwire/domains/DOMAIN/participants` every participant has one ephemeral znode whose name
-is all there is to know, `ADDRESS,NONCE,ID,INC,NUMBER`:
+Each participant has one ephemeral znode below `/orderwire/domains/DOMAIN/participants`. Its name
+holds all its data, as `ADDRESS,NONCE,ID,INC,NUMBER`:
 
-- NUMBER is ZooKeeper's: it orders the joins, as the server's order of issue does. [FDP/1 P1]
-- An incarnation is E · 2³² + NUMBER, where E is the second at which the domain began: ensembles
-  that lose their data begin to count anew, and what counts from a later second is newer. [R1]
-- In an id space of 2⁶⁴ the id is the incarnation with its bits reversed: never used twice, and not
-  in the order of joining.  A smaller space has a second folder, `ids`, with an ephemeral znode for
-  each id in use; a free one is drawn, and ZooKeeper lets only one participant make it.
-- ID and INC are empty at first, since they follow from NUMBER.  A participant whose session has
-  ended keeps id and incarnation, as nobody else can have got them, and enters itself again.
+- NUMBER is ZooKeeper's sequence number. It orders the joins, as a bootstrap server does. [FDP/1 P1]
+- An incarnation is E · 2³² + NUMBER, where E is the domain's creation time in seconds. Incarnations
+  therefore increase even if the ensemble loses its data and NUMBER restarts. [R1]
+- In an id space of 2⁶⁴, the id is the incarnation with its bits reversed, so ids are never reused
+  and do not follow the order of joining. A smaller space has a second folder, `ids`, with an
+  ephemeral znode per id in use. A participant claims a random free id by creating that znode.
+- ID and INC are empty if they follow from NUMBER. After its session has ended, a participant
+  registers again and states both, in order to keep them.
 """
 
 from urllib.parse import quote
@@ -30,10 +30,10 @@ _FIELDS = 5
 
 
 class DomainData(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the participants' folder holds."""
+    """The data of the `participants` znode."""
 
     id_space: int
-    """Ids are below it; whoever begins the domain says it for all."""
+    """Exclusive upper bound of the ids, set by the participant that creates the domain."""
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -41,14 +41,14 @@ class Entry(msgspec.Struct, frozen=True):
 
     address: Address
     nonce: str
-    """Which process entered it, in how it names itself to ZooKeeper."""
+    """A random value by which a process recognises its own znodes."""
     id: int | None
     inc: int | None
     number: int
 
     @classmethod
     def parse(cls, name: str) -> "Entry | None":
-        """Read a name; None for one that no correct participant makes."""
+        """Parse a znode's name; return None if it is invalid."""
         fields = name.split(",")
         if len(name) > NAME_CHARS_MAX or len(fields) != _FIELDS:
             return None
@@ -85,20 +85,20 @@ class Folder(msgspec.Struct, frozen=True):
 
     @property
     def participants(self) -> str:
-        """Where the participants' znodes are."""
+        """The parent path of the participants' znodes."""
         return f"{self.path}/participants"
 
     @property
     def ids(self) -> str:
-        """Where a small space's ids are."""
+        """The parent path of the claimed ids, in an id space below 2⁶⁴."""
         return f"{self.path}/ids"
 
     def id_path(self, identity: int) -> str:
-        """Where the znode is of an id in use."""
+        """Return the path of the znode that claims an id."""
         return f"{self.ids}/{identity:x}"
 
     def taken(self, name: str) -> int:
-        """Return which id a name below `ids` takes; -1 where it takes none."""
+        """Return the id that a child of `ids` claims, or -1 if its name is invalid."""
         try:
             identity = int(name, 16)
         except ValueError:
@@ -106,7 +106,7 @@ class Folder(msgspec.Struct, frozen=True):
         return identity if f"{identity:x}" == name and 0 <= identity < self.id_space else -1
 
     def contact(self, entry: Entry) -> Contact | None:
-        """Return whom an entry names; None when it names nobody of this domain."""
+        """Return an entry's contact, or None if it has no valid id in this domain."""
         inc = entry.inc if entry.inc is not None else self.epoch << NUMBER_BITS | entry.number
         identity = entry.id
         if identity is None:
@@ -127,5 +127,5 @@ def domain_path(domain: str) -> str:
 
 
 def is_before(number: int, other: int) -> bool:
-    """Whether the first of two numbers was given first: they count on from 2³² at 0."""
+    """Whether one sequence number precedes another, allowing for wraparound at 2³²."""
     return 0 < (other - number) % (1 << NUMBER_BITS) < 1 << (NUMBER_BITS - 1)
