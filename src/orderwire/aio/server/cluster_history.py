@@ -1,8 +1,8 @@
-"""What a broker of a cluster writes of its own history into a topic of that cluster.
+"""Publishes a broker's replication history to a topic of its cluster, for the replication audit.
 
-Elections, orphans that are published again, the log's start and every advance of a high watermark,
-with the batches in between, as the audit of replication reads them.  Its own topic and that of the
-groups are not told of: each row would make another.
+The history has elections, republished orphans, log start offsets, and each advance of a high
+watermark with its batches. It omits the internal topics and its own, where each row would cause
+another.
 """
 
 import asyncio
@@ -29,14 +29,14 @@ from orderwire.verify.replicated.invariants import Elected, LogStart, Lost, Miss
 _LOG = logging.getLogger(__name__)
 SPOOL = "history"
 ROWS_MAX = 100_000
-"""Rows that wait to be acknowledged; of more the history only says how many they were."""
+"""Limit on unacknowledged rows. Further rows are dropped, and only their count is recorded."""
 SPOOL_BYTES_MAX = 1 << 23
-"""When the spool is that long, it waits until it can be cut."""
+"""Above this size, publishing pauses until no row is in flight and the spool can be rewritten."""
 _TICK_S = 0.02
 _TICK_BYTES = 4 << 20
 _PIECE_BYTES = 1 << 20
 _LOOKS_MAX = 3_000
-"""How often batches are looked for whose partition is not here: a minute."""
+"""Attempts to read the batches of an unavailable partition: one minute's worth."""
 _CLOSE_S = 2.0
 _COMPACTED = 0
 """The `life` of a replica whose commits are not recorded."""
@@ -44,15 +44,15 @@ _ANY = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class Finds(Protocol):
-    """A broker, as far as it is needed here."""
+    """The part of a broker that the history uses."""
 
     def partition(self, topic: str, index: int) -> Partition | None:
-        """One partition, if it is here."""
+        """Return a partition, if this broker has it."""
         ...
 
 
 class ClusterHistory:
-    """One broker's, from its loop's thread."""
+    """One broker's history. Use it only on the broker's event loop."""
 
     def __init__(self, options: HistoryOptions, data: Path, me: BrokerId, incarnation: str) -> None:
         self.options = options
@@ -82,7 +82,7 @@ class ClusterHistory:
         self.publish(broker, run_id, lambda: topic_sink(servers, options.topic, options.client))
 
     def publish(self, broker: Finds, run_id: str, make_sink: Callable[[], RowSink]) -> None:
-        """Publish to such sinks."""
+        """Start publishing. `make_sink` is called again after a sink has failed."""
         loop = asyncio.get_running_loop()
 
         def lost(rows: Mapping[tuple[str, int], int]) -> None:
@@ -93,10 +93,10 @@ class ClusterHistory:
         self._publisher.start()
         self._arm()
 
-    # -- what happens -----------------------------------------------------------------------
+    # -- recording --------------------------------------------------------------------------
 
     def noted(self, topic: str, index: int, event: effects.Event) -> None:
-        """A replica tells of something."""
+        """Record a replica's event, if the audit needs it."""
         match event:
             case effects.Elected(epoch):
                 self._tell(topic, index, Elected(epoch, self._me))
@@ -107,7 +107,7 @@ class ClusterHistory:
                     self._tell(topic, index, Republished(new_offset))
 
     def advanced(self, partition: Partition, high_watermark: int) -> None:
-        """Consumers may read up to here, from now on."""
+        """Record a new high watermark, before the partition adopts it."""
         key = (partition.topic, partition.index)
         known = self._lives.get(key)
         if partition.log.config.compacts:  # Replicas may differ, which I1–I10 would reject.
@@ -116,7 +116,7 @@ class ClusterHistory:
                 self._tell(*key, Missing("the batches of a compacted topic", 0))
             return
         if known is None or known[0] is not partition or known[1] == _COMPACTED:
-            # Opened anew: it may begin with less than it had.
+            # A reopened replica is a new incarnation, whose high watermark may start lower.
             self._life += 1
             known = self._lives[key] = (partition, self._life)
         start = partition.log.start_offset
@@ -128,7 +128,7 @@ class ClusterHistory:
             self._tell(*key, told)
 
     def flush(self) -> None:
-        """Keep what was told in this turn: now it outlives the process."""
+        """Write the new rows to the spool, where they survive a crash of the process."""
         if not self._closed:
             self._spool.flush()
             self._arm()
@@ -208,7 +208,7 @@ class ClusterHistory:
             self._publisher.put(jobs)
 
     def _take(self, row: Row, looks: int, jobs: list[Job]) -> int:
-        """Make a row ready, or put it off; returns the bytes that were read."""
+        """Add a row and its batches to `jobs`, or postpone it. Return the bytes read."""
         data: bytes | None = b""
         if isinstance(row.event, Advanced):
             data = self._batches(row, row.event)
@@ -242,7 +242,7 @@ class ClusterHistory:
         return b"".join(pieces)
 
     async def settle(self) -> None:
-        """Publish what there is, before the broker leaves; what is left the next process does."""
+        """Wait briefly for pending rows before shutdown. The next process publishes the rest."""
         if self._publisher is None or self._closed:
             return
         loop = asyncio.get_running_loop()
@@ -251,7 +251,7 @@ class ClusterHistory:
             await asyncio.sleep(_TICK_S)
 
     def close(self) -> None:
-        """Stop."""
+        """Stop publishing and close the spool."""
         if self._closed:
             return
         self._closed = True

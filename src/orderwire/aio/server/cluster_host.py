@@ -1,6 +1,6 @@
-"""A broker's part in its cluster: carries out what replicas ask for, and tells them what happens.
+"""Connects a broker to its cluster: applies the replicas' effects, and passes events to them.
 
-The driver knows ZooKeeper; the links know the other brokers; everything meets in the broker's loop.
+The driver handles ZooKeeper and the links handle other brokers, both on the broker's event loop.
 """
 
 import asyncio
@@ -52,15 +52,17 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger(__name__)
 _OFTEN = (RoundOpened, Committed, Sealed)
-"""What happens to rounds and batches: as many lines as there is load.  Every orphan is logged, with
-old and new offset.  [R8]"""
+"""Events whose rate grows with the load, and which are therefore logged at DEBUG.
+
+Each orphan is still logged at INFO, with its old and new offset. [R8]
+"""
 QUESTIONS_MAX = 10_000
-"""Questions to other brokers that wait for their answers."""
+"""Limit on inter-broker requests in flight."""
 _OUT_OF_REACH = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the remote broker is unreachable")
 
 
 class Driver(Protocol):
-    """What knows ZooKeeper."""
+    """The broker's interface to ZooKeeper."""
 
     @property
     def cluster_id(self) -> str:
@@ -75,25 +77,25 @@ class Driver(Protocol):
         listeners: Mapping[str, tuple[str, int]] | None = None,
         rack: str | None = None,
     ) -> None:
-        """Tell of this broker where clients and brokers find it, and tell `member` of all there is.
+        """Register this broker's listeners, and report the cluster's metadata to `member`.
 
-        Returns when every topic there is has been told.
+        Returns once all existing topics have been reported.
         """
         ...
 
     def knows_every_topic(self) -> bool:
-        """Whether all topics there are have been told: what is missing then does not exist."""
+        """Whether all topics have been reported, so that an unknown topic does not exist."""
         ...
 
     async def secure(self, guard: Guard, settled: Callable[[], None]) -> None:
-        """Let a guard know the cluster's users and rules, now and from now on.
+        """Load the cluster's users and ACLs into a guard, and keep it current.
 
-        `settled` follows what the guard's store has answered later.
+        `settled` is called after each asynchronous response of the guard's store.
         """
         ...
 
     async def close(self) -> None:
-        """End the session: what we were original of is free for others at once."""
+        """End the session, so that other brokers can lead our partitions at once."""
         ...
 
     def is_sure(self) -> bool:
@@ -109,11 +111,11 @@ class Driver(Protocol):
         ...
 
     def peers(self) -> Mapping[BrokerId, Peer]:
-        """Where the other brokers' internal listeners are."""
+        """Return the other brokers' internal listeners."""
         ...
 
     def process_ended(self, broker: BrokerId, incarnation: str) -> None:
-        """A broker's process has ended, though its session may last a while."""
+        """Report that a broker's process has exited, although its session may not have expired."""
         ...
 
     def view(self, topic: Topic, index: int) -> PartitionView | None:
@@ -141,7 +143,7 @@ class Driver(Protocol):
         ...
 
     def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
-        """Elect, Resign, ChangeIsr, SetSync, Lock, Unlock."""
+        """Apply a ZooKeeper effect, such as Elect, Resign, ChangeIsr, SetSync, Lock or Unlock."""
         ...
 
 
@@ -183,7 +185,7 @@ class ClusterHost:
         self.metadata = metadata
         self._dynamic = dynamic
         self.events: Counter[str] = Counter()
-        """What replicas have told of, by kind."""
+        """Counts of the replicas' events, by type."""
         self._me = me
         self._advertised = advertised
         self._history = history
@@ -221,7 +223,7 @@ class ClusterHost:
         client: tuple[str, int],
         listeners: Mapping[str, tuple[str, int]] | None = None,
     ) -> None:
-        """Join the cluster; the internal listener listens already."""
+        """Join the cluster. The internal listener must already be open."""
         self._server = server
         history = self._history
         if history is not None:
@@ -248,12 +250,12 @@ class ClusterHost:
             history.start(server.broker, self.cluster_id, server.address)
 
     async def before_close(self) -> None:
-        """Publish what is left of the history, while clients are served."""
+        """Publish the remaining history while the broker still serves clients."""
         if self._history is not None:
             await self._history.settle()
 
     async def close(self) -> None:
-        """Leave: what we were original of is given up first."""
+        """Leave the cluster, releasing our leaderships before the links close."""
         await self.driver.close()
         await self.links.close()
         if self._history is not None:
@@ -265,29 +267,29 @@ class ClusterHost:
             self.driver.publish_disk(state)
 
     def disk_changed(self, state: DiskState) -> None:
-        """Our disk has another state."""
+        """Report a change of our disk's state to the replicas."""
         self._turn(lambda replicas, now: replicas.own_disk_changed(state, now))
 
     def flush(self) -> None:
-        """Send what replicas told each other in this turn."""
+        """Send the queued replication messages, and spool the history."""
         self.links.flush()
         if self._history is not None:
             self._history.flush()
 
-    # -- what the core asks -----------------------------------------------------------------
+    # -- calls from the core ----------------------------------------------------------------
 
     @property
     def cluster_id(self) -> str:
-        """The same at every broker."""
+        """The id that all brokers of the cluster share."""
         return self.driver.cluster_id
 
     @property
     def me(self) -> BrokerId:
-        """This broker."""
+        """This broker's id."""
         return self._me
 
     def is_sure(self) -> bool:
-        """Whether our session lives for certain."""
+        """Whether the lease on our ZooKeeper session is valid."""
         return self.driver.is_sure()
 
     def now(self) -> Instant:
@@ -304,11 +306,11 @@ class ClusterHost:
         return getattr(self.driver, "is_current", self.driver.is_upgraded)()
 
     def brokers(self) -> Sequence[BrokerAddress]:
-        """Every broker that lives, ascending."""
+        """Return the live brokers by ascending id."""
         return self.driver.brokers()
 
     def may_have_ended(self, broker: BrokerId) -> bool:
-        """Whether another broker's process has ended, or is being looked after."""
+        """Whether another broker's process has exited, or is suspected to have."""
         return self.links.may_have_ended(broker)
 
     def view(self, topic: Topic, index: int) -> PartitionView | None:
@@ -316,7 +318,7 @@ class ClusterHost:
         return self.driver.view(topic, index)
 
     def create(self, topic: Topic, done: Done) -> None:
-        """Make a topic."""
+        """Create a topic."""
         self.driver.create(topic, self._then(done))
 
     def delete(self, topic: Topic, done: Done) -> None:
@@ -328,11 +330,11 @@ class ClusterHost:
         self.driver.change(topic, self._then(done))
 
     def learn(self, topics: Sequence[str], done: Callable[[Instant], None]) -> None:
-        """Hear of every topic, and of these anew."""
+        """Refresh the topic list and the metadata of these topics."""
         self.driver.learn(topics, lambda: self._turn(lambda replicas, now: done(now)))
 
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
-        """Hand out a producer id."""
+        """Allocate a producer id."""
 
         def given(result: int | Refusal) -> None:
             done(result)
@@ -350,7 +352,7 @@ class ClusterHost:
         done: Answered,
         detail: bytes = b"",
     ) -> None:
-        """Ask another broker."""
+        """Send a request to another broker. `done` gets the result or a refusal."""
         if len(self._asked) >= QUESTIONS_MAX:
             done(
                 Refused(ErrorCode.POLICY_VIOLATION, "too many inter-broker requests are in flight")
@@ -364,7 +366,7 @@ class ClusterHost:
             done(_OUT_OF_REACH)
 
     def _requested(self, source: BrokerId, message: PeerRequest | PeerResponse) -> None:
-        """Another broker asks, or answers; `settled` of its link follows."""
+        """Handle another broker's request or response. The link calls `settled` afterwards."""
         if isinstance(message, PeerResponse):
             waiting = self._asked.pop(message.number, None)
             if waiting is not None:
@@ -409,7 +411,7 @@ class ClusterHost:
         self._work(serve)
 
     def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
-        """Send, note, or have the driver do it."""
+        """Apply a replica's effect: send a message, log an event, or pass it to the driver."""
         kind = type(effect)
         if kind is Tell:
             frame_kind = self._kinds.get(topic.topic_id)
@@ -426,13 +428,13 @@ class ClusterHost:
             self.driver.carry_out(topic, index, effect)
 
     def break_links(self) -> None:
-        """End every link, when what is under way in this turn is done."""
+        """Restart all links in the next event-loop iteration."""
         if not self._breaking:
             self._breaking = True
             asyncio.get_running_loop().call_soon(self.links_broken)
 
     def links_broken(self) -> None:
-        """End them, and tell."""
+        """Restart all links now, and notify the replicas."""
         self._breaking = False
         self.links.restart("a replica begins anew")
         self._turn(lambda replicas, now: replicas.lost.links_broken(now))
@@ -459,15 +461,15 @@ class ClusterHost:
         if self._server is not None:
             self._server.after_turn()
 
-    # -- what the driver and the links tell -------------------------------------------------
+    # -- events from the driver and the links -----------------------------------------------
 
     def _turn(self, work: Callable[[Any, Any], None]) -> None:
-        """Do something with the broker's replicas, and answer what has become possible."""
+        """Call `work(replicas, now)`, then send the responses that have become ready."""
         if self._work(work):
             self._settle()
 
     def _work(self, work: Callable[[Any, Any], None]) -> bool:
-        """Do something with the broker's replicas, unless it has failed; whether that was so."""
+        """Call `work(replicas, now)` unless the broker has failed; return whether it succeeded."""
         server = self._server
         if server is None or server.failed.done():
             return False
@@ -481,7 +483,7 @@ class ClusterHost:
         return True
 
     def topic_changed(self, topic: Topic) -> None:
-        """A topic is there, or is another than before."""
+        """A topic was created or changed."""
         self._turn(lambda replicas, now: self._broker.topic_changed(topic, now))
 
     def topic_gone(self, topic_id: bytes) -> None:
@@ -495,7 +497,7 @@ class ClusterHost:
         return self._server.broker
 
     def brokers_changed(self) -> None:
-        """Brokers came or went."""
+        """The brokers' registrations have changed."""
         peers = self.driver.peers()
         self.links.set_peers(peers)
         if peers and self._server is not None:
@@ -505,7 +507,7 @@ class ClusterHost:
         self._turn(lambda replicas, now: replicas.upkeep.look_soon(now))
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
-        """The view of a partition."""
+        """Pass a partition's latest view to its replica."""
         self._turn(lambda replicas, now: replicas.viewed(topic_id, index, view, now))
 
     def session_in_doubt(self, in_doubt: bool) -> None:
@@ -518,7 +520,7 @@ class ClusterHost:
         self._turn(lambda replicas, now: replicas.session_lost(now))
 
     def connected(self, broker: BrokerId) -> None:
-        """There is a link to another broker."""
+        """A link to another broker is established."""
         self._turn(lambda replicas, now: replicas.connected(broker, now))
 
     def _process_ended(self, broker: BrokerId, incarnation: str) -> None:
@@ -526,7 +528,7 @@ class ClusterHost:
         self._turn(lambda replicas, now: replicas.process_ended(broker, now))
 
     def disconnected(self, broker: BrokerId) -> None:
-        """A link has ended."""
+        """A link has closed, which fails its pending requests."""
         for number, (to, done) in list(self._asked.items()):
             if to == broker:
                 del self._asked[number]
@@ -534,7 +536,7 @@ class ClusterHost:
         self._turn(lambda replicas, now: replicas.disconnected(broker, now))
 
     def locked(self, topic_id: bytes, index: int) -> None:
-        """Somebody asks for a round."""
+        """A replica has requested a round."""
         self._turn(lambda replicas, now: replicas.locked(topic_id, index, now))
 
     def sync_end_seen(self, topic_id: bytes, index: int, end: int, epoch: int, round: int) -> None:
@@ -546,7 +548,7 @@ class ClusterHost:
     def receive(
         self, topic_id: bytes, index: int, source: BrokerId, message: msgspec.Struct
     ) -> None:
-        """A message came; `settled` of its link follows.  Raises RemoteProtocolError."""
+        """Handle a replication message; `settled` follows. Raises RemoteProtocolError."""
         server = self._server  # `_work`, inlined for the most frequent call
         if server is not None and not server.failed.done():
             replicas = server.broker.replicas
@@ -614,7 +616,7 @@ class ClusterHost:
         }
 
     def status_bytes(self) -> bytes:
-        """The same as JSON."""
+        """Return `status` as JSON."""
         return msgspec.json.encode(self.status())
 
 

@@ -32,20 +32,20 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True):
     """How a broker joins a cluster.  Raises LocalProtocolError."""
 
     zookeeper: str
-    """The ensemble, with a folder behind it if wanted."""
+    """ZooKeeper connection string, with an optional chroot."""
     session_ns: int = 6 * NS_PER_S
-    """A broker that ZooKeeper has not heard for so long has gone."""
+    """ZooKeeper session timeout, after which an unresponsive broker counts as failed."""
     access: ZookeeperAccess | None = None
     internal_host: str = "127.0.0.1"
     internal_port: int = 0
-    """Where the other brokers find this one; 0: a free port."""
+    """Port of the inter-broker listener. 0 picks a free one."""
     internal_advertised: tuple[str, int] | None = None
-    """What the others are told instead: an address that leads here."""
+    """The address advertised to other brokers, if it differs from the listener's."""
     internal_tls: Credentials | None = None
     insecure: bool = False
-    """Listen for brokers beyond this machine without TLS."""
+    """Allow a non-loopback internal listener without TLS."""
     history: HistoryOptions | None = None
-    """Where this broker writes its history; None: nowhere."""
+    """Where to publish this broker's replication history. None disables it."""
 
     def __post_init__(self) -> None:
         if not (is_loopback(self.internal_host) or self.insecure or self.internal_tls is not None):
@@ -57,16 +57,16 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterJoining:
-    """A broker's way into its cluster."""
+    """Creates the components with which a broker joins its cluster."""
 
     def __init__(self, options: ClusterOptions, me: int) -> None:
         self._options = options
         self._me = BrokerId(me)
 
     async def join(self, data: Path) -> ClusterHost:
-        """Listen for the other brokers; the host goes on when the broker listens for clients.
+        """Open the internal listener. Start the returned host once the client listeners are bound.
 
-        `data` is the broker's directory, locked: no other process is this broker.
+        The caller has locked the data directory `data`, so no other process runs this broker.
         """
         options = self._options
         incarnation = secrets.token_hex(8)
@@ -99,7 +99,7 @@ class ClusterJoining:
     def _history(self, data: Path, incarnation: str) -> "ClusterHistory | None":
         if self._options.history is None:
             return None
-        from orderwire.aio.server.cluster_history import ClusterHistory  # brings Arrow and a client
+        from orderwire.aio.server.cluster_history import ClusterHistory  # imports Arrow and Kafka
 
         return ClusterHistory(self._options.history, data, self._me, incarnation)
 

@@ -28,7 +28,7 @@ from orderwire.kernel import NS_PER_S, Instant
 from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
 
 BUFFER_BYTES = 64 << 10
-"""Receive buffer of a connection at rest."""
+"""Size of an idle connection's receive buffer."""
 _GROW_AT_ONCE_BYTES = 1 << 20
 """A frame up to this size gets its buffer at once; a larger one as its bytes arrive."""
 _LENGTH_BYTES = 4
@@ -42,11 +42,11 @@ in about the last second. Otherwise a producer that outruns replication would qu
 on the links between brokers, until its requests time out and are repeated.
 """
 _JOIN_BYTES_MAX = 64 << 10
-"""Replies of one read up to this size leave as one piece: cheaper than a vector of many."""
+"""Replies up to this total size are joined, which is cheaper than writing many small buffers."""
 
 
 class Slot:
-    """The place of one reply in the order of a connection."""
+    """Reserves a reply's position in the request order of its connection."""
 
     __slots__ = (
         "after_bytes",
@@ -137,30 +137,30 @@ class Connection(BufferedProtocol):
         self._head = 0
         self._tail = 0
         self._need = _LENGTH_BYTES
-        """Bytes from `_head` on that the next frame has, as far as known."""
+        """Size of the frame at `_head`, or of its length field until that has arrived."""
         self._starved = True
-        """Nothing complete is in the buffer."""
+        """Whether the buffer is known to hold no complete frame."""
         self._slots: deque[Slot] = deque()
         self._waiting = 0
-        """Requests that the slots stand for."""
+        """Number of requests that the slots cover."""
         self._shape: ProduceShape | None = None
-        """Of the newest requests that might have been a run."""
+        """The cached layout of recent Produce requests, for detecting runs of similar ones."""
         self._run_misses = self._skip_runs = 0
         """A client that alternates between partitions sends no runs, so look less often."""
         self._out: list[Reply] = []
         self._held_bytes = 0
         """Bytes of replies that are ready and not yet in the outbox."""
         self._mute = 0
-        """Requests that keep the connection from being parsed further."""
+        """Number of reasons to pause parsing: parked requests, a quota, or a spent time slice."""
         self._throttle: TimerHandle | None = None
         """Ends the muting for an exceeded quota."""
         self._reading = True
         self._ended = False
         """The peer will send no more: close when everything is answered."""
         self._closing = False
-        """We take no more: close when everything is sent."""
+        """No more requests are read, and the connection closes once its outbox is empty."""
         self._draining = False
-        """The broker is stopping: what was taken is answered, nothing more is."""
+        """The broker is stopping: only requests that were already accepted get a response."""
         self._transport: Transport | None = None
         self.descriptor = -1
         self._outbox: Outbox | TlsOutbox | None = None
@@ -182,7 +182,7 @@ class Connection(BufferedProtocol):
     # -- asyncio's calls --------------------------------------------------------------------
 
     def connection_made(self, transport: BaseTransport) -> None:
-        """Take the connection, or refuse it when there are too many."""
+        """Register the connection, or close it if a limit is reached."""
         self._transport = cast(Transport, transport)
         peer = self._transport.get_extra_info("peername") or ("",)
         own = self._transport.get_extra_info("sockname") or ("", 0)
@@ -214,7 +214,7 @@ class Connection(BufferedProtocol):
                 self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget what was under way."""
+        """Discard the pending requests and replies."""
         if self._outbox is not None:
             self._outbox.close()
             self._outbox = None
@@ -230,14 +230,14 @@ class Connection(BufferedProtocol):
         self._transport = None
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where the next bytes go; of a large frame, no further than its end."""
+        """Return the free part of the buffer. A large frame is not read beyond its end."""
         end = len(self._buffer)
         if self._need > BUFFER_BYTES:
             end = min(end, self._head + self._need)
         return self._buffer[self._tail : end]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Parse what has come."""
+        """Serve the requests that have arrived."""
         if self._tail == self._head:
             self.frame_since = self._server.clock.now()
         self._tail += nbytes
@@ -246,15 +246,15 @@ class Connection(BufferedProtocol):
         self._server.after_turn()
 
     def pause_writing(self) -> None:
-        """A transport that encrypts is full; the outbox looks for itself."""
+        """Do nothing: the TLS outbox checks the transport's buffer itself."""
 
     def resume_writing(self) -> None:
-        """It has emptied."""
+        """Let the TLS outbox continue."""
         if isinstance(self._outbox, TlsOutbox):
             self._outbox.resume()
 
     def eof_received(self) -> bool:
-        """Close, after what was already asked for is answered."""
+        """Close after responding to the requests that were already received."""
         self._ended = True
         self._forget_parked()
         if self._outbox is None:
@@ -266,7 +266,7 @@ class Connection(BufferedProtocol):
     # -- requests ---------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Serve every complete frame, then send the replies and make room for more."""
+        """Serve every complete frame, send the replies and prepare the buffer for the next read."""
         try:
             while not self._is_stopped() and not self._starved:
                 self._serve_frames()
@@ -364,7 +364,7 @@ class Connection(BufferedProtocol):
         self._go_on()
 
     def _serve_run(self, now: Instant) -> bool:
-        """Serve the requests from here on together that differ only in their records."""
+        """Try to serve, in one step, consecutive Produce requests that differ only in records."""
         broker = self._server.broker
         head = self._head
         shape = self._shape
@@ -419,12 +419,12 @@ class Connection(BufferedProtocol):
             self._held_bytes += reply.length
 
     def filled(self, slot: Slot) -> None:
-        """Send what has become first in order, and go on with what was held up by it."""
+        """Send the replies that are now next in order, and resume parsing."""
         self.take_filled(slot)
         self.send_filled()
 
     def take_filled(self, slot: Slot) -> None:
-        """Take what has become first in order; `send_filled` follows."""
+        """Collect the replies that are now next in order. Call `send_filled` afterwards."""
         assert slot.reply is not None
         if self._outbox is None or self._closing:
             return
@@ -450,7 +450,7 @@ class Connection(BufferedProtocol):
         self._window_bytes = self._window_bytes * _WINDOW_NS // (_WINDOW_NS + elapsed_ns)
 
     def send_filled(self) -> None:
-        """Send what was taken, in one piece, and parse on."""
+        """Send the collected replies together, and resume parsing."""
         if self._outbox is not None and not self._closing:
             self._flush()
             self._go_on()
@@ -472,7 +472,7 @@ class Connection(BufferedProtocol):
         )
 
     def _go_on(self) -> None:
-        """Parse on when nothing holds the connection up any more; close when all is done."""
+        """Resume parsing if nothing blocks it, or close a connection that has finished."""
         outbox = self._outbox
         if outbox is None or self._transport is None:
             return
@@ -529,7 +529,7 @@ class Connection(BufferedProtocol):
     # -- receiving --------------------------------------------------------------------------
 
     def _make_room(self) -> None:
-        """See that the next read has somewhere to go, or stop reading."""
+        """Ensure buffer space for the next read, or pause reading."""
         have = self._tail - self._head
         if have == 0:
             self._head = self._tail = 0
@@ -541,9 +541,9 @@ class Connection(BufferedProtocol):
         self._read_on(True)
 
     def _rearrange(self, have: int) -> None:
-        """Bring the frame that has begun to the front of a buffer that is large enough for now.
+        """Move the incomplete frame to the front of the buffer, which grows if necessary.
 
-        A frame of more than a mebibyte is not believed before its bytes come: the buffer doubles.
+        A declared length above 1 MiB is not trusted, so the buffer doubles only as bytes arrive.
         """
         old = self._buffer
         size = len(old)
@@ -573,7 +573,7 @@ class Connection(BufferedProtocol):
         return len(self._buffer)
 
     def overdue(self, now: Instant) -> str | None:
-        """Say which time limit the client has exceeded, or None."""
+        """Describe the timeout that the client has exceeded, or return None."""
         limits = self._limits
         if self.served == 0 and now - self.opened > limits.first_request_ns:
             return "timed out waiting for the first request"
@@ -587,7 +587,7 @@ class Connection(BufferedProtocol):
         return None
 
     def shrink(self, now: Instant) -> None:
-        """Give a large buffer back when nothing is in it."""
+        """Free a large buffer that is empty and idle."""
         large = len(self._buffer) > BUFFER_BYTES
         if large and self._head == self._tail and now - self.last > self._limits.shrink_ns:
             self._server.reserve(BUFFER_BYTES - len(self._buffer))
@@ -595,14 +595,14 @@ class Connection(BufferedProtocol):
             self._head = self._tail = 0
 
     def close(self) -> None:
-        """Take no more, and close when what was sent has left."""
+        """Stop reading, and close once the outbox is empty."""
         self._closing = True
         self._forget_parked()
         self._read_on(False)
         self._go_on()
 
     def drain(self) -> None:
-        """Take no more requests; what was taken is still answered."""
+        """Stop reading requests, but respond to those that were accepted."""
         self._draining = True
         self._forget_parked()
         self._read_on(False)

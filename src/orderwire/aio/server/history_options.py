@@ -1,16 +1,16 @@
-"""Where a broker's own history goes; light, as brokers without one read this too."""
+"""Options of the replication history. Every broker imports them, so they need no large library."""
 
 from collections.abc import Mapping
 
 import msgspec
 
 HISTORY_TOPIC = "__orderwire_history"
-"""What it is called by default."""
+"""The default topic."""
 
 
 class HistoryOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a broker's history goes."""
+    """Where a broker publishes its replication history."""
 
     topic: str = HISTORY_TOPIC
     client: Mapping[str, str] = {}
-    """Settings of the client that publishes: what the broker's own listener asks for."""
+    """Kafka client properties for the broker's own listener, such as TLS and SASL settings."""

@@ -24,14 +24,14 @@ _LOG = logging.getLogger(__name__)
 _LOOK_S = 0.02
 _RETRY_S = 0.5
 _WAIT_S = 600.0
-"""How long rows may be under way: a cluster may be without a majority for a while."""
+"""Delivery timeout of rows. It is long, because a cluster may lack a majority for a while."""
 FAILURES_MAX = 3
-"""After so many sinks have failed over them, rows are given up."""
+"""Pending rows are dropped after this many consecutive sink failures."""
 
 Job = tuple[Row, bytes]
-"""A row, and of an `Advanced` the batches, from the log."""
+"""A row and, for an `Advanced` event, its batches from the log."""
 Lost = Callable[[Mapping[tuple[str, int], int]], None]
-"""Told, in the publisher's thread, how many rows of which partitions are lost."""
+"""Called in the publisher's thread with the number of lost rows by partition."""
 
 
 class RowSink(Protocol):
@@ -45,7 +45,7 @@ class RowSink(Protocol):
         ...
 
     def poll(self) -> None:
-        """Take what was acknowledged.  Raises TraceError."""
+        """Collect acknowledgements. Raises TraceError."""
         ...
 
     def close(self) -> None:
@@ -54,7 +54,7 @@ class RowSink(Protocol):
 
 
 def event_of(row: Row, data: bytes) -> Event:
-    """What the row says to the judge."""
+    """Convert a row to the event that the audit checks."""
     told = row.event
     if not isinstance(told, Advanced):
         return told
@@ -65,12 +65,12 @@ def event_of(row: Row, data: bytes) -> Event:
 
 
 def topic_sink(servers: str, topic: str, client: Mapping[str, str]) -> TopicSink:
-    """Make the topic, unless it is there, and what writes to it.  Raises KafkaException."""
+    """Create the topic if it is missing, and return a sink for it. Raises KafkaException."""
     settings: dict[str, str | int | float | bool]
     settings = {"bootstrap.servers": servers, "log_level": 0, **client}
     # One partition: then acknowledgements come in the order of the rows.
     new = NewTopic(topic, 1, config={"orderwire.mode": "active-standby", "retention.ms": "-1"})
-    admin = AdminClient(settings)  # to be kept until it has answered
+    admin = AdminClient(settings)  # must stay referenced until the response arrives
     try:
         admin.create_topics([new])[topic].result(10)
     except KafkaException as error:
@@ -81,7 +81,7 @@ def topic_sink(servers: str, topic: str, client: Mapping[str, str]) -> TopicSink
 
 
 class HistoryPublisher(threading.Thread):
-    """Takes rows in order; `done` tells how many of them are acknowledged, or lost."""
+    """Publishes rows in order. `done` counts those that are acknowledged or lost."""
 
     def __init__(self, run_id: str, make_sink: Callable[[], RowSink], lost: Lost) -> None:
         super().__init__(name="orderwire-history", daemon=True)
@@ -92,19 +92,19 @@ class HistoryPublisher(threading.Thread):
         self._queue: queue.SimpleQueue[list[Job] | None] = queue.SimpleQueue()
         self._stopping = threading.Event()
         self._under_way: deque[tuple[int, list[Job]]] = deque()
-        """Rows, and how many records were sent when they were."""
+        """Unacknowledged groups of rows, each with the value of `sink.sent` after its write."""
 
     def put(self, jobs: list[Job]) -> None:
-        """Take rows."""
+        """Queue rows."""
         self._queue.put(jobs)
 
     def stop(self) -> None:
-        """End; what is not published is left."""
+        """End the thread without publishing the remaining rows."""
         self._stopping.set()
         self._queue.put(None)
 
     def run(self) -> None:
-        """Publish."""
+        """Publish queued rows until `stop`."""
         sink: RowSink | None = None
         pending: list[Job] = []
         failures = 0
@@ -128,7 +128,7 @@ class HistoryPublisher(threading.Thread):
                 _LOG.warning("history: %s", error)
                 sink = None
                 failures += 1
-                # Some of these may be there already: readers take a row once.
+                # Some of these may be in the topic already; readers skip duplicates.
                 pending = [job for _, jobs in self._under_way for job in jobs] + pending
                 self._under_way.clear()
                 if failures >= FAILURES_MAX:
@@ -145,7 +145,7 @@ class HistoryPublisher(threading.Thread):
             self._under_way.append((sink.sent, jobs))
 
     def _settle(self, sink: RowSink) -> bool:
-        """Count what was acknowledged; whether anything was."""
+        """Add the acknowledged rows to `done`; return whether there were any."""
         sink.poll()
         before = self.done
         while self._under_way and self._under_way[0][0] <= sink.acknowledged:

@@ -1,7 +1,7 @@
-"""A broker's own history until its topic has it: a file that outlives a killed process.
+"""Keeps a broker's history in a file until its topic has acknowledged it.
 
-What is not acknowledged by then is published by the next process.  The file is not synced: a crash
-of the machine may take its end along, and then the history shows where.
+After a kill, the next process publishes the remaining rows. The file is not synced, so a crash of
+the machine may lose its end, which shows as a gap in the history.
 """
 
 import contextlib
@@ -20,7 +20,10 @@ _LENGTH_BYTES = 4
 
 
 class Advanced(msgspec.Struct, frozen=True, tag=True):
-    """A high watermark went from `start` to `end`; the log tells what lies between."""
+    """A high watermark advanced from `start` to `end`. `life` is the replica's incarnation.
+
+    The batches in between are read from the log when the row is published.
+    """
 
     broker: int
     life: int
@@ -32,7 +35,7 @@ Told: TypeAlias = Elected | Republished | LogStart | Lost | Missing | Advanced
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
-    """An event, whose it is and where."""
+    """An event, with its position among one writer's events of a partition."""
 
     writer: str
     topic: str
@@ -43,7 +46,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HistorySpool:
-    """The file.  Raises OSError."""
+    """The spool file. Its methods raise OSError."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -53,7 +56,7 @@ class HistorySpool:
         self.size_bytes = 0
 
     def recover(self) -> list[Row]:
-        """What the process before has left; a row that is not whole is cut off."""
+        """Return the previous process's rows, and truncate the file at the first invalid one."""
         data = self._path.read_bytes()
         rows: list[Row] = []
         decoder = msgspec.msgpack.Decoder(Row)
@@ -69,18 +72,18 @@ class HistorySpool:
         return rows
 
     def add(self, row: Row) -> None:
-        """Take a row; `flush` writes it."""
+        """Buffer a row until `flush`."""
         self._unwritten += self._framed(row)
 
     def flush(self) -> None:
-        """Write what was taken."""
+        """Write the buffered rows."""
         if self._unwritten:
             os.write(self._file, self._unwritten)
             self.size_bytes += len(self._unwritten)
             self._unwritten.clear()
 
     def replace(self, rows: Iterable[Row]) -> None:
-        """Keep these only."""
+        """Rewrite the file with only these rows."""
         self._unwritten.clear()
         data = b"".join(self._framed(row) for row in rows)
         write_atomically(self._path, data, sync=False)
@@ -89,7 +92,7 @@ class HistorySpool:
         self.size_bytes = len(data)
 
     def close(self) -> None:
-        """Write what was taken, and close."""
+        """Write the buffered rows and close the file."""
         with contextlib.suppress(OSError):
             self.flush()
         os.close(self._file)

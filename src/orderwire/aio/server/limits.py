@@ -37,4 +37,4 @@ class BrokerLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class BrokerFailed(OrderwireError):
-    """The broker had to stop: its disk failed, and nothing more may be promised."""
+    """The broker had to stop, for example because a failed disk cannot guarantee durability."""

@@ -1,8 +1,8 @@
-"""What a connection still has to send: bytes in memory and runs of bytes in files.
+"""A connection's send queue of memory buffers and file slices.
 
-It writes to the socket itself, through a descriptor of its own: memory with writev, files with
-sendfile, in one order, without blocking.  asyncio's transport only receives.  That way nothing is
-copied, the backlog is known exactly, and asyncio and uvloop behave alike.
+It writes to a duplicate of the socket's descriptor, in order and without blocking: buffers with
+writev, and files with sendfile. asyncio's transport only receives. This avoids copies, gives an
+exact backlog, and makes asyncio and uvloop behave alike.
 """
 
 import errno
@@ -14,18 +14,18 @@ from collections.abc import Callable
 from orderwire.broker.wire.parts import Buffer, FileSlice, Part
 
 SENDFILE_FROM_BYTES = 32 << 10
-"""Shorter runs are read and joined with what stands around them: one system call less."""
+"""Smaller slices are read and sent with the adjacent buffers, which saves a system call."""
 _VECTORS_MAX = 256
 """Buffers in one writev; the kernel's limit is 1024."""
 _TURN_BYTES_MAX = 2 << 20
-"""Most bytes sent before other connections have their turn."""
+"""Bytes sent before yielding to other connections."""
 _READ_BYTES = 256 << 10
-"""Piece in which a file is read where sendfile cannot be used."""
+"""Read size for files if sendfile is unavailable."""
 _NO_SENDFILE = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
 class FileCut(OSError):
-    """A file became shorter than the run that was promised from it."""
+    """A file was truncated while a slice of it was queued for sending."""
 
 
 class Outbox:
@@ -39,7 +39,7 @@ class Outbox:
         sent: Callable[[], None],
         broken: Callable[[OSError], None],
     ) -> None:
-        """Send to a duplicate of this socket's descriptor; `sent` follows every progress."""
+        """Duplicate the socket's descriptor. `sent` is called after each deferred write."""
         self._loop = loop
         self._descriptor = os.dup(descriptor)
         self._sent = sent

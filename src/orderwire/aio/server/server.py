@@ -1,4 +1,4 @@
-"""A broker on real sockets and files: accept, feed, group-commit, keep time, close in order."""
+"""Runs a broker core on sockets and files: listeners, timers, group commit and shutdown."""
 
 import asyncio
 import logging
@@ -64,12 +64,12 @@ _RECOVERY_S = 1.0
 _RETAINED_BYTES = 24 << 20
 """Covers the copies of one replication message. glibc ignores blocks above 32 MiB."""
 _DRAIN_S = 2.0
-"""How long a stopping broker waits for clients to take replies that are on their way."""
+"""How long a stopping broker waits for pending replies to be sent."""
 _LATE_NS = 20 * NS_PER_MS
-"""A timer that is this late found the loop held up: what has come meanwhile is read first."""
+"""A timer this late shows that the event loop stalled, so pending input is read first."""
 _READ_FIRST_S = 0.001
 _LOOK_S = 0.002
-"""How often a stopping broker looks whether it is done."""
+"""Polling interval while a broker recovers its logs or stops."""
 
 
 ReplicaOpener: TypeAlias = Callable[[ReplicaOf, Storage, Instant], Replica]
@@ -80,7 +80,7 @@ class Joining(Protocol):
     """How a broker becomes a member of a cluster."""
 
     async def join(self, data: Path) -> ClusterHost:
-        """Find ZooKeeper, and listen for the other brokers; `data` is locked by this process."""
+        """Create the cluster host and open the internal listener. The caller has locked `data`."""
         ...
 
     def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> Replica:
@@ -143,16 +143,16 @@ class BrokerServer:
         self._commits: list[tuple[Commit, list[tuple[Slot, Reply]]]] = []
         self._committing = False
         self._current: list[tuple[Slot, Reply]] | None = None
-        """Who waits for the commit that is being written."""
+        """The replies that wait for the running commit."""
         self._running: Commit | None = None
         self._listening: list[int] = []
         """The descriptors of the listeners."""
         self._disconnected_clients = False
-        self._has_read = False  # whether a late timer has waited for what had come
+        self._has_read = False  # whether a late timer has already yielded to pending input
         self._ticker: TimerHandle | None = None
         self._servers: list[Server | TlsListener] = []
         self.host = host
-        """This broker's part in its cluster; None when it is alone."""
+        """The connection to the cluster; None for a standalone broker."""
         self.next_token: Callable[[], int] = count(1).__next__
         self.broker = Broker(
             settings,
@@ -208,7 +208,7 @@ class BrokerServer:
         now: Instant,
         worker: ThreadPoolExecutor | None = None,
     ) -> None:
-        """Read files in a thread of its own: it may take longer than a session."""
+        """Run a job in a worker thread: opening a log can outlast the ZooKeeper session timeout."""
         if self._opener is None:
             self._opener = ThreadPoolExecutor(_OPENERS, thread_name_prefix="orderwire-open")
         future = self.loop.run_in_executor(worker or self._opener, job)
@@ -245,9 +245,9 @@ class BrokerServer:
     ) -> "BrokerServer":
         """Recover the data directory and listen; with `cluster`, as a member of one.
 
-        Port 0 takes a free one; `address` tells which.  `advertise` is the address clients are
-        told to use; by default the one they connected to.  `tls` and the mechanisms of
-        `security` apply to this main listener; further `listeners` have their own.  Raises
+        Port 0 picks a free one, which `address` then holds. `advertise` is the address that clients
+        are referred to; by default the one they connected to. `tls` and the mechanisms of
+        `security` apply to this main listener; further `listeners` have their own. Raises
         DataDirectoryInUse, and OSError when an address cannot be bound.
         """
         if security is None and any(listener.mechanisms for listener in listeners):
@@ -302,7 +302,7 @@ class BrokerServer:
     def _guarded(data: Path, security: SecuritySettings | None, *, alone: bool) -> Guard:
         chance, lazy = SystemRandom(), security is None
         security = security or SecuritySettings()
-        if not alone:  # the cluster tells it
+        if not alone:  # the driver loads the secret, users and ACLs later
             return Guard(security, b"", chance)
         store = FileSecurityStore(PrivateStorage(data), chance, lazy=lazy)
         guard = Guard(security, store.secret, chance)
@@ -354,7 +354,7 @@ class BrokerServer:
             _LOG.info("still recovering %d logs; their clients must retry", len(opening))
 
     async def close(self) -> None:
-        """Stop accepting, answer what is on its way to disk, sync, close logs and files."""
+        """Stop accepting, finish pending commits and replies, then sync and close the logs."""
         if not self._servers:
             return
         if self.host is not None and not self.failed.done():
@@ -377,7 +377,7 @@ class BrokerServer:
         ):
             await asyncio.sleep(_LOOK_S)
         self._timer.close()
-        if self.host is not None:  # now others take over
+        if self.host is not None:  # other brokers now take over our partitions
             await self.host.close()
         for connection in list(self._connections):
             connection.abort()
@@ -430,16 +430,16 @@ class BrokerServer:
             _LOG.warning("closed %d connections of the deleted user %r", closed, user)
 
     def login(self, listener: Listener | None = None) -> Login | None:
-        """Begin the login of a new connection; None where nobody is asked."""
+        """Start a new connection's authentication; return None if it is not required."""
         mechanisms = None if listener is None else listener.mechanisms
         return None if self._guard is None else self._guard.login(mechanisms)
 
     def advertised_to(self, host: str, port: int) -> tuple[str, int]:
-        """Return the address that a client on this socket address is told."""
+        """Return the address advertised to clients of this socket address."""
         return without_wildcard(self._advertise, host) or (host, port)
 
     def _may_enter(self, host: str) -> bool:
-        """Whether another TLS handshake may begin: those under way count as connections."""
+        """Whether another TLS handshake may begin. Those in progress count as connections."""
         pending = (one.handshakes for one in self._servers if isinstance(one, TlsListener))
         return self._has_room(host, sum(pending, Counter()))
 
@@ -463,7 +463,7 @@ class BrokerServer:
         return True
 
     def admit(self, connection: Connection) -> bool:
-        """Count a connection in, unless there are too many."""
+        """Register a connection, or return False if a limit is reached."""
         host = connection.client.host
         if not self._has_room(host, Counter()):
             return False
@@ -473,7 +473,7 @@ class BrokerServer:
         return True
 
     def dismiss(self, connection: Connection) -> None:
-        """Count a connection out."""
+        """Unregister a connection."""
         host = connection.client.host
         self._connections.discard(connection)
         self._served_by_closed += connection.served
@@ -495,7 +495,7 @@ class BrokerServer:
         self._received_bytes += more
 
     def refused(self, connection: Connection, error: OrderwireError) -> None:
-        """Note what a client did wrong, or what the disk did; the connection is being closed."""
+        """Count and log the protocol or disk error for which a connection is being closed."""
         self._refuse(connection.client.host, str(error))
 
     def _refuse(self, host: str, why: str) -> None:
@@ -527,7 +527,7 @@ class BrokerServer:
             slot.fill(reply)
 
     def after_turn(self) -> None:
-        """Answer what has become possible, and keep the timer right."""
+        """Send the replies that are ready, start background work and re-arm the timer."""
         broker = self.broker
         filled: dict[Connection, None] = {}
         while broker.parked.has_ready:
@@ -541,7 +541,7 @@ class BrokerServer:
                     slot.reply = reply
                     slot.connection.take_filled(slot)
                     filled[slot.connection] = None
-            for connection in filled:  # each in one piece, however many of its requests
+            for connection in filled:  # one write per connection
                 connection.send_filled()
             filled.clear()
         if broker.has_unsynced:
@@ -566,7 +566,7 @@ class BrokerServer:
         self._timer.rearm_soon()
 
     def _look_aside(self, aside: Aside) -> None:
-        """Derive a key from a password, in a thread of its own: the disk's must not wait."""
+        """Derive a key from a password in a separate thread, so that it delays no commit."""
         if self._login_worker is None:
             self._login_worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-login")
         future = self.loop.run_in_executor(self._login_worker, aside.job)
@@ -579,7 +579,7 @@ class BrokerServer:
         future.add_done_callback(found)
 
     def _read_aside(self, piece: Piece) -> None:
-        """Read and check a piece of a log, in a thread of its own: no commit waits for it."""
+        """Scrub part of a log in a separate thread, so that it delays no commit."""
         if self._scrub_worker is None:
             self._scrub_worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-scrub")
         future = self.loop.run_in_executor(self._scrub_worker, piece.run)
@@ -598,7 +598,7 @@ class BrokerServer:
     def _wake(self) -> None:
         now = Instant(max(self._timer.armed_for, self.clock.now()))
         if now - self._timer.armed_for >= _LATE_NS and not self._has_read:
-            # Others seem late that are not: we are.
+            # Our own stall would make peers seem to have timed out, so read their input first.
             self._has_read = True
             self._timer.fire_after(_READ_FIRST_S)
             return
@@ -655,7 +655,7 @@ class BrokerServer:
         waiting, self._unsynced = self._unsynced, []
         if commit is not None:
             self._commits.append((commit, waiting))
-        elif self._commits:  # a retry: what it repeats is on its way to disk with the last commit
+        elif self._commits:  # a producer's retry, whose first append the last commit covers
             self._commits[-1][1].extend(waiting)
         elif self._current is not None:
             self._current.extend(waiting)
@@ -706,7 +706,7 @@ class BrokerServer:
             self._worker.submit(self._files.discard, aside)
 
     def fail(self, error: BaseException) -> None:
-        """Stop: after a failed fdatasync nobody knows what is on disk."""
+        """Stop the broker. After a failed fdatasync, for example, the disk's content is unknown."""
         cause = "metadata mismatch" if isinstance(error, MetadataMismatch) else "the disk failed"
         _LOG.critical("%s, stopping the broker: %s", cause, error)
         self._committing = False

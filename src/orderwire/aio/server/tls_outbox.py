@@ -1,4 +1,4 @@
-"""What a TLS connection still has to send: as `Outbox`, but over the transport, which encrypts."""
+"""The send queue of a TLS connection. Unlike `Outbox`, it writes through asyncio's transport."""
 
 import errno
 from asyncio import AbstractEventLoop, TimerHandle, Transport
@@ -9,9 +9,9 @@ from orderwire.aio.server.outbox import FileCut
 from orderwire.broker.wire.parts import FileSlice, Part
 
 _AHEAD_BYTES = 256 << 10
-"""What the transport may hold, encrypted; files are read no further ahead."""
+"""Limit on the transport's write buffer, and so on how far files are read ahead."""
 _LOOK_S = 0.005
-"""How often a transport that holds less is asked whether it has sent that."""
+"""Polling interval for the transport's buffer, which causes no callback unless it was full."""
 
 
 class TlsOutbox:
@@ -25,7 +25,7 @@ class TlsOutbox:
         sent: Callable[[], None],
         broken: Callable[[OSError], None],
     ) -> None:
-        """`sent` follows when everything has left, and when a full transport has emptied."""
+        """`sent` is called when the backlog is gone, and when a full transport has emptied."""
         self._loop = loop
         self._transport = transport
         self._sent = sent
@@ -69,10 +69,10 @@ class TlsOutbox:
         self._queued_bytes = 0
 
     def _ahead_bytes(self) -> int:
-        """What the transport has and has not sent."""
+        """Return the unsent bytes in the transport's buffer."""
         try:
             return self._transport.get_write_buffer_size()
-        except AttributeError:  # asyncio's of 3.11 forgets its connection when it is closed twice
+        except AttributeError:  # Python 3.11's transport raises it after a second close
             return 0
 
     def _pump(self) -> None:
@@ -97,7 +97,7 @@ class TlsOutbox:
             else:
                 data = part if isinstance(part, bytes) else bytes(part)
             self._queued_bytes -= len(data)
-            if transport.is_closing():  # uvloop would raise; we are about to be told
+            if transport.is_closing():  # uvloop would raise; `connection_lost` follows
                 return
             transport.write(data)
             if self._is_closed:  # writing found the connection broken
