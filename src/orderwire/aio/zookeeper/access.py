@@ -1,4 +1,4 @@
-"""What a ZooKeeper ensemble asks of its clients: TLS, a certificate, a user's name."""
+"""The TLS and authentication settings of a ZooKeeper client."""
 
 import ssl
 from pathlib import Path

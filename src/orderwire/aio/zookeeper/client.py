@@ -1,10 +1,10 @@
 """A ZooKeeper session awaited from one event loop; kazoo and its threads stay in this module.
 
-async with ZookeeperClient("zk1:2181,zk2:2181/chroot", on_session=told) as client:
+async with ZookeeperClient("zk1:2181,zk2:2181/chroot", on_session=changed) as client:
     path = await client.create("/orderwire/x-", ephemeral=True, sequence=True)
 
-kazoo connects and reconnects by itself.  An operation that is not answered raises
-ZookeeperUnavailable: it may have been carried out all the same.
+kazoo connects and reconnects by itself.  An operation without a response raises
+ZookeeperUnavailable, but may still have been applied.
 """
 
 import asyncio
@@ -60,16 +60,16 @@ with optional_imports():
 
 _LOG = logging.getLogger(__name__)
 _KAZOO_LOG = logging.getLogger(f"{__name__}.kazoo")
-_KAZOO_LOG.setLevel(logging.ERROR)  # It warns at every attempt; we tell when the state changes.
+_KAZOO_LOG.setLevel(logging.ERROR)  # It warns at every attempt; we report state changes instead.
 
 SERVERS_MAX = 16
-"""Servers of an ensemble that are tried."""
+"""Limit on the servers in a connection string."""
 CLOSED_AT_ONCE = "closed at once"
 _CALL_S = 2.0
-"""How long a server may take to hang up on us, or to be connected to."""
+"""Timeout of a diagnostic probe: for connecting, and for the server to close the connection."""
 _STATES_CLOSED = (kazoo_errors.ConnectionClosedError, kazoo_errors.SessionExpiredError)
 _NOT_HEARD = (*_STATES_CLOSED, kazoo_errors.ConnectionLoss, RequestTooLarge)
-"""What kazoo says itself; every other answer is a server's."""
+"""Errors that the client generates itself. Any other result proves that a server responded."""
 _FAILURES: dict[type[Exception], type[ZnodeFailure]] = {
     kazoo_errors.NoNodeError: NoZnode,
     kazoo_errors.NodeExistsError: ZnodeExists,
@@ -78,14 +78,14 @@ _FAILURES: dict[type[Exception], type[ZnodeFailure]] = {
     kazoo_errors.NoChildrenForEphemeralsError: NoChildrenHere,
 }
 _FOLLOWED = (kazoo_errors.RolledBackError, kazoo_errors.RuntimeInconsistency)
-"""What the other operations of a failed transaction say."""
+"""The results of a failed transaction's other operations, which did not cause the failure."""
 Told: TypeAlias = Callable[[], None]
 SessionKey: TypeAlias = tuple[int, bytes]
-"""A session's number and its password: who knows both may go on with it, or end it."""
+"""A session's id and password, with which any client can resume or close it."""
 
 
 class Session(Enum):
-    """What has become of the session."""
+    """The state of a session."""
 
     CONNECTED = "connected"
     """To the same session as before, or to a new one after LOST."""
@@ -106,32 +106,34 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Limits of a session; times are in nanoseconds."""
 
     session_ns: int = 10 * NS_PER_S
-    """A client that is silent for so long has gone; the server may set other limits."""
+    """The requested session timeout. The server may negotiate another."""
     reply_ns: int = 5 * NS_PER_S
-    """How long an answer may take, the connection included."""
+    """Timeout of a request, including the wait for a connection."""
     retry_min_ns: int = 100 * NS_PER_MS
     retry_max_ns: int = 2 * NS_PER_S
-    """Pause between rounds of attempts to connect, doubling from the first to the second."""
+    """Bounds of the exponential backoff between rounds of connection attempts."""
     give_up_ns: int = 30 * NS_PER_S
-    """A session without a connection for so long is given up for a new one.  ZooKeeper never lets
-    a client back that has seen more than the server: not after it has lost its data."""
+    """A session that is disconnected for this long is replaced by a new one.
+
+    A server that has lost its data permanently rejects clients that have seen later transactions.
+    """
     outlasts_outage: bool = False
-    """Give the session up only once ZooKeeper accepts a new one instead."""
+    """Replace the session only once ZooKeeper accepts new ones."""
     close_ns: int = 2 * NS_PER_S
-    """How long closing waits for the server, where there is a connection."""
+    """How long closing waits for the server, if it is connected."""
     request_bytes_max: int = (1 << 20) - 1
     """The servers' jute.maxbuffer.  A larger request raises RequestTooLarge and is not sent."""
 
 
 class Ensemble(msgspec.Struct, frozen=True):
-    """Where the servers are, and the folder of theirs that is ours."""
+    """A parsed connection string."""
 
     servers: tuple[str, ...]
     chroot: str = ""
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read `HOST:PORT,HOST:PORT…`, with `/folder` behind it if wanted.
+        """Parse `HOST:PORT,HOST:PORT…` with an optional `/chroot`.
 
         Raises LocalProtocolError.
         """
@@ -167,18 +169,20 @@ class ZookeeperClient:
         on_session: Callable[[Session], None] | None = None,
         key: SessionKey | None = None,
     ) -> None:
-        """`key` is of a session to go on with, should it not have ended: closing ends it then.
+        """With `key`, resume that session if it has not expired; `close` then ends it.
 
-        Raises LocalProtocolError when `ensemble` is no address.
+        Raises LocalProtocolError if `ensemble` is invalid.
         """
         self.ensemble = ensemble
         self.settings = settings or ClientSettings()
         self.session = Session.LOST
         self.sessions_lost = 0
-        """Sessions that have ended: what was made in an earlier one is gone if ephemeral."""
+        """Number of sessions that have ended, each with its ephemeral znodes."""
         self.heard_ns = 0
-        """When the newest answer of this session was asked for, by the monotonic clock: so long
-        after it the server does not end the session.  0 when it has not answered yet."""
+        """The monotonic time at which this session's latest answered request was sent, or 0.
+
+        The session cannot expire until `session_ns` after that.
+        """
         self._access = access = access or ZookeeperAccess()
         self._tls: ssl.SSLContext | None = None
         if access.ca is not None:
@@ -198,13 +202,13 @@ class ZookeeperClient:
         self._giving_up: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Begin to connect; operations wait for the connection."""
+        """Start connecting. Operations wait for the connection."""
         assert self._kazoo is None
         self._loop = asyncio.get_running_loop()
         self._begin(self._key)
 
     def _begin(self, key: SessionKey | None = None) -> None:
-        """Have kazoo seek a session of its own, or go on with this one."""
+        """Start a kazoo client with a new session, or with that of `key`."""
         settings = self.settings
         kazoo = self._kazoo = KazooClient(
             hosts=",".join(self._where.servers),
@@ -226,19 +230,19 @@ class ZookeeperClient:
 
     @property
     def session_key(self) -> SessionKey | None:
-        """Of the session that is connected; None while there is none."""
+        """The key of the connected session, or None."""
         key: SessionKey | None = None if self._kazoo is None else self._kazoo.client_id
         return key
 
     @property
     def session_ns(self) -> int:
-        """After how long a silence the server ends the session; it may not be what we wished."""
+        """The session timeout: as requested at first, then as negotiated."""
         if self._failover is None:
             return self.settings.session_ns
         return self._failover.session_ms * NS_PER_MS
 
     def hang_up(self) -> None:
-        """Break the connection, as one that has gone silent: kazoo makes another by itself."""
+        """Close an unresponsive connection. kazoo reconnects by itself."""
         line = getattr(getattr(self._kazoo, "_connection", None), "_socket", None)
         if line is not None:
             with contextlib.suppress(OSError):
@@ -274,14 +278,14 @@ class ZookeeperClient:
 
     # -- operations -------------------------------------------------------------------------
     #
-    # `watch` is called in the loop, once, after what was read has changed; also when the connection
-    # breaks or the session ends: it is a hint to read again. [S004:G14]  The same `watch` on what
-    # it watches already is no second one.
+    # `watch` is called once on the event loop, when the data that was read changes, the connection
+    # breaks or the session ends. It is a hint to read again. [S004:G14] Setting the same `watch`
+    # twice on a znode has no further effect.
 
     async def create(
         self, path: str, data: bytes = b"", *, ephemeral: bool = False, sequence: bool = False
     ) -> str:
-        """Make a znode and return its path, whose end is a number if `sequence`.
+        """Create a znode and return its path. With `sequence`, a number is appended to it.
 
         Raises ZnodeExists, NoZnode without a parent, and NoChildrenHere.
         """
@@ -318,16 +322,16 @@ class ZookeeperClient:
             await self._ask("set_acls", path, kept + CREATOR_ALL_ACL)
 
     async def get(self, path: str, watch: Told | None = None) -> Znode:
-        """Return what a znode holds.  Raises NoZnode, and then nothing is watched."""
+        """Read a znode. Raises NoZnode, in which case no watch is set."""
         data, stat = await self._ask("get", path, self._hint(watch))
         return Znode(data or b"", stat.version, stat.czxid, stat.ctime, stat.ephemeralOwner)
 
     async def exists(self, path: str, watch: Told | None = None) -> bool:
-        """Say whether there is a znode; `watch` waits for one to be made, too."""
+        """Return whether a znode exists. `watch` also fires on its creation."""
         return await self._ask("exists", path, self._hint(watch)) is not None
 
     async def sync(self, path: str) -> None:
-        """Let the server that we ask have heard of all that any has by now."""
+        """Wait until our server has caught up with the ensemble's leader."""
         await self._ask("sync", path)
 
     async def children(self, path: str, watch: Told | None = None) -> list[str]:
@@ -336,7 +340,7 @@ class ZookeeperClient:
         return names
 
     async def set(self, path: str, data: bytes, version: int = ANY_VERSION) -> int:
-        """Replace what a znode holds if it has this version, and return its new one.
+        """Replace a znode's data if it has this version, and return its new version.
 
         Raises BadVersion and NoZnode.
         """
@@ -355,7 +359,7 @@ class ZookeeperClient:
         await self._ask("delete", path, version)
 
     async def multi(self, *operations: Operation) -> list[Made]:
-        """Do all of these at one moment, or nothing.  Raises MultiRefused, which says why."""
+        """Apply the operations atomically. Raises MultiRefused, which names the failed one."""
         chroot = self._where.chroot
 
         def start(kazoo: Any) -> Any:
@@ -396,7 +400,7 @@ class ZookeeperClient:
         return await self._answer(start, f"{name} of {path}", path)
 
     async def _answer(self, start: Callable[[Any], Any], what: str, path: str = "") -> Any:
-        """Have kazoo do it, and wait in the loop."""
+        """Run a kazoo request with a timeout, and translate its errors."""
         try:
             async with asyncio.timeout(self.settings.reply_ns / NS_PER_S):
                 await self._connected.wait()
@@ -447,14 +451,14 @@ class ZookeeperClient:
                 done.set_exception(error)
 
         def in_kazoo(result: Any) -> None:
-            with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits.
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(settle, result)
 
         start(kazoo).rawlink(in_kazoo)
         return await done
 
     async def why(self) -> str:
-        """Say what is known of why there is no connection, behind a colon."""
+        """Return ": " and the likely reason why there is no connection, or an empty string."""
         if self._connected.is_set():
             return ""
         asked = [_silent_call(server) for server in self._where.servers]
@@ -473,7 +477,7 @@ class ZookeeperClient:
     def _in_kazoo(self, kazoo: Any, state: Any) -> None:
         """Called by kazoo in its own thread."""
         assert self._loop is not None
-        with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits.
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._told_by, kazoo, _SESSIONS[state])
 
     def _told_by(self, kazoo: Any, session: Session) -> None:
@@ -495,7 +499,7 @@ class ZookeeperClient:
         self._give_up("the server accepts only new sessions")
 
     def _give_up(self, why: str = "reconnection timed out") -> None:
-        """Begin anew after a session that has no future."""
+        """Abandon the session and start a new one."""
         kazoo, loop = self._kazoo, self._loop
         assert loop is not None
         _LOG.warning("abandoning the ZooKeeper session at %s: %s", self.ensemble, why)
@@ -535,7 +539,7 @@ def _options(access: ZookeeperAccess) -> dict[str, Any]:
 
 
 class _Hint:
-    """A watch as kazoo holds it, in a set: of two that call the same, it calls one."""
+    """A watch callback. Wrappers of one function are equal, so that kazoo calls it only once."""
 
     __slots__ = ("_loop", "_watch")
 
@@ -545,7 +549,7 @@ class _Hint:
 
     def __call__(self, event: object) -> None:
         """Called by kazoo in its own thread."""
-        with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits.
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._watch)
 
     def __eq__(self, other: object) -> bool:
@@ -556,14 +560,14 @@ class _Hint:
 
 
 def _made(result: Any, skipped: int) -> Made:
-    """Return what one operation of a transaction answered."""
+    """Convert the result of one operation of a transaction."""
     if isinstance(result, str):
         return result[skipped:]
     return None if isinstance(result, bool) else int(result.version)
 
 
 class _Heard:
-    """What kazoo says when a connection fails; it tries on, and does not raise it."""
+    """Captures the last connection error, which kazoo only logs before it retries."""
 
     def __init__(self) -> None:
         self.last = ""
@@ -574,14 +578,14 @@ class _Heard:
 
     def _emit(self, record: logging.LogRecord) -> None:
         said = record.getMessage()
-        if "CONNECTING" not in said:  # It is what follows from the one before.
+        if "CONNECTING" not in said:  # That state change would hide its cause.
             self.last = said.removeprefix("Connection dropped: ")
         if record.levelno >= logging.ERROR:
             _KAZOO_LOG.handle(record)
 
 
 async def _silent_call(server: str) -> str:
-    """Connect, say nothing, and return whether we were hung up on."""
+    """Connect without sending. Return CLOSED_AT_ONCE if the server closes, and otherwise ""."""
     host, port = split_address(server)
     try:
         async with asyncio.timeout(_CALL_S):
@@ -602,7 +606,7 @@ async def _silent_call(server: str) -> str:
 
 
 def _in_thread(work: Callable[..., None], *arguments: Any) -> None:
-    """Do what may wait for a server that is silent, and what no end of ours waits for."""
+    """Run a call in a daemon thread, so that an unresponsive server cannot block our exit."""
     threading.Thread(target=work, args=arguments, daemon=True).start()
 
 
@@ -611,7 +615,7 @@ def _stop(kazoo: Any, loop: asyncio.AbstractEventLoop, then: Callable[[], object
     try:
         kazoo.stop()
         kazoo.close()
-    except Exception as error:  # It may find its own thread still at work.
+    except Exception as error:  # kazoo's thread may still be running.
         _LOG.warning("failed to close the ZooKeeper session: %r", error)
-    with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits.
+    with contextlib.suppress(RuntimeError):  # The loop is closed.
         loop.call_soon_threadsafe(then)

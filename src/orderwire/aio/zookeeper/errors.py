@@ -1,11 +1,11 @@
-"""Why ZooKeeper did not do what it was asked."""
+"""The errors of ZooKeeper requests."""
 
 from orderwire.broker.coordination.commands import Failure, Operation
 from orderwire.kernel import OrderwireError
 
 
 class ZookeeperUnavailable(ConnectionError):
-    """No server of the ensemble answered in time; what was asked for may have happened."""
+    """No server responded in time. The request may still have been applied."""
 
 
 class SessionExpired(ZookeeperUnavailable):
@@ -21,7 +21,7 @@ class RequestTooLarge(ZookeeperRefused):
 
 
 class ZnodeFailure(OrderwireError):
-    """The znodes are not as the command needs them."""
+    """The state of the znodes does not allow the operation."""
 
     failure: Failure
 
@@ -39,25 +39,25 @@ class ZnodeExists(ZnodeFailure):
 
 
 class BadVersion(ZnodeFailure):
-    """The znode has another version than the one to compare with."""
+    """The znode's version differs from the expected one."""
 
     failure = Failure.BAD_VERSION
 
 
 class ZnodeNotEmpty(ZnodeFailure):
-    """A znode with children is not deleted."""
+    """A znode with children cannot be deleted."""
 
     failure = Failure.NOT_EMPTY
 
 
 class NoChildrenHere(ZnodeFailure):
-    """An ephemeral znode has no children."""
+    """An ephemeral znode cannot have children."""
 
     failure = Failure.NO_CHILDREN
 
 
 class MultiRefused(OrderwireError):
-    """Nothing of a transaction was done: `operation`, its `index`th, could not be."""
+    """A transaction was rolled back, because `operation` at `index` failed."""
 
     def __init__(self, index: int, operation: Operation, failure: Failure) -> None:
         super().__init__(f"{type(operation).__name__} {operation.path}: {failure.value}")

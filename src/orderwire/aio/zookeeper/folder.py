@@ -1,4 +1,4 @@
-"""A folder of znodes as it is: names and contents, kept up by watches."""
+"""A local mirror of a znode's children and their data, kept current by watches."""
 
 import asyncio
 import contextlib
@@ -11,14 +11,14 @@ from orderwire.kernel import LocalProtocolError
 
 NAME_CHARACTERS_MAX = 1_000
 READ_AT_ONCE = 256
-"""Znodes asked for together."""
+"""Limit on concurrent reads."""
 
 
 class ZnodeFolder(Worker):
-    """Mirrors the children of one znode that stays.
+    """Mirrors the children of a persistent znode.
 
-    `told(names)` and `listeners` are called in the loop after names have come, gone or changed;
-    what is gone is in `znodes` no more.  Of several changes in a row only the last may be told.
+    `told(names)` and `listeners` are called on the event loop after children were created, changed
+    or deleted; deleted ones are no longer in `znodes`. Consecutive changes may be reported as one.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class ZnodeFolder(Worker):
         self._names_due = True
         self._due: set[str] = set()
         self._changed: set[str] = set()
-        """What has not been told yet, since reading did not come to its end."""
+        """Changes that are not reported yet. They are kept if a read fails midway."""
         self._hints: dict[str, Callable[[], None]] = {}
         self._reading = asyncio.Lock()
 
@@ -44,12 +44,12 @@ class ZnodeFolder(Worker):
         self._names_due = True
 
     def abandon(self) -> None:
-        """The session is over."""
+        """Cancel the work of a session that has ended, and mark everything as outdated."""
         super().abandon()
         self.again()
 
     def again(self) -> None:
-        """Read everything again: nothing is watched any more, or in another session."""
+        """Read everything again, because the watches were lost with a connection or session."""
         self._names_due = True
         self._due.update(self.znodes)
         self.kick()
@@ -59,7 +59,7 @@ class ZnodeFolder(Worker):
         await self.read()
 
     async def read_names(self, *anew: str) -> None:
-        """Bring the mirror up to date now: all names, and these contents.
+        """Refresh the list of children now, and the data of those in `anew`.
 
         Raises as the client does.
         """
@@ -68,7 +68,7 @@ class ZnodeFolder(Worker):
         await self.read()
 
     async def read(self, name: str | None = None) -> None:
-        """Bring the mirror up to date now, `name` too.  Raises as the client does."""
+        """Read pending changes now, and `name` in any case. Raises the client's errors."""
         async with self._reading:
             client = self.scope.client
             due, self._due = self._due, set()
@@ -102,10 +102,10 @@ class ZnodeFolder(Worker):
                     told(changed)
 
     async def put(self, name: str, data: bytes, version: int | None = ANY_VERSION) -> None:
-        """Write a znode, made if it is not there; it is in `znodes` when this returns.
+        """Write or create a child. It is in `znodes` when this returns.
 
-        `version` is compared; None: it must not be there.  Raises BadVersion, ZnodeExists,
-        LocalProtocolError when `name` is none, and what the client raises.
+        `version` is the expected version; None requires that the child does not exist. Raises
+        BadVersion, ZnodeExists, LocalProtocolError for an invalid name, and the client's errors.
         """
         if not 0 < len(name) <= NAME_CHARACTERS_MAX or name in (".", "..") or "/" in name:
             raise LocalProtocolError(

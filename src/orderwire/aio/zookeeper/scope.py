@@ -1,7 +1,7 @@
 """Work that belongs to one ZooKeeper session, and starts again with the next.
 
-A hint says that something may have changed; a worker reads again, one piece at a time, and what
-comes meanwhile makes it go round once more.  [S004:G14]
+A watch is only a hint that something may have changed. A worker reads the state again, one step at
+a time, and a watch that fires meanwhile causes another step. [S004:G14]
 """
 
 import asyncio
@@ -26,53 +26,53 @@ _LOG = logging.getLogger(__name__)
 
 
 class ScopeLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How hard ZooKeeper is asked."""
+    """Limits on the load that workers put on ZooKeeper."""
 
     asked_max: int = 64
-    """Workers that ask at one time; each asks for a few things together."""
+    """Limit on concurrent worker steps, each of which may send several requests."""
     retry_min_ns: int = 50 * NS_PER_MS
     retry_max_ns: int = 2 * NS_PER_S
-    """Pause after what failed, doubling from the first to the second."""
+    """Bounds of the exponential backoff after a failure."""
 
 
 class SessionScope:
-    """What is at work in a session; all of it is cancelled when that ends."""
+    """The tasks of one session, which are cancelled when it ends."""
 
     def __init__(self, client: ZookeeperClient, limits: ScopeLimits | None = None) -> None:
         self.client = client
         self.limits = limits or ScopeLimits()
         self.live = False
-        """Whether workers may ask in this session."""
+        """Whether workers may send requests in this session."""
         self.malformed = 0
-        """Znodes that no correct broker writes, each time they were read."""
+        """Invalid znodes, counted at each read."""
         self.malformed_last = ""
         self.failures = 0
-        """Times that ZooKeeper did not answer, or refused."""
+        """Requests that timed out or were refused."""
         self.trouble: str | None = None
-        """Why ZooKeeper does not help at the moment."""
+        """The latest error, until a step succeeds."""
         self.slots = asyncio.Semaphore(self.limits.asked_max)
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def usable(self) -> bool:
-        """Whether asking makes sense now."""
+        """Whether the session is live and connected."""
         return self.live and self.client.session is Session.CONNECTED
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Start something that goes with the session."""
+        """Start a task that is cancelled with the session."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._done)
         return task
 
     def cancel(self) -> None:
-        """End all that was started."""
+        """Cancel all tasks."""
         self.live = False
         for task in tuple(self._tasks):
             task.cancel()
 
     async def ended(self) -> None:
-        """Wait until what was cancelled has ended."""
+        """Wait until the cancelled tasks have ended."""
         if self._tasks:
             await asyncio.wait(tuple(self._tasks))
 
@@ -89,14 +89,14 @@ class SessionScope:
             await asyncio.sleep(self.limits.retry_min_ns / NS_PER_S)
 
     def found_malformed(self, error: Malformed) -> None:
-        """Count a znode that cannot be read, and tell of it when it is another than the last."""
+        """Count an invalid znode, and log it unless it repeats the previous error."""
         self.malformed += 1
         if str(error) != self.malformed_last:
             _LOG.error("ZooKeeper: %s", error)
         self.malformed_last = str(error)
 
     def failed(self, error: Exception) -> None:
-        """Count an answer that did not come."""
+        """Count a failed request, and log the first of a series."""
         self.failures += 1
         if self.trouble is None and self.usable:
             _LOG.warning("ZooKeeper: %s", error)
@@ -104,13 +104,13 @@ class SessionScope:
 
     def _done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and task.exception() is not None:  # A fault of ours.
+        if not task.cancelled() and task.exception() is not None:  # An internal bug.
             context = {"message": "a ZooKeeper task failed", "exception": task.exception()}
             task.get_loop().call_exception_handler(context)
 
 
 class Worker:
-    """Does what is pending, piece by piece, while its scope is usable."""
+    """Runs pending work one step at a time, while its scope is usable."""
 
     def __init__(self, scope: SessionScope) -> None:
         self.scope = scope
@@ -121,15 +121,15 @@ class Worker:
         raise NotImplementedError
 
     async def step(self) -> None:
-        """Do one piece.  What it raises of ZooKeeper's makes it pending again by `missed`."""
+        """Do one step. After a ZooKeeper error, `missed` is called."""
         raise NotImplementedError
 
     def missed(self) -> None:
-        """A piece was not done, or it is not known: look again."""
+        """Make the work pending again after a step that failed or has an unknown outcome."""
         raise NotImplementedError
 
     def kick(self) -> None:
-        """Start, if there is something to do and it is not being done."""
+        """Start the worker's task if work is pending and it is not running."""
         if self._task is None and self.scope.usable and self.pending():
             self._task = self.scope.spawn(self._run())
 
@@ -147,11 +147,11 @@ class Worker:
                     continue
                 except Malformed as error:
                     scope.found_malformed(error)
-                    continue  # Until it is written again, which is a hint.
+                    continue  # A watch fires when the znode is rewritten.
                 except (ZookeeperUnavailable, ZookeeperRefused, ZnodeFailure) as error:
                     self.missed()
                     scope.failed(error)
-                if not scope.usable:  # It is kicked when there is a connection again.
+                if not scope.usable:  # `kick` is called after reconnecting.
                     return
                 await asyncio.sleep(backoff.next() / NS_PER_S)
         finally:
@@ -159,7 +159,7 @@ class Worker:
                 self._task = None
 
     def abandon(self) -> None:
-        """Forget the work at hand: the session that it was for is over."""
+        """Cancel the current step, because its session has ended."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()

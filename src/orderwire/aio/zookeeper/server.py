@@ -3,8 +3,8 @@
 with managed_zookeeper() as server:          # or `async with`
     ZookeeperClient(server.address, …)
 
-It listens on this machine only, keeps its data in a temporary folder unless told otherwise, and
-ends with this process, however that ends.
+By default it listens on loopback and keeps its data in a temporary folder. It exits with this
+process, even if that is killed.
 """
 
 import asyncio
@@ -53,7 +53,7 @@ JARS = (
     "log4j-api-",
     "log4j-core-",
 )
-"""How the files begin that the server needs, of the hundreds that Spark installs."""
+"""Name prefixes of the jars that the server needs, out of the hundreds that Spark installs."""
 TLS_JARS = (
     "netty-buffer-",
     "netty-codec-4",
@@ -65,9 +65,9 @@ TLS_JARS = (
     "netty-transport-classes-epoll-",
     "netty-transport-native-unix-common-",
 )
-"""And what it needs for TLS."""
+"""The additional jars for TLS."""
 ATTEMPTS_MAX = 5
-"""Free ports tried, should one be taken in the moment between being free and being bound."""
+"""Free ports to try, because another process may take one before the server binds it."""
 HEAP_MIB = 512
 _INITIAL_HEAP_MIB = 64
 _PROBE_S = 0.05
@@ -98,15 +98,15 @@ read -r word
 kill -9 "$1" 2>/dev/null
 [ -z "$2" ] || { sleep 0.2; rm -rf -- "$2"; }
 """
-"""Waits for the end of its input, which is the end of the process that holds the other side."""
+"""A watchdog script. It kills the server if its input closes early, as when this process dies."""
 
 
 class ZookeeperDidNotStart(OSError):
-    """The process ended, or did not serve in time; the message carries what it wrote."""
+    """The process exited, or was not ready in time. The message includes the end of its log."""
 
 
 class ZookeeperTls(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """PEM files of a server that takes TLS alone, from clients with a certificate of this CA."""
+    """PEM files of a server that requires TLS and a client certificate from this CA."""
 
     cert: Path
     key: Path
@@ -128,26 +128,26 @@ class ZookeeperServerSettings(
     port: int = 0
     """0: any free one; the server keeps it when it is started again."""
     insecure: bool = False
-    """Listen beyond this machine, though nothing is encrypted and nobody authenticated."""
+    """Allow a non-loopback address without encryption or authentication."""
     tls: ZookeeperTls | None = None
-    """Listen with mutual TLS, and without it nowhere."""
+    """Require mutual TLS, and open no plaintext port."""
     ensemble: EnsembleMember | None = None
     """Run as one of an ensemble. The server then starts before it has a leader."""
     tick_ms: int = 500
-    """Sessions end at a multiple of it."""
+    """The granularity of session expiry."""
     session_ms_min: int = 1_000
     session_ms_max: int = 60_000
-    """What clients may ask for as their sessions' length; others get the nearest."""
+    """The range to which requested session timeouts are clamped."""
     connections_max: int = 4_096
-    """In total, and of one address: ZooKeeper's own limit of 60 is less than a group of ours."""
+    """Both in total and per address. ZooKeeper's default of 60 is too low for a large group."""
     heap_mib: int = HEAP_MIB
     """Maximum Java heap.  It holds all znodes and the last 500 transactions."""
     snapshots_kept: int = 3
-    """Older ones are deleted every hour, and the logs before them."""
+    """Older snapshots and their transaction logs are deleted every hour."""
     snapshot_transactions: int = 10_000
-    """A snapshot and a new log after about so many."""
+    """Approximate number of transactions between snapshots, each of which starts a new log."""
     log_kib: int = 1_024
-    """By how much a log grows at a time; ZooKeeper's own 64 MiB are too much for small data."""
+    """Preallocation step of a transaction log. ZooKeeper's 64 MiB is too much for small data."""
     start_ns: int = 60 * NS_PER_S
     stop_ns: int = 10 * NS_PER_S
 
@@ -176,7 +176,7 @@ def managed_zookeeper(
 
 
 class ManagedZookeeper:
-    """One ZooKeeper server of this process's own."""
+    """A ZooKeeper server that this process owns."""
 
     def __init__(self, data: Path | None, settings: ZookeeperServerSettings) -> None:
         self.settings = settings
@@ -184,7 +184,7 @@ class ManagedZookeeper:
         self._data: Path | None = None
         self._port = settings.port
         self._probe: ssl.SSLContext | None = None
-        """How the server is asked whether it serves, with TLS."""
+        """The TLS context for readiness probes."""
         self._tls_files: TlsFiles | None = None
         if (tls := settings.tls) is not None:
             from orderwire.aio.zookeeper.tls_proxy import ServerTlsFiles  # imports cryptography
@@ -230,10 +230,10 @@ class ManagedZookeeper:
         return self.settings.ensemble is not None and _NO_LEADER in reply
 
     def start(self) -> None:
-        """Start and wait until it serves; again after `kill`, over the same data and port.
+        """Start the server and wait until it is ready. After `kill`, it keeps its data and port.
 
-        Raises JavaMissingError, LocalProtocolError, and OSError: ZookeeperDidNotStart, the port
-        or the data are in use.
+        Raises JavaMissingError, LocalProtocolError, ZookeeperDidNotStart, and OSError if the port
+        or the data directory is in use.
         """
         if self._java is not None:
             raise LocalProtocolError(f"the ZooKeeper at {self.address} is already running")
@@ -260,14 +260,14 @@ class ManagedZookeeper:
             raise
 
     def stop(self) -> None:
-        """End it, and remove its folder if that is a temporary one."""
+        """Shut the server down, and remove its folder if that is temporary."""
         self._end(kill=False)
         if self._given is None and self._data is not None:
             shutil.rmtree(self._data, ignore_errors=True)
             self._data = None
 
     def kill(self) -> None:
-        """End it as a crash would; the data stay, for `start` to find them."""
+        """Kill the server, as in a crash. Its data remains for the next `start`."""
         self._end(kill=True)
 
     def _launch(self, program: str, jars: list[Path]) -> None:
@@ -280,7 +280,7 @@ class ManagedZookeeper:
             if self._tls_files is not None:
                 java_host, java_socket = LOOPBACK, stack.enter_context(_held(LOOPBACK, 0))
             java_port = java_socket.getsockname()[1]
-            if sys.platform != "linux":  # Others let nobody listen where a socket is bound.
+            if sys.platform != "linux":  # Elsewhere, our bound socket would block the server's.
                 java_socket.close()
             stored = data / STORED  # Snapshots and logs, with the brokers' SCRAM credentials.
             stored.mkdir(exist_ok=True)
@@ -313,8 +313,8 @@ class ManagedZookeeper:
                 order,
                 data / "zookeeper.out",
                 cwd=data,
-                pass_fds=(lock,),  # It is the server that holds the lock.
-                env={**os.environ, "LC_ALL": "C.UTF-8"},  # For folders named beyond ASCII.
+                pass_fds=(lock,),  # The server inherits the lock.
+                env={**os.environ, "LC_ALL": "C.UTF-8"},  # For non-ASCII paths.
             )
             self._watch()
             try:
@@ -327,13 +327,13 @@ class ManagedZookeeper:
         self._port = port_number
 
     def _watch(self) -> None:
-        """See to it that the server ends with this process."""
+        """Start the watchdog that kills the server if this process dies."""
         temporary = "" if self._given is not None else str(self.data)
         command = ["/bin/sh", "-c", _WATCH, "sh", str(self.pid), temporary]
         self._watcher = spawn(command, Path(os.devnull), stdin=subprocess.PIPE)
 
     def _wait(self, host: str, port: int) -> None:
-        """Return when it serves.  Raises ZookeeperDidNotStart."""
+        """Wait until the server is ready. Raises ZookeeperDidNotStart."""
         assert self._java is not None
         ours = f"dataDir={self.data}".encode()
         end = time.monotonic() + self.settings.start_ns / NS_PER_S
@@ -354,7 +354,7 @@ class ManagedZookeeper:
         )
 
     def said(self) -> str:
-        """Return the end of what it wrote since it was started last."""
+        """Return the end of the server's output and log since its last start."""
         return log_tail(self.data / "zookeeper.out", self.data / "zookeeper.log")
 
     def _end(self, *, kill: bool) -> None:
@@ -362,7 +362,7 @@ class ManagedZookeeper:
             self._proxy.stop()
         java, self._java = self._java, None
         watcher, self._watcher = self._watcher, None
-        if watcher is not None:  # First: the number of a process that has ended may be another's.
+        if watcher is not None:  # First, because the server's pid may be reused after it exits.
             with contextlib.suppress(OSError):
                 watcher.communicate(b"done\n")
         if java is None:
@@ -427,7 +427,7 @@ def _check_no_foreign_files(data: Path) -> None:
 
 
 def _jars(begins: tuple[str, ...]) -> list[Path]:
-    """Return the files to run.  Raises LocalProtocolError when PySpark is not whole."""
+    """Return the jars with these prefixes. Raises LocalProtocolError if PySpark lacks one."""
     found = importlib.util.find_spec("pyspark")
     places = [] if found is None else list(found.submodule_search_locations or ())
     jars: list[Path] = []
@@ -464,7 +464,7 @@ def _tls_configuration(proxy: "TlsProxy", data: Path, port: int) -> dict[str, ob
 def _configuration(
     settings: ZookeeperServerSettings, data: Path, port: int, tls: dict[str, object]
 ) -> str:
-    """Return ZooKeeper's own settings.  Of its four-letter words only `conf` is answered."""
+    """Return the configuration file. It enables only the four-letter command `conf`."""
     ports = tls or {"clientPortAddress": settings.host, "clientPort": port}
     lines: dict[str, object] = {
         "tickTime": settings.tick_ms,
@@ -484,7 +484,7 @@ def _configuration(
 
 
 def _property(text: str) -> str:
-    """Write a value as Java reads it from a file of properties."""
+    """Escape a value for a Java properties file."""
     units = text.encode("utf-16-be")
     codes = [int.from_bytes(units[at : at + 2], "big") for at in range(0, len(units), 2)]
     plain = [0x20 < code < 0x7F and chr(code) not in "\\=:#!" for code in codes]
@@ -495,7 +495,7 @@ def _property(text: str) -> str:
 
 
 def _held(host: str, port: int) -> socket.socket:
-    """Bind a port without listening: on Linux it is nobody else's until the server listens."""
+    """Bind a port without listening, which on Linux reserves it until the server listens."""
     family, _, _, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     held = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -509,7 +509,7 @@ def _held(host: str, port: int) -> socket.socket:
 
 @contextlib.contextmanager
 def _locked(data: Path) -> Iterator[int]:
-    """Lock the folder: ZooKeeper itself lets two servers ruin each other's logs."""
+    """Lock the folder, because ZooKeeper lets two servers corrupt each other's logs."""
     lock = os.open(data / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -521,7 +521,7 @@ def _locked(data: Path) -> Iterator[int]:
 
 
 def _asked(host: str, port: int, tls: ssl.SSLContext | None) -> bytes:
-    """Return what the server says of its configuration; nothing when there is no answer."""
+    """Return the server's response to `conf`, or no bytes if it does not respond."""
     reply = b""
     try:
         with contextlib.ExitStack() as stack:
