@@ -1,4 +1,4 @@
-"""What a participant needs to be a gateway: its backbones, each with a transport of its own."""
+"""The settings and transports of a gateway's backbones."""
 
 import asyncio
 import logging
@@ -27,9 +27,9 @@ from orderwire.kernel import NS_PER_MS, LocalProtocolError
 _LOG = logging.getLogger(__name__)
 
 STEP_IN_NS = 2_500 * NS_PER_MS
-"""How long a new gateway may take from its domain's wish to the first answer it gets and gives."""
+"""Time allowed for a newly active gateway to join and complete its first exchange."""
 JOIN_WARN_S = 10.0
-"""A gateway that has no id on a backbone after so long says so."""
+"""A gateway that has no id on a backbone after this long logs a warning."""
 
 
 class Backbone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -65,7 +65,7 @@ class Backbone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def checked(gateway: Backbone | Sequence[Backbone] | None, home: str) -> tuple[Backbone, ...]:
-    """Return the backbones of a participant of this domain.  Raises LocalProtocolError."""
+    """Validate the `gateway=` argument and return its backbones. Raises LocalProtocolError."""
     if gateway is None:
         return ()
     backbones = (gateway,) if isinstance(gateway, Backbone) else tuple(gateway)
@@ -98,7 +98,7 @@ class GatewayState(msgspec.Struct, frozen=True):
 
 
 class Backbones:
-    """The transports of a gateway's backbones, open, and what it becomes there."""
+    """Owns a gateway's backbone transports, and creates its discovery node on each."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class Backbones:
 
     @classmethod
     async def open(cls, backbones: Sequence[Backbone], settings: DiscoverySettings) -> Self:
-        """Bind an address for each.  Raises LocalProtocolError, OSError."""
+        """Bind an address for each backbone. Raises LocalProtocolError, OSError."""
         transports: dict[str, DiscoveryTransport] = {}
         entrances: dict[str, Callable[[str], IdSource]] = {}
         async with AsyncExitStack() as opened:
@@ -135,8 +135,9 @@ class Backbones:
         return cls(settings, transports, entrances)
 
     def gateway(self, domain: str, entrance: str, home: FdpNode, matches: Matches) -> Gateway:
-        """Make a gateway of this member of its home domain, which is entered so."""
-        # Evidence is lost twice, abroad and here, each time noticed a quarter of `fail_ns` late.
+        """Create the gateway core around `home`. `entrance` describes how to join its domain."""
+        # Entries must outlast two failure detections, one in each domain. Each may be late by a
+        # quarter of `fail_ns`.
         fail_ns = self._settings.fail_ns
         settings = GatewaySettings(expire_ns=2 * (fail_ns + fail_ns // 4) + STEP_IN_NS)
         names = tuple(self._transports)
@@ -153,7 +154,7 @@ class Backbones:
 
     @property
     def state(self) -> GatewayState:
-        """How it stands now."""
+        """The gateway's current status."""
         gateway = self._gateway
         assert gateway is not None, "no gateway has been made"
         listens = {name: each.address for name, each in self._transports.items()}
@@ -161,11 +162,11 @@ class Backbones:
 
     @property
     def malformed(self) -> int:
-        """MAPs, summaries and details that gateways elsewhere should not have sent."""
+        """Number of invalid MAPs, summaries and details from other gateways."""
         return 0 if self._gateway is None else self._gateway.malformed
 
     def note(self, indication: object) -> None:
-        """Log what a user must know of the way to the backbones."""
+        """Warn if a backbone is full, or is not joined soon after the gateway becomes active."""
         if isinstance(indication, OnBackbone) and isinstance(indication.told, Refused):
             _LOG.warning("cannot get an id on backbone %s: it is full", indication.backbone)
         elif isinstance(indication, RoleChanged) and indication.is_gateway:
@@ -180,11 +181,11 @@ class Backbones:
     def host(
         self, gateway: Gateway, home: DiscoveryTransport, tell: Callable[[Any], None]
     ) -> GatewayHost:
-        """Run the gateway, and close the transports when that is closed."""
+        """Return a host that runs the gateway. Closing it closes the transports."""
         return GatewayHost(gateway, home, self._transports, tell)
 
     async def close(self) -> None:
-        """Close the transports; a host that was made has done so."""
+        """Close the transports, unless the host has already done so."""
         if self._timer is not None:
             self._timer.cancel()
         for transport in self._transports.values():
@@ -208,7 +209,8 @@ def _entrance_of(
 ) -> "Callable[[str], IdSource]":
     def make(guid: str) -> IdSource:
         if server is not None:
-            # A server takes a guid that comes again for the same life, whose counters go on.
+            # The server treats a repeated GUID as the same incarnation, whose counters would have
+            # to continue.
             return ServerIdSource(f"{guid}/{uuid.uuid4().hex}", address, server, settings)
         now_ms = time.time_ns() // NS_PER_MS
         return SeedIdSource(

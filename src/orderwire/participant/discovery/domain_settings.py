@@ -14,12 +14,14 @@ called = resolved  # a released name
 
 DEFAULT_LISTEN = "127.0.0.1:0"
 GROUP_SIZE = 256
-"""Members of a group that finds itself by seeds, at most; a bootstrap server says its own."""
+"""Default size of the id space. A bootstrap server sets its own."""
 JOIN_S = 30.0
 """How long joining a domain may take."""
 LIVE_SETTINGS = msgspec.structs.replace(FEW_MESSAGES, sync_when_quiet=True)
-"""Few messages when nothing happens: a member that dies is off the list 9 s later, and no longer
-written to as soon as its connection breaks."""
+"""Settings for little idle traffic.
+
+A crashed member expires after 9 s, but stops being a destination as soon as its connection breaks.
+"""
 
 
 class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -29,7 +31,7 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     bootstrap: str | None = None
     """`host:port` of the bootstrap server."""
     seeds: tuple[str, ...] = ()
-    """`host:port` of members that are always there, in place of a server."""
+    """`host:port` of long-running members, in place of a server."""
     zookeeper: str | None = None
     """`host:port,…` of a ZooKeeper ensemble, maybe with a path, in place of a server."""
     zookeeper_access: ZookeeperAccess | None = None
@@ -37,19 +39,19 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     listen: str = DEFAULT_LISTEN
     """Where discovery listens; data sockets are on the same host."""
     advertise: str | None = None
-    """Host, with or without a port, that others call instead of `listen`."""
+    """The host, with or without a port, that peers connect to instead of `listen`."""
     data_port: int = 0
-    """Of the data sockets, TCP and UDP; 0: any free one."""
+    """TCP and UDP port of the data sockets. 0 picks a free one."""
     wish: int | None = None
-    """The id that we would like of the server, if it is free."""
+    """Preferred member id, granted if it is free."""
     credentials: Credentials | None = None
     insecure: bool = False
     group_size: int = GROUP_SIZE
     join_s: float = JOIN_S
     interest_only: bool = False
-    """Endpoints are told to those alone who match one.  The same at all members."""
+    """Advertise endpoints only to members that match one. All members need the same value."""
     gateway: tuple[Backbone, ...] = ()
-    """Where we are ready to stand for our domain."""
+    """Backbones on which this participant may act as its domain's gateway."""
     discovery: DiscoverySettings = LIVE_SETTINGS
     address: str | None = None
     """`host:port,…` of `orderwire up`, which `locate` replaces with one of its services."""

@@ -1,4 +1,4 @@
-"""What a participant says of a domain whose members find each other."""
+"""The discovery methods of a participant."""
 
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.discovery.maps import EndpointData
@@ -13,7 +13,7 @@ from orderwire.participant.samples import DiscoveryCounters
 
 
 class Finding:
-    """The part of `Participant` that speaks of discovery."""
+    """The part of `Participant` that reports what discovery has found."""
 
     name: str
     """Name of this participant."""

@@ -1,8 +1,8 @@
-"""Participants of other domains, as the gateways of our own tell of them.
+"""Participants of other discovery domains, as reported by our domain's gateways.
 
-They have no number in our group: ids are those of a domain, and samples go between members of one.
-What is told is who they are, which of their topics somebody here may match, where their data
-sockets are, and whether these can be called from here.  Decision 0021.
+They are not members of our group, because ids and samples stay within one domain. Gateways report
+their identities, their data addresses and the topics that may match here. This module also probes
+whether those addresses are reachable. Decision 0021.
 """
 
 import asyncio
@@ -20,23 +20,23 @@ from orderwire.participant.discovery.peers import ForeignPeer, Offers, address_o
 _LOG = logging.getLogger(__name__)
 
 LOOK_S = 10.0
-"""How often the addresses of those that share a topic with us are called."""
+"""Interval between probes of the foreign peers that share a topic with us."""
 CALL_S = 1.0
-"""One that has not answered by then is not reachable."""
+"""Timeout of a probe."""
 CALLS_MAX = 16
-"""Addresses called at a time."""
+"""Limit on concurrent probes."""
 CALLED_MAX = 1_024
-"""Addresses called, at most."""
+"""Limit on the number of peers that are probed."""
 
 
 class Foreigners:
-    """What the gateways of our domain tell, merged."""
+    """Merges the foreign participants that our domain's gateways report."""
 
     def __init__(self) -> None:
         self.peers: dict[tuple[str, int], ForeignPeer] = {}
         """By domain and id."""
         self.malformed = 0
-        """Entries that could not be read, each time they were told."""
+        """Invalid entries, counted once per version."""
         self._local: Address | None = None
         self._told: dict[Hashable, tuple[ForeignData, ...]] = {}
         self._entries: dict[tuple[str, int], ForeignData] = {}
@@ -45,11 +45,11 @@ class Foreigners:
         self._again = asyncio.Event()
 
     def call_from(self, host: str) -> None:
-        """Our data sockets are on this host, and so call from it."""
+        """Probe from this host, to which our data sockets are bound."""
         self._local = None if is_wildcard(host) else (host, 0)
 
     def tell(self, gateway: Hashable, entries: tuple[ForeignData, ...]) -> None:
-        """Take what this gateway tells now; nothing when it has gone."""
+        """Replace a gateway's entries. Pass an empty tuple when it has left."""
         if self._told.get(gateway, ()) == entries:
             return
         if entries:
@@ -67,12 +67,12 @@ class Foreigners:
         self._look()
 
     def offer(self, offers: Offers) -> None:
-        """Take what we write and read ourselves."""
+        """Set the local topics, which determine the peers to probe."""
         self._offers = offers
         self._look()
 
     def close(self) -> None:
-        """Call nobody any more."""
+        """Stop probing."""
         if self._calling is not None:
             self._calling.cancel()
 
@@ -96,7 +96,7 @@ class Foreigners:
         self.peers[entry.origin] = peer
 
     def _concerning(self) -> list[ForeignPeer]:
-        """Return those whose address matters to us."""
+        """Return the peers to probe, and clear `reachable` of those that need no probe."""
         found = []
         for _, peer in sorted(self.peers.items()):
             if peer.address is not None and peer.offers.meets(self._offers):
@@ -113,7 +113,7 @@ class Foreigners:
             self._calling = asyncio.get_running_loop().create_task(self._call_all())
 
     async def _call_all(self) -> None:
-        """Call all addresses that matter, now and then; those not called yet at once."""
+        """Probe new peers at once, and all peers periodically."""
         room = asyncio.Semaphore(CALLS_MAX)
 
         async def call(peer: ForeignPeer) -> None:
@@ -133,7 +133,7 @@ class Foreigners:
         self._calling = None
 
     async def _answers(self, address: Address) -> bool:
-        """Whether a connection can be made; nothing is said on it."""
+        """Whether the address accepts a TCP connection. No data is sent."""
         try:
             async with asyncio.timeout(CALL_S):
                 _, writer = await asyncio.open_connection(*address, local_addr=self._local)

@@ -1,7 +1,8 @@
-"""Of which kind a domain is: complete MAPs for all, or summaries and details.
+"""Detects members that differ in their *kind*, which is their value of `interest_only`.
 
-Members of two kinds cannot read each other's MAPs.  The oldest one's kind is the domain's; whoever
-is of the other kind leaves and says so, so that one that was started wrongly ends itself alone.
+One kind broadcasts full MAPs and the other summaries, so they cannot decode each other. The oldest
+member determines the domain's kind. A member of the other kind reports an error and leaves, so that
+a misconfigured newcomer stops only itself.
 """
 
 import asyncio
@@ -16,11 +17,11 @@ from orderwire.kernel import RemoteProtocolError
 _LOG = logging.getLogger(__name__)
 
 SETTLE_S = 1.0
-"""So long after one of the other kind is met, the older ones are known."""
+"""Delay before resolving a mismatch, so that the older members are known by then."""
 
 
 class Kinds:
-    """Members of the other kind, as one of a domain meets them."""
+    """Tracks members of the other kind, and decides whether this member must leave."""
 
     def __init__(
         self,
@@ -30,9 +31,10 @@ class Kinds:
         incarnations: Callable[[], Iterable[int]],
         wrong: Callable[[str], None],
     ) -> None:
-        """`told` says who we are; `incarnations()` are ours and those of members of our kind.
+        """`told` describes this member in error messages.
 
-        `wrong(why)` is called when an older member is of the other kind than all of these.
+        `incarnations()` returns those of all members of our kind, including this one. `wrong(why)`
+        is called if a member of the other kind is older than all of them.
         """
         self._told = told
         self._interest_only = interest_only
@@ -42,7 +44,7 @@ class Kinds:
         self._timer: asyncio.TimerHandle | None = None
 
     def met(self, identity: int, inc: int, record: MapRecord) -> bool:
-        """Take note of a MAP that we cannot read; whether it is one of the other kind."""
+        """Return whether an undecodable MAP is of the other kind, and if so track its owner."""
         if not _is_of_kind(record, interest_only=not self._interest_only):
             return False
         if self._others.get(identity) != inc:
@@ -52,12 +54,12 @@ class Kinds:
         return True
 
     def gone(self, identity: int, inc: int) -> None:
-        """That incarnation is no longer there."""
+        """Stop tracking an incarnation that has left."""
         if self._others.get(identity) == inc:
             del self._others[identity]
 
     def close(self) -> None:
-        """Judge no more."""
+        """Cancel the pending decision."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -77,7 +79,7 @@ class Kinds:
 
 
 def _is_of_kind(record: MapRecord, *, interest_only: bool) -> bool:
-    """Whether this is a summary, or a complete MAP."""
+    """Whether the record decodes as a summary (with `interest_only`) or as a full MAP (without)."""
     try:
         if interest_only:
             return decode_summary(record).participant is not None

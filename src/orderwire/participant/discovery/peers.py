@@ -1,4 +1,4 @@
-"""The participants that discovery finds, and which of their topics concern one another."""
+"""Discovered participants, and the matching of their topics with ours."""
 
 import ipaddress
 import zlib
@@ -22,9 +22,9 @@ from orderwire.participant.subscriptions import ANY_DOMAIN
 from orderwire.participant.topics import Pattern
 
 LEVEL = "/"
-"""What stands between the levels of a topic."""
+"""The separator of a topic name's levels."""
 DATA = "data"
-"""The address in a MAP where a member's data sockets are."""
+"""The key of the data sockets' address in a MAP."""
 OBSERVER = ("role", "observer")
 """The MAP property of a web console, which has no data address and is not listed as a peer."""
 FOLLOWS = "follows"
@@ -35,10 +35,10 @@ ORDERS_MAX = 56
 
 
 class Offers:
-    """What a member writes and reads, as far as it matters to others."""
+    """The topics that a member writes, and the topics and patterns that it reads."""
 
     def __init__(self, endpoints: Iterable[EndpointData]) -> None:
-        """Refuse what is no pattern, with a LocalProtocolError."""
+        """Raises LocalProtocolError for an invalid pattern."""
         self.writes: set[str] = set()
         self.reads: set[str] = set()
         self.patterns: set[str] = set()
@@ -76,7 +76,7 @@ class Offers:
 
 
 class Concern:
-    """Which topics of another member matter to one with these offers."""
+    """A filter for the topics of another member that may match these offers."""
 
     def __init__(self, offers: Offers) -> None:
         self._offers = offers
@@ -101,7 +101,7 @@ class Concern:
         return PATTERN_MARK in topic and bool(_pattern(topic) and self._writes.matching(topic))
 
     def levels(self, separator: str, levels: list[str]) -> bool:
-        """Whether a topic of such levels may be one of these; false only when none can."""
+        """Whether a topic built from these levels may match. It has no false negatives."""
         if not self._required:
             return False
         joined = "".join(levels)
@@ -216,14 +216,17 @@ def read_peer(
     domain: str,
     concern: Concern,
 ) -> Peer:
-    """Read of a MAP what matters to us.  Raises RemoteProtocolError, LocalProtocolError."""
+    """Decode the potentially matching part of a MAP.
+
+    Raises RemoteProtocolError, LocalProtocolError.
+    """
     known = partial(record, concern.topic, concern.levels)
     address, offers = address_of(known), Offers(known.endpoints)
     return Peer(identity, inc, known, listens, address, offers, domain, record)
 
 
 def read_summary(listed: Listed, known: tuple[EndpointData, ...], domain: str) -> Peer:
-    """Read a summary; `known` are the endpoints told so far.  Raises RemoteProtocolError."""
+    """Build a peer from its summary and its `known` endpoints. Raises RemoteProtocolError."""
     whole = Map(listed.summary.participant or ParticipantData(""), known)
     address, offers = address_of(whole), Offers(known)
     return Peer(ProcessId(listed.id), listed.inc, whole, listed.addr, address, offers, domain)
@@ -266,17 +269,17 @@ class ForeignPeer(Peer):
 
 
 ENTRANCES = ("bootstrap", "seeds", "zookeeper")
-"""What `Participant` calls the ways into a domain."""
+"""The arguments of `Participant` that an entrance can name."""
 
 
 def entrance_text(bootstrap: str | None, seeds: Sequence[str], zookeeper: str | None) -> str:
-    """Return what `ForeignPeer.entrance` reads; one of the three is given."""
+    """Encode the property that `ForeignPeer.entrance` parses. Exactly one argument is set."""
     told = (bootstrap, ",".join(seeds), zookeeper)
     return next(f"{kind} {where}" for kind, where in zip(ENTRANCES, told, strict=True) if where)
 
 
 def address_of(whole: Map) -> Address | None:
-    """Return where a member's data sockets are.  Raises RemoteProtocolError."""
+    """Return a member's data address, if it has one. Raises RemoteProtocolError."""
     told = dict(whole.participant.addresses).get(DATA)
     return None if told is None else _data_address(told)
 
@@ -296,7 +299,7 @@ def _data_address(told: str) -> Address:
 
 
 def means(pattern: str, topic: str) -> bool:
-    """Whether a reader of this topic or pattern reads this topic: `discovery.summaries.Matches`."""
+    """Whether a pattern matches a topic. Implements `discovery.summaries.Matches`."""
     parsed = _pattern(pattern)
     return parsed is not None and parsed.matches(topic)
 
@@ -305,5 +308,5 @@ def means(pattern: str, topic: str) -> bool:
 def _pattern(text: str) -> Pattern | None:
     try:
         return Pattern(text)
-    except LocalProtocolError:  # A peer's; it matches nothing.
+    except LocalProtocolError:  # A peer's invalid pattern matches nothing.
         return None

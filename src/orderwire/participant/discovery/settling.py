@@ -1,13 +1,13 @@
-"""How long an id that was drawn is not yet ours.  Decision 0018."""
+"""Waits after joining: for id conflicts to resolve, and for announcements. Decision 0018."""
 
 import asyncio
 
 from orderwire.discovery.fdp import FdpNode
 
 SEED_SETTLE_S = 0.5
-"""Without a server an id counts as ours when for so long it was, and nobody new was heard of …"""
+"""A self-assigned id is final after this long without a change of id or a new member."""
 SEED_SETTLE_MAX_S = 5.0
-"""… or when so much time has passed.  Who claims it, too, is news until both have been heard of."""
+"""Limit on that wait. Each new member extends it, because it may reveal a conflict."""
 SEED_LOOK_S = 0.05
 ANNOUNCEMENTS_S = 3.0
 """The longest wait for existing members' announcements. It outlasts rerouting around one."""
@@ -16,7 +16,7 @@ ANNOUNCEMENTS_POLL_S = 0.05
 
 
 async def settle_id(core: FdpNode) -> None:
-    """Wait until nobody may claim our id any more; whoever loses it meanwhile takes another."""
+    """Wait until an id conflict is unlikely. A core that loses its id meanwhile picks another."""
     loop = asyncio.get_running_loop()
     known: tuple[int | None, int] = (None, 0)
     now = quiet_since = loop.time()

@@ -1,7 +1,7 @@
-"""What one core of discovery does, written into a timeline of a trace: on sockets and simulated.
+"""Records a discovery core's events in a trace, both on sockets and in the simulator.
 
-Indications and messages are recorded as they are applied.  On sockets a participant has a number in
-the run, its id, only when it has joined: what happens before is kept until then.
+Indications and messages are recorded as they are applied. On sockets, a participant's timeline is
+identified by its id, so events are buffered until it has joined.
 """
 
 from collections.abc import Callable
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from orderwire.trace.writer import Tracer
 
 DISCOVERY_RUN = "discovery"
-"""The run of a domain's discovery is `RUN/discovery`, beside those of its ordering domains."""
+"""Discovery is traced as the run `RUN/discovery`, next to the runs of the ordering domains."""
 EPSILON_NS = 100 * NS_PER_MS
-"""Bound on the difference of clocks of several machines; seconds are judged by it."""
+"""Assumed clock skew between hosts. It can be coarse, because the audited bounds are seconds."""
 EARLY_EVENTS_MAX = 100_000
-"""Kept before there is a timeline; messages beyond are not recorded."""
+"""Limit on events buffered before there is a timeline. Further messages are not recorded."""
 MARGIN_NS = 2 * NS_PER_S
 
 _Write: TypeAlias = Callable[[DiscoveryTimeline, int], None]
@@ -34,10 +34,10 @@ _Write: TypeAlias = Callable[[DiscoveryTimeline, int], None]
 def discovery_run(
     settings: DiscoverySettings, *, timer_slack_ns: int = 0, protocol: str = "fdp"
 ) -> DiscoveryRun:
-    """Return what a domain with these settings promises; times in nanoseconds.
+    """Return the time bounds that a domain with these settings guarantees, in nanoseconds.
 
-    Whoever dies is on no list after T_fail and the time until lists are looked through; a margin
-    for messages under way and for late timers comes on top.
+    All members remove a crashed one within T_fail plus the interval between expiry checks, plus a
+    margin for messages in flight and late timers.
     """
     margin_ns = MARGIN_NS + timer_slack_ns
     return DiscoveryRun(
@@ -49,7 +49,7 @@ def discovery_run(
 
 
 class DiscoveryRecorder:
-    """Records one life of a core.  `now` is always the core's time."""
+    """Records one core from start to exit. `now` is always on the core's clock."""
 
     def __init__(self, core: FdpNode, now: int) -> None:
         self._core = core
@@ -58,15 +58,15 @@ class DiscoveryRecorder:
         self._ahead_ns = 0
         self._early: list[_Write] = []
         self._version = 0
-        """Of its own MAP, as recorded last."""
+        """The last recorded version of the core's own MAP."""
         self.unrecorded = 0
-        """Messages that came too early, and too many."""
+        """Messages omitted because of `EARLY_EVENTS_MAX`."""
         self._write(lambda line, ahead: line.boot(now + ahead))
 
     def again(self, line: DiscoveryTimeline, now: int) -> None:
-        """Go on as another participant, in its timeline: the id was lost, and what is known stays.
+        """Continue in a new timeline after the core has lost its id, and repeat its known peers.
 
-        The old timeline says that the old one is gone; what the core adopts is still to be told.
+        The old timeline ends with a `gone` event. The caller must still record the new id.
         """
         self._write(lambda before, ahead: before.gone(now + ahead))
         self._line = line
@@ -76,7 +76,7 @@ class DiscoveryRecorder:
             self.learnt(now, entry.id, entry.inc, entry.map.ver)
 
     def write_to(self, line: DiscoveryTimeline, *, ahead_ns: int = 0) -> None:
-        """Write all that has happened and will happen to this timeline, whose START is written.
+        """Write buffered and future events to a timeline that already has its START event.
 
         `ahead_ns` is how far the run's time is ahead of the core's.
         """
@@ -86,7 +86,7 @@ class DiscoveryRecorder:
             write(line, ahead_ns)
 
     def posted(self, now: int, message: object, size_bytes: int) -> None:
-        """This message left."""
+        """Record a sent message."""
         peer = message.to if isinstance(message, Addressed) else None
         name, hop = type(message).__name__, getattr(message, "hop", 0)
         self._carried(
@@ -94,7 +94,7 @@ class DiscoveryRecorder:
         )
 
     def heard(self, now: int, message: object, size_bytes: int) -> None:
-        """This message came."""
+        """Record a received message."""
         peer = message.frm if isinstance(message, Addressed) else None
         name, hop = type(message).__name__, getattr(message, "hop", 0)
         self._carried(
@@ -102,18 +102,18 @@ class DiscoveryRecorder:
         )
 
     def changed(self, now: int) -> None:
-        """It took the command `Change`: its MAP may be another."""
+        """Record the core's MAP version if it has increased, as after a `Change` command."""
         version = self._core.own.map.ver
         if self._core.id is not None and version > self._version:
             self._version = version
             self._write(lambda line, ahead: line.update(now + ahead, version=version))
 
     def leaving(self, now: int) -> None:
-        """It is about to take the command `End`."""
+        """Record that an `End` command is about to be submitted."""
         self._write(lambda line, ahead: line.leave(now + ahead))
 
     def told(self, now: int, indication: object) -> None:
-        """The core indicated this."""
+        """Record an indication of the core."""
         if isinstance(indication, Joined):
             self._adopted(now, indication)
         elif isinstance(indication, Learnt):
@@ -132,7 +132,7 @@ class DiscoveryRecorder:
         )
 
     def learnt(self, now: int, identity: int, inc: int, version: int) -> None:
-        """It has come to know this version of a participant's MAP."""
+        """Record that the core has received this version of a participant's MAP."""
         age_ns = self._age_ns(now, identity, inc)
         self._write(
             lambda line, ahead: line.learn(
@@ -154,7 +154,7 @@ class DiscoveryRecorder:
         )
 
     def _replaced(self, ended: Ended) -> bool:
-        """Whether another has its id, or listens at its address."""
+        """Whether another incarnation has taken over the ended one's id or address."""
         roster = self._core.roster
         entry, contact = roster.entries.get(ended.id), roster.contacts.get(ended.id)
         if entry is None or entry.inc != ended.inc:
@@ -199,7 +199,7 @@ class DiscoveryJournal:
 
     def begin(self, identity: int, now: int) -> None:
         """Open the timeline of the participant with this id; `now` is the core's time."""
-        from orderwire.trace.writer import Tracer  # takes a while, and only who traces needs it
+        from orderwire.trace.writer import Tracer  # slow to import
 
         before = self._tracer
         start_ns = now + self._ahead_ns
@@ -212,12 +212,12 @@ class DiscoveryJournal:
             before.close(start_ns)
 
     def gone(self, now: int, process: int) -> None:
-        """Write that the participant with this id was killed."""
+        """Record that the participant with this id was killed."""
         assert self._tracer is not None
         DiscoveryTimeline.on(self._tracer).gone(now + self._ahead_ns, process=process)
 
     def flush(self) -> None:
-        """Hand the events that wait to the sink.  Raises TraceError, OSError."""
+        """Write buffered events to the sink. Raises TraceError, OSError."""
         if self._tracer is not None:
             self._tracer.flush()
 
@@ -230,7 +230,7 @@ class DiscoveryJournal:
 def run_settings(
     settings: DiscoverySettings, *, members: int, one_machine: bool, timer_slack_ns: int
 ) -> RunSettings:
-    """Return the settings of the run of a domain with so many ids."""
+    """Return the trace settings for a domain whose id space has the size `members`."""
     return RunSettings(
         algorithm=NO_ORDER,
         members=members,
