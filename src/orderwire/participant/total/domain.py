@@ -1,8 +1,8 @@
-"""Topics of a group with one order: `SelectiveTotal`.  [S003]
+"""The ordering domain of `SelectiveTotal` topics. [S003]
 
-The participant is a member of the group.  Who reads what it learns as for all orders, from control
-messages; a message goes to those of them that have a seat, and comes back from the group in the
-order of all.
+The participant joins a total-order group. It learns of readers from control messages, as with any
+order, and from announcements in the group. A message goes to the readers' participants that are
+identified members (see `seats`), and the group delivers it in total order.
 """
 
 import asyncio
@@ -81,11 +81,11 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 HOLD_PAUSE_S = 0.002
-"""How often it is looked whether a full reader has room again."""
+"""Interval between checks whether a full reader has space again."""
 BATCH_BYTES = 16_000
-"""Several data travel in messages of this size at most."""
+"""Size limit of a message that packs several samples."""
 ROUTES_MAX = 4_096
-"""Topics whose readers are remembered."""
+"""Limit on the topics whose local readers are cached."""
 ANNOUNCE_CLOSED_S = 1.0
 """Delay before a closed reader is announced, so that closing a participant needs no message."""
 BACKLOG_MESSAGES_MAX = 4_000
@@ -94,23 +94,23 @@ BACKLOG_BYTES_MAX = 2 << 20
 
 
 class TotalPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """Where and as whom a participant enters its group."""
+    """The identity and connection settings with which a participant joins its group."""
 
     name: str
     participants: str
-    """What the participants have in common: their list, or the domain they found each other in."""
+    """Identifies the set of participants: their static list, or their discovery domain."""
     host: str
-    """Of this participant's sockets."""
+    """The local address of this participant's sockets."""
     zookeeper: str | None
     access: ZookeeperAccess | None
     insecure: bool
     listed: bool
-    """Whether the participants are those of a list, all of them."""
+    """Whether the participants come from a static member list."""
     credentials: Credentials | None = None
 
 
 class TotalDomain(TopicDomain):
-    """The topics of one order in one group."""
+    """The topics of one total-order group."""
 
     tells_changes = True
     order: SelectiveTotal
@@ -125,9 +125,9 @@ class TotalDomain(TopicDomain):
         place: TotalPlace,
         out: Callable[[str], None],
     ) -> None:
-        """Enter the group in the background; `out(why)` is called when we are out of it.
+        """Join the group in the background. `out(why)` reports a failed join or an exclusion.
 
-        Raises LocalProtocolError when there is no way in.
+        Raises LocalProtocolError if the settings provide no way to join.
         """
         if order.relay is not None and not place.listed:
             raise LocalProtocolError(
@@ -153,7 +153,7 @@ class TotalDomain(TopicDomain):
         """By token, the readers that were opened or (`None`) closed since the last announcement."""
         self._routes: dict[tuple[str, bool], tuple[Reader, ...]] = {}
         self._strangers: set[ProcessId] = set()
-        """Members that were named as no participants of ours."""
+        """Members that are ignored, because their greeting or certificate was rejected."""
         self._greeting: set[asyncio.Task[None]] = set()
         self._identities: dict[ProcessId, Identity] = {}
         self._leaving = False
@@ -188,10 +188,10 @@ class TotalDomain(TopicDomain):
         matching.seat(self.key, frozenset())
         self._running = self._loop.create_task(self._run())
 
-    # ------------------------------------------------------------------ being in the group
+    # ------------------------------------------------------------------ membership
 
     async def _run(self) -> None:
-        """Enter, and hand on what comes until this member is out."""
+        """Join, then deliver messages until this member leaves or is excluded."""
         try:
             try:
                 group = await self._enter()
@@ -248,7 +248,7 @@ class TotalDomain(TopicDomain):
         )
 
     async def _read(self, group: TotalGroup) -> None:
-        if self.order.relay is not None:  # A fixed group has one view, which nobody tells.
+        if self.order.relay is not None:  # A fixed group has one view, and no event for it.
             self._install(group, group.view.members)
         turn_ends = self._loop.time() + TURN_S
         async for event in group.events():
@@ -270,7 +270,7 @@ class TotalDomain(TopicDomain):
                 turn_ends = self._loop.time() + TURN_S
 
     def _fail(self, why: str) -> None:
-        """Let nobody write or wait any more."""
+        """Fail all writers and readers, and report the loss of membership."""
         _LOG.error("%s", why)
         self.lost = why
         self._drop_backlog()
@@ -367,14 +367,14 @@ class TotalDomain(TopicDomain):
         joined: list[ProcessId],
         handover: list[bytes],
     ) -> None:
-        """Say to these who we are; only then they are written to."""
+        """Send our greeting to new members, which only then become destinations."""
         self._burst.seal()
         try:
             for payload in handover:
                 group.write_parts([payload], joined)
             group.write_parts(fragments(self._own_greeting()), [each.process for each in members])
         except LocalProtocolError:
-            return  # We are out.
+            return  # This member has left the group.
         self._seats.greeted(members)
         self._seated()
 
@@ -533,7 +533,7 @@ class TotalDomain(TopicDomain):
         return Written(number, stamp, copies)
 
     async def drain(self, outlet: Outlet | None = None) -> None:
-        """Wait until there is room to write more.  Raises LocalProtocolError once we are out."""
+        """Wait for space in the send buffer. Raises LocalProtocolError after leaving the group."""
         if self._backlog:
             await self._joined.wait()
         if self.lost:
@@ -545,7 +545,7 @@ class TotalDomain(TopicDomain):
                 raise MembershipLostError(self._exclusion(self._group)) from None
 
     async def sent(self) -> None:
-        """Wait until all that was written has come.  Raises LocalProtocolError once we are out."""
+        """Wait until all writes have arrived. Raises LocalProtocolError after leaving the group."""
         if self._backlog:
             await self._joined.wait()
         if self.lost:
@@ -560,7 +560,7 @@ class TotalDomain(TopicDomain):
     # ------------------------------------------------------------------ reading
 
     def add_reader(self, reader: Reader) -> None:
-        """Let this reader take part."""
+        """Match a new reader, and announce it in a dynamic group."""
         self._routes.clear()
         super().add_reader(reader)
         if self.order.relay is None:  # a static member list never drops a participant
@@ -576,7 +576,7 @@ class TotalDomain(TopicDomain):
             self._loop.call_soon(self._announce)
 
     def forget_reader(self, reader: Reader) -> None:
-        """This reader was closed."""
+        """Remove a closed reader."""
         self._routes.clear()
         self._full.discard(reader)
         super().forget_reader(reader)
@@ -734,16 +734,16 @@ class TotalDomain(TopicDomain):
             self._routes[topic, own] = readers
         return readers
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ tracing and closing
 
     def trace(
         self, run: str, sink: "Sink", *, one_clock: bool, timer_slack_ns: int, found: bool
     ) -> None:
-        """Record what this member does, as the run `run/domain`; it is not in the group yet."""
+        """Trace this member as the run `run/domain`. Call it before joining starts."""
         self._trace = Trace(run=f"{run}/{self.order.label}", sink=sink)
 
     def trace_gone(self, member: ProcessId) -> None:
-        """Views tell who is gone."""
+        """Do nothing: the traced views already show which members have left."""
 
     def flush_trace(self) -> None:
         """Record the log's progress. The group flushes its trace by itself."""
@@ -752,7 +752,7 @@ class TotalDomain(TopicDomain):
                 tracing.trace.log_progress(progress)
 
     async def close(self, linger_s: float) -> None:
-        """Leave the group when all that was written has come, after so long at most."""
+        """Wait up to `linger_s` for messages in flight, then leave the group."""
         self._leaving = True
         self._burst.seal()
         if self._backlog:

@@ -1,4 +1,4 @@
-"""A group whose members broadcast to any of each other, all in one order.  [S003]
+"""A group whose members multicast to any subset of members, in total order.  [S003]
 
 async with await TotalGroup.join("127.0.0.1:7500", me=0, members=3) as group:
     await group.write(b"to all")
@@ -6,7 +6,7 @@ async with await TotalGroup.join("127.0.0.1:7500", me=0, members=3) as group:
     async for message in group:
         ...
 
-The group is fixed, or ZooKeeper knows who is in it: then members come, go and die (`enter`).
+Membership is fixed (`join`), or is kept in ZooKeeper so that members may join and fail (`enter`).
 """
 
 import asyncio
@@ -99,13 +99,13 @@ class TotalGroup:
         self._told = asyncio.Event()
         self._closed = False
         self._excluded: str | None = None
-        """Why this member is in its group no more."""
+        """Why this member was excluded."""
         self._views: GroupViews | None = None
         self._zookeeper_host = ""
         self._seen = 0
-        """Who was ever a member, as a mask."""
+        """Bit mask of all present and former members."""
         self._view_number = 0
-        """The last view that the core was told."""
+        """The number of the latest stored view that was processed."""
         self._own: Member | None = None
         self._was_in = False
         self._heard_ns = 0
@@ -149,7 +149,7 @@ class TotalGroup:
         """
         settings = settings or TotalGroupSettings()
         if trace is not None:
-            trace.load()  # before the others know us
+            trace.load()  # slow, so do it before other members depend on this one
         if type(members) is not int or not 1 <= members <= GROUP_SIZE_MAX:
             raise LocalProtocolError(f"members={members!r} must be from 1 to {GROUP_SIZE_MAX}")
         if type(me) is not int or not 0 <= me < members:
@@ -217,7 +217,7 @@ class TotalGroup:
             TraceError: The trace cannot be opened.
             OSError: A socket or file cannot be opened.
         """
-        # Who needs no ZooKeeper does not load its client.
+        # Imported here, so that fixed groups do not load the ZooKeeper client.
         from orderwire.aio.total.views import GroupViews
         from orderwire.aio.zookeeper.client import ClientSettings
 
@@ -230,7 +230,7 @@ class TotalGroup:
                 "sessions expire under load"
             )
         if trace is not None:
-            trace.load()  # before the others know us
+            trace.load()  # slow, so do it before other members depend on this one
         group: Self | None = None
 
         def told(view: StoredView) -> None:
@@ -354,7 +354,7 @@ class TotalGroup:
         return group
 
     def _record(self, trace: Trace, members: int | None, *, hung_ns: int | None = None) -> None:
-        """Record what happens from now on; `members` of a fixed group."""
+        """Start tracing. `members` is the size of a fixed group, or None for a dynamic one."""
         from orderwire.participant.total.tracing import GroupTracing  # imports Arrow
 
         self._tracing = GroupTracing(
@@ -503,7 +503,7 @@ class TotalGroup:
         if destinations is None:
             return EVERYBODY
         present = sum(1 << process for process in self.members)
-        known = self._seen | present  # Who has just joined may not have been told here yet.
+        known = self._seen | present  # The newest view may not have been indicated yet.
         mask = 0
         if isinstance(destinations, int):
             mask = destinations
@@ -609,7 +609,7 @@ class TotalGroup:
     # ------------------------------------------------------------------ views
 
     def _follow(self, stored: StoredView) -> None:
-        """Tell the core the views that are new, and turn to their relay."""
+        """Pass new views to the core, and switch to their relay."""
         relay = stored.relay
         for view in stored.since():
             if view.number <= self._view_number or self._excluded is not None:
@@ -643,7 +643,7 @@ class TotalGroup:
         return self._member.core.epoch
 
     def _exclude(self, why: str) -> None:
-        """Stop: this process is no member any more."""
+        """Stop the protocol after a loss of membership, and wake all waiters."""
         if self._excluded is None:
             self._excluded = why
             self._member.close()
@@ -654,7 +654,7 @@ class TotalGroup:
         self._heard_ns = self._member.now()
         self._member.on_drained()
 
-    # ------------------------------------------------------------------ coming and going
+    # ------------------------------------------------------------------ joining and leaving
 
     async def _all_present(self, wanted: int) -> None:
         while self._port.present & wanted != wanted:
@@ -664,7 +664,7 @@ class TotalGroup:
             await self._told.wait()
 
     def _absent(self, relay: str, members: int) -> str:
-        """Say who is not there."""
+        """Describe which members are missing, or that the relay is."""
         if self._port.relay is None:
             return f"no response from relay {relay}"
         absent = ((1 << members) - 1) & ~self._port.present
@@ -678,7 +678,7 @@ class TotalGroup:
         return " (with credentials, the relay needs --tls-cert and an open TCP port)"
 
     def _heed(self) -> None:
-        """Act on what the relay has said."""
+        """Handle a status update from the relay."""
         self._told.set()
         if self._port.replaced is not None:
             self._exclude(self._port.replaced)
@@ -718,7 +718,7 @@ class TotalGroup:
             await self._tracing.close()
 
     async def _abandon(self) -> None:
-        """Leave before the group has begun for us."""
+        """Clean up after a failed join."""
         self._end()
         await self._port.closed()
         if self._tracing is not None:
@@ -726,7 +726,7 @@ class TotalGroup:
                 await self._tracing.close()
 
     def _end(self, *, rested: bool = False) -> None:
-        """Take no part any more; `rested`: nothing of this member or for it is under way."""
+        """Stop the protocol. `rested`: no message from or to this member is in flight."""
         self._closed = True
         self._member.close()
         self._port.close()

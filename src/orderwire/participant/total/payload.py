@@ -1,12 +1,12 @@
-"""What participants say in a group with one order: who they are, and what they write.  [S003]
+"""The format of participants' greetings and samples in a total-order group.  [S003]
 
     length of the topic's name << 1 | several     varint; 0: a greeting follows
     topic's name
-    instant of writing, nanoseconds               8 bytes, little endian
+    write timestamp, in nanoseconds               8 bytes, little endian
     data, or if `several`, a burst of one message
 
-The name and not a number, since numbers are agreed on the data streams: those break, and come back,
-at other moments than views do.  What has its place in the order is understood by itself.
+A message names its topic, so that it can be decoded by itself. Topic numbers are agreed on the
+data streams, which break and reconnect independently of view changes.
 """
 
 import struct
@@ -31,10 +31,10 @@ from orderwire.participant.envelopes import Envelope, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 47_000
-"""Largest data of one message: its datagram is not larger than UDP allows."""
+"""Size limit of a payload that must fit one UDP datagram. See `fragments` for larger ones."""
 
 BURST = b"\x05**"
-"""The head of several writes (see `bursts`): that of an invalid topic name."""
+"""The header of a burst (see `bursts`), which is that of an invalid topic name."""
 
 STARTS = b"\x0d*start"
 """The header of a list of `Start`s, which is also that of an invalid topic name."""
@@ -48,17 +48,17 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """Which participant a member is, and its readers. Sent first, and when the readers change."""
 
     participant: ProcessId
-    """Its number among the participants."""
+    """Its participant id, which may differ from its member id in the view."""
     name: str
     group: bytes
-    """Digest of what must be the same at all: the order, and whom the participants know."""
+    """The `digest` of the order and the set of participants. It must be equal at all members."""
     opened: tuple[Subscribe, ...] = ()
     closed: tuple[int, ...] = ()
     """The tokens of readers that were closed."""
 
 
 class Entry(NamedTuple):
-    """What was written to a topic at once."""
+    """The samples of one write to a topic."""
 
     topic: str
     stamp: Instant
@@ -73,12 +73,12 @@ _starts_decoder = msgspec.msgpack.Decoder(list[Start])
 
 
 def digest(order: str, participants: str) -> bytes:
-    """Return what greets with the same are told apart from others by."""
+    """Return the value of `Greeting.group`, which distinguishes unrelated sets of participants."""
     return blake2b(f"{order}\n{participants}".encode(), digest_size=8).digest()
 
 
 def encode_greeting(greeting: Greeting) -> bytes:
-    """Return its bytes."""
+    """Encode a greeting as a message."""
     return b"\x00" + _encoder.encode(greeting)
 
 
@@ -95,13 +95,13 @@ def decode_starts(payload: bytes) -> list[Start]:
 
 @lru_cache(4_096)
 def head(topic: str, *, several: bool) -> bytes:
-    """Return what stands before the instant."""
+    """Return the part of the header that precedes the timestamp."""
     name = topic.encode()
     return encode_varint(len(name) << 1 | several) + name
 
 
 def encode_stamp(stamp: Instant) -> bytes:
-    """Return the instant's bytes, which stand behind the head."""
+    """Encode the timestamp, which follows `head`."""
     return _STAMP.pack(stamp)
 
 
@@ -113,7 +113,7 @@ def decode_burst(payload: bytes) -> tuple[Instant, bytes]:
 
 
 def require_size(data_bytes: int) -> None:
-    """Refuse data that are too large for a message.  Raises LocalProtocolError."""
+    """Raise LocalProtocolError if a payload is too large for one message."""
     if data_bytes > MESSAGE_BYTES_MAX:
         raise MessageTooLargeError(
             f"payload of {data_bytes} bytes is too large for a total-order group, at most "
@@ -122,7 +122,7 @@ def require_size(data_bytes: int) -> None:
 
 
 def decode(payload: bytes) -> Greeting | Entry:
-    """Read what a member said.  Raises RemoteProtocolError."""
+    """Decode a member's message. Raises RemoteProtocolError."""
     first, at = read_varint(payload, 0)
     if not first:
         greeting: Greeting = parsed(_decoder.decode, payload[at:], "greeting")

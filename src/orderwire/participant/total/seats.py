@@ -1,7 +1,8 @@
-"""Which member of a group with one order is which participant.
+"""Maps the members of a total-order group to participants. One such pair is a *seat*.
 
-Members have numbers of their own, which views give and take.  Every member greets each other before
-anything else, in the order of all, so that who is handed a message knows whose it is.
+Views assign member ids independently of participant ids. A member's first message to each other
+member is a greeting that names its participant. Greetings are totally ordered like all messages, so
+a receiver knows the source of every sample.
 """
 
 from collections.abc import Iterable
@@ -13,7 +14,7 @@ from orderwire.participant.total.payload import Greeting
 
 
 class Seat(NamedTuple):
-    """A member and the participant that it is."""
+    """A member of the view, and its participant."""
 
     member: Member
     participant: ProcessId
@@ -21,15 +22,15 @@ class Seat(NamedTuple):
 
 
 class Seats:
-    """The seats of a group, as far as its messages have been read."""
+    """A group's seats, as of the last message that was read."""
 
     def __init__(self) -> None:
         self._members: dict[ProcessId, Member] = {}
-        """The view of what is read now."""
+        """The view of the messages that are being read."""
         self._seats: dict[ProcessId, Seat] = {}
-        """By the member's number."""
+        """By member id."""
         self._greeted: set[Member] = set()
-        """Members that our greeting will come to before all that we send from now on."""
+        """Members to which our greeting was sent, so that it precedes all our later messages."""
         self._of: dict[ProcessId, Seat] = {}
         """By participant: its newest seat, if we have greeted it."""
         self._masks: dict[int, int] = {}
@@ -38,7 +39,7 @@ class Seats:
         """The members of the view in which this one joined."""
 
     def install(self, members: Iterable[Member]) -> list[Seat]:
-        """Go on to the next view; return who has left."""
+        """Advance to the next view; return the seats of the members that have left."""
         self._members = {member.process: member for member in members}
         self._first = self._first or frozenset(self._members.values())
         left = [
@@ -64,7 +65,7 @@ class Seats:
         return [member.process for member in members if member in self._greeted]
 
     def greeted(self, members: Iterable[Member]) -> None:
-        """Our greeting to these is under way."""
+        """Record that our greeting was sent to these members."""
         self._greeted.update(members)
         for member in members:
             seat = self._seats.get(member.process)
@@ -73,7 +74,7 @@ class Seats:
         self._masks.clear()
 
     def greet(self, process: ProcessId, greeting: Greeting) -> Seat | None:
-        """A member has said who it is; return its seat, if that is new."""
+        """Handle a member's greeting; return its seat if that is new."""
         member = self._members.get(process)
         before = self._seats.get(process)
         if member is None or (before is not None and before.member == member):
@@ -118,10 +119,10 @@ class Seats:
         return sum(1 << member.process for member in waited_for)
 
     def mask(self, participants: int, view: int, members: Iterable[Member]) -> int:
-        """Return the members that these participants are, both as masks.
+        """Convert a bit mask of participant ids to one of member ids.
 
-        `view` is the number of the view that is installed, with these members: it may be ahead of
-        the one that is read, and who is in it no more is left out.
+        `view` and `members` describe the installed view, which may be ahead of the one that is
+        being read. Members that are no longer in it are left out.
         """
         if view != self._masks_view:
             self._masks.clear()

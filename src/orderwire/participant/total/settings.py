@@ -1,4 +1,4 @@
-"""How a member of a totally ordered group takes part.  [S003]"""
+"""The settings of a member of a total-order group. [S003]"""
 
 import msgspec
 
@@ -14,7 +14,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 from orderwire.ordering.total.settings import Delivery
 
 HEARTBEAT_MAX_NS = 100 * NS_PER_MS
-"""Who waits for others asks them this seldom at last; nobody is suspected sooner."""
+"""Longest interval between polls of a waiting member, and so the minimum of `fail_ns`."""
 COUNT_MAX = 1 << 24
 _DURATION_MAX_NS = 86_400 * NS_PER_S
 

@@ -1,4 +1,4 @@
-"""The trace of a member of a totally ordered group: opened, written now and then, closed."""
+"""Opens, periodically flushes and closes the trace of a total-order group's member."""
 
 import asyncio
 import logging
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 IDS_MAX = 256
-"""Ids of a traced group that ZooKeeper knows; the lowest free one is taken."""
+"""Limit on member ids in the trace of a dynamic group. Members take the lowest free id."""
 
 
 class _LastingSink:
-    """A sink that does not fail before it is closed: the group runs on without its trace.
+    """Defers a sink's errors until `close`, so that the group continues without its trace.
 
-    After a batch that cannot be written there are no more: the trace is cut off, and has no hole.
+    Nothing is written after a failed batch, so the trace is truncated but has no gap.
     """
 
     def __init__(self, sink: "Sink", run: str, *, own: bool) -> None:
@@ -38,7 +38,7 @@ class _LastingSink:
         self._failure: Exception | None = None
 
     def write(self, batch: "pa.RecordBatch") -> None:
-        """Hand it on."""
+        """Write a batch, unless an earlier one has failed."""
         if self._failure is None:
             try:
                 self._sink.write(batch)
@@ -47,7 +47,7 @@ class _LastingSink:
                 _LOG.error("stopped tracing %s: %s", self._run, error)
 
     def close(self) -> None:
-        """Return when all is written.  Raises TraceError when it is not."""
+        """Finish writing. Raises TraceError if the trace is incomplete."""
         if self._own:
             self._sink.close()
         if self._failure is not None:
@@ -67,7 +67,7 @@ class GroupTracing:
         one_clock: bool,
         hung_ns: int | None = None,
     ) -> None:
-        """`members`: of a fixed group, whose view begins now; None where views will tell.
+        """`members` is the size of a fixed group, whose view starts now, or None if dynamic.
 
         Raises OSError, TraceError, and LocalProtocolError for an id that is too high.
         """
@@ -81,7 +81,7 @@ class GroupTracing:
             algorithm=TachikawaST.NAME,
             members=members or IDS_MAX,
             clock="shared" if one_clock else "local",
-            open=True if members is None else msgspec.UNSET,  # then not every id is somebody's
+            open=True if members is None else msgspec.UNSET,  # some ids may be unused
         )
         self._flush_s = trace.flush_interval_ns / NS_PER_S
         self._clock = clock
@@ -94,12 +94,12 @@ class GroupTracing:
         self._timer = self._armed()
 
     def finish(self, *, whole: bool) -> None:
-        """Record no more; `whole`: this member had come to rest."""
+        """Stop recording. `whole`: the member was idle, so its trace is complete."""
         self._timer.cancel()
         self.trace.close(self._clock.now(), whole=whole)
 
     async def close(self) -> None:
-        """Return when all is written.  Raises TraceError when it is not."""
+        """Finish writing. Raises TraceError if the trace is incomplete."""
         await asyncio.to_thread(self._sink.close)
 
     def _armed(self) -> asyncio.TimerHandle:
