@@ -702,7 +702,7 @@ class Participant(Subscribing, Requesting, Spooling):
         self._opened_domains()
         if self._recorders.trace is None:
             raise LocalProtocolError(f"{self.name!r} has no trace; create it with trace=…")
-        self._domain_of_others().trace_gone(member)
+        self._require_discovery().trace_gone(member)
         for domain in self._opened_domains():
             domain.trace_gone(member)
 
@@ -840,7 +840,7 @@ class Participant(Subscribing, Requesting, Spooling):
         if self._endpoint is not None and not self._closed and not self._lost_id:
             assert peer.address is not None
             self._endpoint.add_peer_at(
-                peer.id, peer.address, self._domain_of_others().ticket_for(peer)
+                peer.id, peer.address, self._require_discovery().ticket_for(peer)
             )
 
     def _lost(self, peer: ProcessId) -> None:
@@ -877,4 +877,4 @@ class Participant(Subscribing, Requesting, Spooling):
 
     def _offer(self) -> None:
         if not self._closed and not self._lost_id:
-            self._domain_of_others().offers_changed()
+            self._require_discovery().offers_changed()

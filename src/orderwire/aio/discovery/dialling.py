@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-_LAG = 0.25
+_STALL_RATIO = 0.25
 """A timer that is late by more than this fraction of its delay shows that our process stalled."""
-_GRANTS_MAX = 3
+_EXTENSIONS_MAX = 3
 """How many times such a stall may restart the connect timeout."""
 
 
@@ -113,35 +113,39 @@ class Dialler:
             link.give_up(f"connection queue full: {self._waiting_max} other addresses are waiting")
 
     def _begin(self, link: Caller, session: Session) -> None:
-        self._watch(link, session, _GRANTS_MAX)
+        self._arm_timeout(link, session, _EXTENSIONS_MAX)
         if link.has_candidates:  # The peer connected first; dial only as a fallback.
             self._attempt_in(self._attempt_s, link, session)
         else:
             self._attempt(link, session)
 
-    def _watch(self, link: Caller, session: Session, grants: int) -> None:
+    def _arm_timeout(self, link: Caller, session: Session, extensions: int) -> None:
         due = self._loop.time() + self._connect_s
-        session.timers.append(self._loop.call_at(due, self._late, link, session, due, grants))
+        session.timers.append(
+            self._loop.call_at(due, self._on_timeout, link, session, due, extensions)
+        )
 
-    def _late(self, link: Caller, session: Session, due: float, grants: int) -> None:
+    def _on_timeout(self, link: Caller, session: Session, due: float, extensions: int) -> None:
         """Time out, unless our process stalled: a response may then be waiting to be read."""
-        if grants and self._loop.time() - due > self._connect_s * _LAG:
-            self._watch(link, session, grants - 1)
+        if extensions and self._loop.time() - due > self._connect_s * _STALL_RATIO:
+            self._arm_timeout(link, session, extensions - 1)
         else:
-            self._loop.call_soon(self._give_up, link, session)
+            self._loop.call_soon(self._time_out, link, session)
 
-    def _give_up(self, link: Caller, session: Session) -> None:
+    def _time_out(self, link: Caller, session: Session) -> None:
         """Fail the link unless TCP has connected; the handshake has a timeout of its own."""
         if not (session.ended or session.established or link.has_candidates):
             link.give_up(f"connection timed out after {self._connect_s:g} s")
 
     def _attempt_in(self, wait_s: float, link: Caller, session: Session) -> None:
         due = self._loop.time() + wait_s
-        session.timers.append(self._loop.call_at(due, self._again, link, session, due, wait_s))
+        session.timers.append(
+            self._loop.call_at(due, self._on_retry_timer, link, session, due, wait_s)
+        )
 
-    def _again(self, link: Caller, session: Session, due: float, wait_s: float) -> None:
+    def _on_retry_timer(self, link: Caller, session: Session, due: float, wait_s: float) -> None:
         """Retry after the event loop's pending callbacks, which may include the response."""
-        if self._loop.time() - due > wait_s * _LAG:
+        if self._loop.time() - due > wait_s * _STALL_RATIO:
             self._attempt_in(wait_s, link, session)  # Our process stalled.
         else:
             self._loop.call_soon(self._attempt, link, session)

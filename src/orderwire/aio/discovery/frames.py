@@ -90,8 +90,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
         hello = parsed(_hello_decoder.decode, content[len(_MAGIC) :], "invalid handshake")
         if hello.version != VERSION:
             why = f"hello of version {hello.version}, expected {VERSION}"
-            told = f"it does not support discovery protocol {hello.version}; run the same release"
-            raise PeerFault(Fault.MALFORMED, why, Refusal(Reason.PERMANENT, told))
+            reason = f"it does not support discovery protocol {hello.version}; run the same release"
+            raise PeerFault(Fault.MALFORMED, why, Refusal(Reason.PERMANENT, reason))
         return hello
 
 
@@ -139,9 +139,9 @@ class FrameReader:
             content = bytes(view)
             self._first = False
             if kind == FrameKind.FIRST:
-                self._begin(content)
+                self._begin_reassembly(content)
             elif kind == FrameKind.NEXT:
-                self._go_on(content)
+                self._add_fragment(content)
             else:
                 yield FrameKind(kind), content
                 continue
@@ -161,7 +161,7 @@ class FrameReader:
         if kind in _EMPTY and length:
             raise RemoteProtocolError(f"a frame of kind {kind:#x} and {length} bytes, expected 0")
 
-    def _begin(self, content: bytes) -> None:
+    def _begin_reassembly(self, content: bytes) -> None:
         if self._long_bytes:
             raise RemoteProtocolError("a fragmented message begins inside another one")
         if len(content) <= _TOTAL.size:
@@ -177,7 +177,7 @@ class FrameReader:
         self._long_bytes = total
         self._long += content[_TOTAL.size :]
 
-    def _go_on(self, content: bytes) -> None:
+    def _add_fragment(self, content: bytes) -> None:
         if not self._long_bytes:
             raise RemoteProtocolError("continuation fragment without a first fragment")
         have = len(self._long) + len(content)
@@ -204,20 +204,20 @@ class Outgoing:
 
     def __init__(self) -> None:
         self._urgent: deque[bytes] = deque()
-        self._usual: deque[bytes] = deque()
+        self._normal: deque[bytes] = deque()
         self._long: bytes | None = None
-        self._at = 0
+        self._fragment_offset = 0
         """Offset of the next fragment in the message that is being sent."""
         self.waiting_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._urgent) + len(self._usual) + (self._long is not None)
+        return len(self._urgent) + len(self._normal) + (self._long is not None)
 
     def add(self, message: bytes, *, urgent: bool = False) -> None:
         """Queue a message. One that needs fragmenting is never urgent."""
         assert message, "an empty message"
         urgent = urgent and len(message) <= CONTENT_BYTES_MAX
-        (self._urgent if urgent else self._usual).append(message)
+        (self._urgent if urgent else self._normal).append(message)
         self.waiting_bytes += len(message)
 
     def take(self, bytes_max: int) -> list[bytes]:
@@ -230,43 +230,43 @@ class Outgoing:
                 self.waiting_bytes -= len(piece)
                 frames.append(frame(FrameKind.MESSAGE, piece))
             elif self._long is not None:
-                frames.append(self._next_of(self._long))
-            elif self._usual:
-                piece = self._usual.popleft()
+                frames.append(self._next_fragment(self._long))
+            elif self._normal:
+                piece = self._normal.popleft()
                 if len(piece) <= CONTENT_BYTES_MAX:
                     self.waiting_bytes -= len(piece)
                     frames.append(frame(FrameKind.MESSAGE, piece))
                 else:
-                    frames.append(self._first_of(piece))
+                    frames.append(self._first_fragment(piece))
             else:
                 break
             size += len(frames[-1])
         return frames
 
-    def _first_of(self, message: bytes) -> bytes:
+    def _first_fragment(self, message: bytes) -> bytes:
         self._long = message
-        self._at = CONTENT_BYTES_MAX - _TOTAL.size
-        self.waiting_bytes -= self._at
-        return frame(FrameKind.FIRST, _TOTAL.pack(len(message)) + message[: self._at])
+        self._fragment_offset = CONTENT_BYTES_MAX - _TOTAL.size
+        self.waiting_bytes -= self._fragment_offset
+        return frame(FrameKind.FIRST, _TOTAL.pack(len(message)) + message[: self._fragment_offset])
 
-    def _next_of(self, message: bytes) -> bytes:
-        piece = message[self._at : self._at + CONTENT_BYTES_MAX]
-        self._at += len(piece)
+    def _next_fragment(self, message: bytes) -> bytes:
+        piece = message[self._fragment_offset : self._fragment_offset + CONTENT_BYTES_MAX]
+        self._fragment_offset += len(piece)
         self.waiting_bytes -= len(piece)
-        if self._at == len(message):
+        if self._fragment_offset == len(message):
             self._long = None
         return frame(FrameKind.NEXT, piece)
 
     def begin_again(self) -> None:
         """Requeue a partly sent message, so that a new connection sends it from the start."""
         if self._long is not None:
-            self._usual.appendleft(self._long)
-            self.waiting_bytes += self._at
+            self._normal.appendleft(self._long)
+            self.waiting_bytes += self._fragment_offset
             self._long = None
 
     def drop_oldest(self) -> bool:
         """Drop the oldest unsent message, urgent ones last. Return False if there is none."""
-        queue = self._usual or self._urgent
+        queue = self._normal or self._urgent
         if not queue:
             return False
         self.waiting_bytes -= len(queue.popleft())
@@ -275,7 +275,7 @@ class Outgoing:
     def take_whole(self) -> list[bytes]:
         """Remove and return all messages, to send them another way."""
         self.begin_again()
-        messages = [*self._urgent, *self._usual]
+        messages = [*self._urgent, *self._normal]
         self.clear()
         return messages
 
@@ -283,7 +283,7 @@ class Outgoing:
         """Drop all messages, and return their number."""
         count = len(self)
         self._urgent.clear()
-        self._usual.clear()
+        self._normal.clear()
         self._long = None
         self.waiting_bytes = 0
         return count

@@ -71,11 +71,11 @@ class Link:
         """Queue a message, and connect if necessary."""
         self.outgoing.add(message, urgent=urgent)
         if self.chosen is None:
-            self._want()
+            self._start_connecting()
         elif not self.chosen.said_bye:
             self._owner.dirty(self)
 
-    def _want(self) -> None:
+    def _start_connecting(self) -> None:
         """Start connecting, unless the link is connecting or connected."""
         if self.session is None and self.chosen is None:
             self.session = Session()
@@ -94,7 +94,7 @@ class Link:
         stream.peer = self.address
         self.candidates[stream] = None
         chosen = self.chosen
-        if chosen is not None and self._is_of_chosen(stream):
+        if chosen is not None and self._is_same_process(stream):
             assert chosen.hello is not None
             assert stream.hello is not None
             if self._chooses and stream.hello.turn <= chosen.hello.turn:
@@ -102,15 +102,15 @@ class Link:
                 return
             if chosen.said_bye:
                 return  # The closing connection's remaining messages come first.
-        self._consider(stream)
+        self._respond_to_hello(stream)
 
-    def _is_of_chosen(self, stream: DiscoveryStream) -> bool:
+    def _is_same_process(self, stream: DiscoveryStream) -> bool:
         """Whether this connection and the chosen one lead to the same process."""
         assert self.chosen is not None
         ours, new = self.chosen.hello, stream.hello
         return ours is not None and new is not None and ours.nonce == new.nonce
 
-    def _consider(self, stream: DiscoveryStream) -> None:
+    def _respond_to_hello(self, stream: DiscoveryStream) -> None:
         """Respond to a HELLO, and choose the connection if this side has the smaller address."""
         assert stream.hello is not None
         if not self._chooses:
@@ -207,24 +207,24 @@ class Link:
         if stream.got_bye and (stream.got_bye_ack or not stream.acknowledges_bye):
             self.chosen = None
             stream.close()
-            self._next()
+            self._next_generation()
 
-    def _next(self) -> None:
+    def _next_generation(self) -> None:
         """Start a new generation, with the candidates and messages that arrived meanwhile."""
         self.turn = self._owner.next_turn()
         for stream in list(self.candidates):
             if stream.hello is not None and self.chosen is None:
-                self._consider(stream)
+                self._respond_to_hello(stream)
         if self.chosen is None and self.outgoing:
-            self._want()
-        self._look()
+            self._start_connecting()
+        self._end_if_idle()
 
     def lost(self, stream: DiscoveryStream, why: str) -> None:
         """Handle a closed connection."""
         if stream is self.chosen:
             self.chosen = None
             if stream.got_bye and not (self.outgoing or stream.unconfirmed):
-                self._next()  # No message is missing in either direction.
+                self._next_generation()  # No message is missing in either direction.
             else:
                 self._fail(why)
         elif stream in self.candidates:
@@ -237,7 +237,7 @@ class Link:
             if not self.divert(self):
                 self._fail(why)
         else:
-            self._look()
+            self._end_if_idle()
 
     def give_up(self, why: str) -> None:
         """Stop connecting, and divert the queue or fail the link."""
@@ -250,9 +250,9 @@ class Link:
         self._stop_dialling()
         dropped = self.outgoing.clear()
         self._owner.failed(self, why, dropped)
-        self._next()
+        self._next_generation()
 
-    def _look(self) -> None:
+    def _end_if_idle(self) -> None:
         if self.is_idle:
             self._owner.ended(self)
 

@@ -59,11 +59,11 @@ class Listener:
         self._listening = listening
         self._make = make
         self._settings = settings
-        self._acceptor = Acceptor(self._take, context, seconds(settings.hello_ns), self._ready)
+        self._acceptor = Acceptor(self._admit, context, seconds(settings.hello_ns), self._ready)
         self._acceptor.listening = listening
         self._loop = asyncio.get_running_loop()
         self._open = 0
-        self._unknown: dict[asyncio.Task[None] | DiscoveryStream, tuple[str, float]] = {}
+        self._unidentified: dict[asyncio.Task[None] | DiscoveryStream, tuple[str, float]] = {}
         """Host and start time of each unidentified connection. During TLS, the key is its task."""
         self.tasks = self._acceptor.tasks
 
@@ -80,16 +80,16 @@ class Listener:
     def opened(self, stream: DiscoveryStream) -> None:
         """Track a connection as unidentified until its handshake arrives."""
         assert stream.attempt is not None
-        self._unknown.pop(stream.attempt, None)
-        self._unknown[stream] = stream.source, stream.opened
+        self._unidentified.pop(stream.attempt, None)
+        self._unidentified[stream] = stream.source, stream.opened
 
     def known(self, stream: DiscoveryStream) -> None:
         """Record that a connection's peer has identified itself."""
-        self._unknown.pop(stream, None)
+        self._unidentified.pop(stream, None)
 
     def gone(self, stream: DiscoveryStream) -> None:
         """Stop counting a closed connection."""
-        self._unknown.pop(stream, None)
+        self._unidentified.pop(stream, None)
         self._open -= 1
 
     def refuse(self, host: str, fault: Fault, why: str) -> None:
@@ -101,7 +101,7 @@ class Listener:
             _LOG.warning("closed a connection from %s (%d so far): %s", host, count, why)
 
     def _ready(self, accepted: int) -> bool:
-        if len(self._unknown) < self._settings.unknown_max:
+        if len(self._unidentified) < self._settings.unknown_max:
             return True
         if accepted:  # evict only when the loop reports that another connection is waiting
             return False
@@ -110,7 +110,7 @@ class Listener:
             return False
         return True
 
-    def _take(self, accepted: socket.socket, host: str) -> None:
+    def _admit(self, accepted: socket.socket, host: str) -> None:
         host = unmapped(host)
         if self._open >= self._settings.inbound_max:
             accepted.close()
@@ -121,8 +121,8 @@ class Listener:
         self._open += 1
         stream = self._make()
         task = stream.attempt = self._acceptor.connect(accepted, lambda: stream, self._screen)
-        self._unknown[task] = host, self._loop.time()
-        task.add_done_callback(partial(self._taken, stream, accepted, host))
+        self._unidentified[task] = host, self._loop.time()
+        task.add_done_callback(partial(self._on_accept_done, stream, accepted, host))
 
     async def _screen(self, accepted: socket.socket) -> bool:
         """Look at the first bytes, before TLS; return whether the connection is dealt with."""
@@ -148,10 +148,10 @@ class Listener:
 
     def _evict(self) -> bool:
         """Close the oldest unidentified connection; return False if it is in its grace period."""
-        oldest, (host, since) = next(iter(self._unknown.items()))
+        oldest, (host, since) = next(iter(self._unidentified.items()))
         if self._loop.time() - since < _GRACE_S:
             return False
-        del self._unknown[oldest]
+        del self._unidentified[oldest]
         self.refuse(host, Fault.SILENT, "idle handshake evicted to make space for a new connection")
         if isinstance(oldest, DiscoveryStream):
             oldest.abort()
@@ -159,7 +159,7 @@ class Listener:
             oldest.cancel()
         return True
 
-    def _taken(
+    def _on_accept_done(
         self,
         stream: DiscoveryStream,
         accepted: socket.socket,
@@ -173,7 +173,7 @@ class Listener:
                 self.refuse(host, fault, "handshake timed out")
             else:
                 self.refuse(host, Fault.UNPROTECTED, f"handshake failed: {explain(error)}")
-        self._unknown.pop(task, None)
+        self._unidentified.pop(task, None)
         if not stream.was_opened:
             self._open -= 1
             accepted.close()

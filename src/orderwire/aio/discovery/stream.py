@@ -137,7 +137,7 @@ class DiscoveryStream(asyncio.Protocol):
                 if not self.open:
                     break
         except RemoteProtocolError as error:
-            self._explain(error)
+            self._send_refusal(error)
             self._owner.stream_closed(self, error)
             self.abort()
             return
@@ -145,12 +145,12 @@ class DiscoveryStream(asyncio.Protocol):
             self.begun = now
         self._owner.stream_fed(self)
 
-    def _explain(self, error: RemoteProtocolError) -> None:
-        told = error.told if isinstance(error, PeerFault) else None
+    def _send_refusal(self, error: RemoteProtocolError) -> None:
+        refusal = error.told if isinstance(error, PeerFault) else None
         if isinstance(error, HandshakeError):  # any bytes show a TLS client that we have no TLS
-            told = Refusal(Reason.PERMANENT, "it does not use TLS")
-        if told is not None and self.dialled is None:
-            self.send(FrameKind.REFUSED, told.encode())
+            refusal = Refusal(Reason.PERMANENT, "it does not use TLS")
+        if refusal is not None and self.dialled is None:
+            self.send(FrameKind.REFUSED, refusal.encode())
 
     def eof_received(self) -> bool:
         """Close when the other side does."""

@@ -123,7 +123,7 @@ class DiscoveryTransport:
         self._waiting_bytes = 0
         """An upper bound on the bytes in all send queues."""
         self._ticker: asyncio.TimerHandle | None = None
-        self._quiet = asyncio.Event()
+        self._link_ended = asyncio.Event()
         self._message: Callable[[Address, bytes | bytearray], None] | None = None
         self._unreachable: Callable[[Address], None] | None = None
 
@@ -222,7 +222,7 @@ class DiscoveryTransport:
                 return await each.open_tunnel(to)
         raise ConnectionError(f"no rendezvous server leads to {to}")
 
-    def _way_to(self, to: Address) -> Hub | Rendezvous | None:
+    def _route_to(self, to: Address) -> Hub | Rendezvous | None:
         """Return an indirect route that may lead to an address."""
         attached = [each for each in self.rendezvous if each.stream is not None]
         for each in attached:
@@ -236,7 +236,7 @@ class DiscoveryTransport:
         """Forward a message if a direct connection is known to fail."""
         via, used = self._relayed.pop(to, (None, 0.0))
         if via is None or self._loop.time() - used > seconds(self.settings.idle_ns):
-            via = self._way_to(to) if self.rendezvous else None
+            via = self._route_to(to) if self.rendezvous else None
             if not isinstance(via, Rendezvous) or to in self._links:
                 return False
             if not (via.is_translated or (via.is_alias and to == via.contact)):
@@ -252,12 +252,12 @@ class DiscoveryTransport:
         self._relayed[address] = via, self._loop.time()
 
     def _divert(self, link: Link) -> bool:
-        if (via := self._way_to(link.address)) is None:
+        if (via := self._route_to(link.address)) is None:
             return False
-        self._hand_over(link, via)
+        self._move_queue(link, via)
         return True
 
-    def _hand_over(self, link: Link, via: Hub | Rendezvous) -> None:
+    def _move_queue(self, link: Link, via: Hub | Rendezvous) -> None:
         messages = link.outgoing.take_whole()
         link.abort()
         self._relay(link.address, via)
@@ -272,9 +272,9 @@ class DiscoveryTransport:
         """Take a message that came indirectly: its sender has given up on a direct connection."""
         if (link := self._links.get(source)) is not None:
             was_connected = link.chosen is not None
-            self._hand_over(link, via)
+            self._move_queue(link, via)
             if was_connected:
-                self._tell_unreachable(source)
+                self._report_unreachable(source)
         self._relay(source, via)
         if self._message is not None and not self.closing:
             self._message(source, message)
@@ -292,7 +292,7 @@ class DiscoveryTransport:
         """Report that a rendezvous server does not know an address either."""
         self._relayed.pop(address, None)
         self.dropped.note(address)
-        self._tell_unreachable(address)
+        self._report_unreachable(address)
 
     def was_refused(self, address: Address, refusal: Refusal) -> None:
         """React to a refusal by the bootstrap server or a seed."""
@@ -318,7 +318,7 @@ class DiscoveryTransport:
             return
         if to == self.address:
             self.dropped.note(to)
-            self._loop.call_soon(self._tell_unreachable, to)
+            self._loop.call_soon(self._report_unreachable, to)
             return
         if (self._relayed or self.rendezvous) and self._post_indirectly(to, message):
             return
@@ -329,9 +329,9 @@ class DiscoveryTransport:
             link.outgoing.waiting_bytes > self.settings.waiting_bytes_max
             or self._waiting_bytes > self.settings.waiting_total_bytes_max
         ):
-            self._make_room(link)
+            self._trim_queues(link)
 
-    def _make_room(self, link: Link) -> None:
+    def _trim_queues(self, link: Link) -> None:
         settings = self.settings
         while link.outgoing.waiting_bytes > settings.waiting_bytes_max:
             if not link.outgoing.drop_oldest():
@@ -387,8 +387,8 @@ class DiscoveryTransport:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds(self.settings.close_ns)):
                 while self._links:
-                    self._quiet.clear()
-                    await self._quiet.wait()
+                    self._link_ended.clear()
+                    await self._link_ended.wait()
         for link in list(self._links.values()):
             self._count_dropped(link, len(link.outgoing))
             link.abort()
@@ -648,13 +648,13 @@ class DiscoveryTransport:
         self._count_dropped(link, dropped)
         self.last_failure = f"{link.address}: {why}"
         _LOG.debug("%s is unreachable: %s", link.address, why)
-        self._tell_unreachable(link.address)
+        self._report_unreachable(link.address)
 
     def _count_dropped(self, link: Link, count: int) -> None:
         if count:
             self.dropped.note(link.address, count)
 
-    def _tell_unreachable(self, address: Address) -> None:
+    def _report_unreachable(self, address: Address) -> None:
         if self._unreachable is not None and not self.closing:
             self._unreachable(address)
 
@@ -662,7 +662,7 @@ class DiscoveryTransport:
         """Remove an idle link."""
         if self._links.get(link.address) is link:
             del self._links[link.address]
-            self._quiet.set()
+            self._link_ended.set()
 
     # Time limits.
 
@@ -675,7 +675,7 @@ class DiscoveryTransport:
         now = self._loop.time()
         for stream in list(self._streams):
             if stream.open:
-                self._look_at(stream, now)
+                self._check_timeouts(stream, now)
         self._check_addresses()
         if self._streams or self.rendezvous:
             self._tick_later()
@@ -689,7 +689,7 @@ class DiscoveryTransport:
                     if stream.local_host == host:
                         stream.abort()
 
-    def _look_at(self, stream: DiscoveryStream, now: float) -> None:
+    def _check_timeouts(self, stream: DiscoveryStream, now: float) -> None:
         settings = self.settings
         link = self._links.get(stream.peer or "")
         if stream not in self.hub.members and (link is None or link.chosen is not stream):

@@ -42,7 +42,7 @@ from orderwire.kernel.backoff import Backoff
 
 _LOG = logging.getLogger(__name__)
 
-_DRAWS_MAX = 100
+_CLAIMS_MAX = 100
 """Attempts to claim a random id before the ids in use are read again."""
 
 
@@ -101,7 +101,7 @@ class ZookeeperBootstrap:
         self._wish = wish
         self._times = times or BootstrapTimes()
         self._nonce = secrets.token_hex(8)
-        self._chance = Random(self._nonce)
+        self._rng = Random(self._nonce)
         self._lost_inc: int | None = None
         """While an id is wanted: the incarnation that has lost its id."""
         self._held: tuple[int, int] | None = None
@@ -172,7 +172,7 @@ class ZookeeperBootstrap:
 
     def _refresh_ns(self) -> int:
         half = self._times.refresh_ns // 2
-        return half + self._chance.randrange(2 * half + 1)
+        return half + self._rng.randrange(2 * half + 1)
 
     async def _step(self) -> None:
         """Obtain an id if one is wanted; otherwise check our znode and report the members."""
@@ -185,13 +185,13 @@ class ZookeeperBootstrap:
         assert self._held is not None
         entries = await self._entries(folder)
         if self._name is None or not any(name == self._name for _, name in entries):
-            await self._enter_again(folder, *self._held)
+            await self._register_again(folder, *self._held)
             entries = await self._entries(folder)
         members = self._contacts(folder, entries, None)
         if self._held is not None and members:
-            self._tell(Meet(members))
+            self._submit_if_open(Meet(members))
 
-    def _tell(self, command: Granted | Meet) -> None:
+    def _submit_if_open(self, command: Granted | Meet) -> None:
         try:
             self._submit(command)
         except LocalProtocolError as error:  # The host is closed, and `close` will follow.
@@ -226,8 +226,8 @@ class ZookeeperBootstrap:
         self._tried = True
         identity = None
         if folder.id_space != ID_SPACE_MAX:
-            identity = await self._draw(folder)
-        entry = await self._enter(folder, identity, None, lost)
+            identity = await self._claim_free_id(folder)
+        entry = await self._register(folder, identity, None, lost)
         own = folder.contact(entry)
         assert own is not None
         members = self._contacts(folder, await self._entries(folder), entry.number)
@@ -236,9 +236,9 @@ class ZookeeperBootstrap:
         self._lost_inc = None
         self._held = (own.id, own.inc)
         self.granted += 1
-        self._tell(Granted(own.id, own.inc, folder.id_space, members))
+        self._submit_if_open(Granted(own.id, own.inc, folder.id_space, members))
 
-    async def _enter_again(self, folder: Folder, identity: int, inc: int) -> None:
+    async def _register_again(self, folder: Folder, identity: int, inc: int) -> None:
         """Register the same id after a session has ended, unless another member has claimed it.
 
         In that case the node learns of the conflict from that member, and requests a new id.
@@ -246,11 +246,11 @@ class ZookeeperBootstrap:
         """
         lost = self.client.sessions_lost
         await self._withdraw(folder)  # An abandoned session may have left znodes.
-        if folder.id_space != ID_SPACE_MAX and not await self._take(folder, identity):
+        if folder.id_space != ID_SPACE_MAX and not await self._try_claim(folder, identity):
             return
-        await self._enter(folder, identity, inc, lost)
+        await self._register(folder, identity, inc, lost)
 
-    async def _enter(
+    async def _register(
         self, folder: Folder, identity: int | None, inc: int | None, lost: int
     ) -> Entry:
         """Create our znode. Raises SessionExpired if `client.sessions_lost` is no longer `lost`."""
@@ -281,35 +281,35 @@ class ZookeeperBootstrap:
 
     # -- ids of a small space ---------------------------------------------------------------
 
-    async def _draw(self, folder: Folder) -> int:
+    async def _claim_free_id(self, folder: Folder) -> int:
         """Claim a free id, preferably the wished one. Raises _Unusable if none is found."""
         taken: set[int] = set()
         with contextlib.suppress(NoZnode):  # No id has been claimed yet.
             taken.update(map(folder.taken, await self.client.children(folder.ids)))
         taken.discard(-1)
         if self._wish is not None and self._wish < folder.id_space:
-            if await self._take(folder, self._wish):
+            if await self._try_claim(folder, self._wish):
                 return self._wish
             taken.add(self._wish)
-        for _ in range(_DRAWS_MAX):
+        for _ in range(_CLAIMS_MAX):
             if len(taken) >= folder.id_space:
                 break
-            identity = self._free(folder, taken)
-            if await self._take(folder, identity):
+            identity = self._pick_free_id(folder, taken)
+            if await self._try_claim(folder, identity):
                 return identity
             taken.add(identity)
         raise _Unusable(f"all {folder.id_space} ids of domain {self._domain!r} are taken")
 
-    def _free(self, folder: Folder, taken: set[int]) -> int:
+    def _pick_free_id(self, folder: Folder, taken: set[int]) -> int:
         """Pick a free id at random, so that ids do not follow the order of joining. [FDP/1 R1]"""
-        start = self._chance.randrange(folder.id_space)
+        start = self._rng.randrange(folder.id_space)
         for step in range(len(taken) + 1):
             identity = (start + step) % folder.id_space
             if identity not in taken:
                 return identity
         raise AssertionError((folder, len(taken)))
 
-    async def _take(self, folder: Folder, identity: int) -> bool:
+    async def _try_claim(self, folder: Folder, identity: int) -> bool:
         """Create the id's znode; return False if it exists."""
         path = folder.id_path(identity)
         self._claim = path

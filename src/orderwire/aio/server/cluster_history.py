@@ -35,7 +35,7 @@ SPOOL_BYTES_MAX = 1 << 23
 _TICK_S = 0.02
 _TICK_BYTES = 4 << 20
 _PIECE_BYTES = 1 << 20
-_LOOKS_MAX = 3_000
+_READ_ATTEMPTS_MAX = 3_000
 """Attempts to read the batches of an unavailable partition: one minute's worth."""
 _CLOSE_S = 2.0
 _COMPACTED = 0
@@ -58,16 +58,16 @@ class ClusterHistory:
         self.options = options
         self._me = me
         self._writer = f"{me}/{incarnation}"
-        self._life = time.time_ns()
+        self._last_incarnation = time.time_ns()
         self._positions: Counter[tuple[str, int]] = Counter()
-        self._lives: dict[tuple[str, int], tuple[Partition, int]] = {}
+        self._incarnations: dict[tuple[str, int], tuple[Partition, int]] = {}
         self._starts: dict[tuple[str, int], int] = {}
         self._dropped: Counter[tuple[str, int]] = Counter()
         self._spool = HistorySpool(data / SPOOL)
         self._waiting: deque[Row] = deque(self._spool.recover())
         self._absent: list[tuple[Row, int]] = []
         """Rows whose batches could not be read yet, and how often that was tried."""
-        self._handed = 0
+        self._submitted = 0
         self._broker: Finds | None = None
         self._publisher: HistoryPublisher | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -99,33 +99,33 @@ class ClusterHistory:
         """Record a replica's event, if the audit needs it."""
         match event:
             case effects.Elected(epoch):
-                self._tell(topic, index, Elected(epoch, self._me))
+                self._record(topic, index, Elected(epoch, self._me))
             case effects.LostRange(epoch, start, end, unclean):
-                self._tell(topic, index, Lost(epoch, self._me, start, end, unclean=unclean))
+                self._record(topic, index, Lost(epoch, self._me, start, end, unclean=unclean))
             case effects.Republished(_, new_offset, duplicate):
                 if not duplicate:
-                    self._tell(topic, index, Republished(new_offset))
+                    self._record(topic, index, Republished(new_offset))
 
     def advanced(self, partition: Partition, high_watermark: int) -> None:
         """Record a new high watermark, before the partition adopts it."""
         key = (partition.topic, partition.index)
-        known = self._lives.get(key)
+        known = self._incarnations.get(key)
         if partition.log.config.compacts:  # Replicas may differ, which I1–I10 would reject.
             if known != (partition, _COMPACTED):
-                self._lives[key] = (partition, _COMPACTED)
-                self._tell(*key, Missing("the batches of a compacted topic", 0))
+                self._incarnations[key] = (partition, _COMPACTED)
+                self._record(*key, Missing("the batches of a compacted topic", 0))
             return
         if known is None or known[0] is not partition or known[1] == _COMPACTED:
             # A reopened replica is a new incarnation, whose high watermark may start lower.
-            self._life += 1
-            known = self._lives[key] = (partition, self._life)
+            self._last_incarnation += 1
+            known = self._incarnations[key] = (partition, self._last_incarnation)
         start = partition.log.start_offset
         if start > self._starts.get(key, 0):
             self._starts[key] = start
-            self._tell(*key, LogStart(start))
+            self._record(*key, LogStart(start))
         if high_watermark != partition.high_watermark:
-            told = Advanced(self._me, known[1], partition.high_watermark, high_watermark)
-            self._tell(*key, told)
+            advance = Advanced(self._me, known[1], partition.high_watermark, high_watermark)
+            self._record(*key, advance)
 
     def flush(self) -> None:
         """Write the new rows to the spool, where they survive a crash of the process."""
@@ -133,17 +133,17 @@ class ClusterHistory:
             self._spool.flush()
             self._arm()
 
-    def _tell(self, topic: str, index: int, event: Told) -> None:
+    def _record(self, topic: str, index: int, event: Told) -> None:
         if self._closed or topic in (self.options.topic, *INTERNAL_TOPICS):
             return
         key = (topic, index)
         if self._backlog >= ROWS_MAX:
             self._dropped[key] += 1
             return
-        self._tell_of_dropped(key)
+        self._record_dropped(key)
         self._add(key, event)
 
-    def _tell_of_dropped(self, key: tuple[str, int]) -> None:
+    def _record_dropped(self, key: tuple[str, int]) -> None:
         dropped = self._dropped.pop(key, 0)
         if dropped:
             self._add(key, Missing(f"what broker {self._me} could not write down", dropped))
@@ -161,11 +161,11 @@ class ClusterHistory:
 
     @property
     def _backlog(self) -> int:
-        return len(self._waiting) + len(self._absent) + self._under_way
+        return len(self._waiting) + len(self._absent) + self._in_flight
 
     @property
-    def _under_way(self) -> int:
-        return 0 if self._publisher is None else self._handed - self._publisher.done
+    def _in_flight(self) -> int:
+        return 0 if self._publisher is None else self._submitted - self._publisher.done
 
     # -- publishing -------------------------------------------------------------------------
 
@@ -179,41 +179,41 @@ class ClusterHistory:
         if self._closed:
             return
         try:
-            self._hand_over()
+            self._submit_rows()
         except OSError as error:
             _LOG.error("cannot spool the history: %s", error)
         self._arm()
 
-    def _hand_over(self) -> None:
+    def _submit_rows(self) -> None:
         assert self._publisher is not None
         for key in list(self._dropped):
             if self._backlog < ROWS_MAX:
-                self._tell_of_dropped(key)
+                self._record_dropped(key)
         self._spool.flush()
-        under_way = self._under_way
+        in_flight = self._in_flight
         waiting = bool(self._waiting or self._absent)
-        if not under_way and self._spool.size_bytes > (SPOOL_BYTES_MAX if waiting else 0):
+        if not in_flight and self._spool.size_bytes > (SPOOL_BYTES_MAX if waiting else 0):
             self._spool.replace([*(row for row, _ in self._absent), *self._waiting])
-        if under_way and self._spool.size_bytes > SPOOL_BYTES_MAX:
+        if in_flight and self._spool.size_bytes > SPOOL_BYTES_MAX:
             return
         jobs: list[Job] = []
         size = 0
         absent, self._absent = self._absent, []
-        for row, looks in absent:
-            size += self._take(row, looks, jobs)
+        for row, attempts in absent:
+            size += self._prepare(row, attempts, jobs)
         while self._waiting and size < _TICK_BYTES:
-            size += self._take(self._waiting.popleft(), 0, jobs)
+            size += self._prepare(self._waiting.popleft(), 0, jobs)
         if jobs:
-            self._handed += len(jobs)
+            self._submitted += len(jobs)
             self._publisher.put(jobs)
 
-    def _take(self, row: Row, looks: int, jobs: list[Job]) -> int:
+    def _prepare(self, row: Row, attempts: int, jobs: list[Job]) -> int:
         """Add a row and its batches to `jobs`, or postpone it. Return the bytes read."""
         data: bytes | None = b""
         if isinstance(row.event, Advanced):
             data = self._batches(row, row.event)
-        if data is None and looks < _LOOKS_MAX:
-            self._absent.append((row, looks + 1))
+        if data is None and attempts < _READ_ATTEMPTS_MAX:
+            self._absent.append((row, attempts + 1))
             return 0
         if data is None:
             lost = Missing("batches that are not here any more", 0)
@@ -221,18 +221,18 @@ class ClusterHistory:
         jobs.append((row, data))
         return len(data)
 
-    def _batches(self, row: Row, told: Advanced) -> bytes | None:
+    def _batches(self, row: Row, advance: Advanced) -> bytes | None:
         """The batches between two high watermarks; None when they cannot be read now."""
         assert self._broker is not None
         partition = self._broker.partition(row.topic, row.partition)
         if partition is None or partition.given_up:
             return None
         log = partition.log
-        at = max(told.start, log.start_offset)
+        at = max(advance.start, log.start_offset)
         pieces = []
-        while at < told.end:
+        while at < advance.end:
             try:
-                piece = log.copy(at, _PIECE_BYTES, told.end)
+                piece = log.copy(at, _PIECE_BYTES, advance.end)
             except (LogDamaged, StorageError):
                 return None
             if isinstance(piece, Refused) or not piece:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from orderwire.aio.server.cluster_history import ClusterHistory
 
 _LOG = logging.getLogger(__name__)
-_OFTEN = (RoundOpened, Committed, Sealed)
+_FREQUENT_EVENTS = (RoundOpened, Committed, Sealed)
 """Events whose rate grows with the load, and which are therefore logged at DEBUG.
 
 Each orphan is still logged at INFO, with its old and new offset. [R8]
@@ -190,7 +190,7 @@ class ClusterHost:
         self._advertised = advertised
         self._history = history
         self._kinds: dict[bytes, FrameKind] = {}
-        self._asked: dict[int, tuple[BrokerId, Answered]] = {}
+        self._requests: dict[int, tuple[BrokerId, Answered]] = {}
         self._next_number = count(1).__next__
         self._breaking = False
         self._server: HostOwner | None = None
@@ -353,22 +353,22 @@ class ClusterHost:
         detail: bytes = b"",
     ) -> None:
         """Send a request to another broker. `done` gets the result or a refusal."""
-        if len(self._asked) >= QUESTIONS_MAX:
+        if len(self._requests) >= QUESTIONS_MAX:
             done(
                 Refused(ErrorCode.POLICY_VIOLATION, "too many inter-broker requests are in flight")
             )
             return
         number = self._next_number()
-        asked = PeerRequest(number, question, topic.topic_id, index, value, detail)
-        if self.links.send_control(to, FrameKind.REQUEST, asked):
-            self._asked[number] = (to, done)
+        request = PeerRequest(number, question, topic.topic_id, index, value, detail)
+        if self.links.send_control(to, FrameKind.REQUEST, request):
+            self._requests[number] = (to, done)
         else:
             done(_OUT_OF_REACH)
 
     def _requested(self, source: BrokerId, message: PeerRequest | PeerResponse) -> None:
         """Handle another broker's request or response. The link calls `settled` afterwards."""
         if isinstance(message, PeerResponse):
-            waiting = self._asked.pop(message.number, None)
+            waiting = self._requests.pop(message.number, None)
             if waiting is not None:
                 error = ErrorCode(message.error)
                 failed = Refused(error, message.message)
@@ -380,12 +380,12 @@ class ClusterHost:
 
         def answer(result: int | bytes | Refused) -> None:
             if isinstance(result, Refused):
-                told = PeerResponse(number, -1, result.error, result.message)
+                response = PeerResponse(number, -1, result.error, result.message)
             elif isinstance(result, bytes):
-                told = PeerResponse(number, 0, ErrorCode.NONE, "", result)
+                response = PeerResponse(number, 0, ErrorCode.NONE, "", result)
             else:
-                told = PeerResponse(number, result, ErrorCode.NONE, "")
-            self.links.send_control(source, FrameKind.RESPONSE, told)
+                response = PeerResponse(number, result, ErrorCode.NONE, "")
+            self.links.send_control(source, FrameKind.RESPONSE, response)
 
         def serve(replicas: Any, now: Instant) -> None:
             question, place, value = (
@@ -423,7 +423,7 @@ class ClusterHost:
             self.links.send_message(effect.to, frame_kind, topic.topic_id, index, effect.message)
         elif kind is Note:
             assert isinstance(effect, Note)
-            self._note(topic, index, effect.event)
+            self._log_event(topic, index, effect.event)
         else:
             self.driver.carry_out(topic, index, effect)
 
@@ -439,13 +439,13 @@ class ClusterHost:
         self.links.restart("a replica begins anew")
         self._turn(lambda replicas, now: replicas.lost.links_broken(now))
 
-    def _note(self, topic: Topic, index: int, event: Event) -> None:
+    def _log_event(self, topic: Topic, index: int, event: Event) -> None:
         self.events[type(event).__name__] += 1
         if isinstance(event, LostRange):
             certain = event.unclean or event.end > event.start
             level = logging.ERROR if certain else logging.WARNING
-            _LOG.log(level, "%s-%d: %s", topic.name, index, _lost(event))
-        often = isinstance(event, _OFTEN)
+            _LOG.log(level, "%s-%d: %s", topic.name, index, _describe_loss(event))
+        often = isinstance(event, _FREQUENT_EVENTS)
         _LOG.log(logging.DEBUG if often else logging.INFO, "%s-%d: %s", topic.name, index, event)
         if self._history is not None:
             self._history.noted(topic.name, index, event)
@@ -529,9 +529,9 @@ class ClusterHost:
 
     def disconnected(self, broker: BrokerId) -> None:
         """A link has closed, which fails its pending requests."""
-        for number, (to, done) in list(self._asked.items()):
+        for number, (to, done) in list(self._requests.items()):
             if to == broker:
-                del self._asked[number]
+                del self._requests[number]
                 self._turn(partial(_unanswered, done))
         self._turn(lambda replicas, now: replicas.disconnected(broker, now))
 
@@ -624,7 +624,7 @@ def _unanswered(done: Answered, replicas: Any, now: Any) -> None:
     done(_OUT_OF_REACH)
 
 
-def _lost(event: LostRange) -> str:
+def _describe_loss(event: LostRange) -> str:
     if event.unclean:
         known = f"; offsets below {event.end} were committed" if event.end > event.start else ""
         return (

@@ -272,7 +272,7 @@ class Connection(BufferedProtocol):
                 self._serve_frames()
                 self._flush()
             if self._outbox is not None and not self._closing:
-                self._make_room()
+                self._prepare_buffer()
         except (RemoteProtocolError, StorageError) as error:
             self._server.refused(self, error)
             self._flush()
@@ -294,7 +294,7 @@ class Connection(BufferedProtocol):
             size = int.from_bytes(buffer[self._head : start], "big", signed=True)
             if not 0 < size <= limit:
                 if (ports := server.deployment_ports) and buffer[self._head : start] == TCP_REQUEST:
-                    self._take(Reply([ports], len(ports), is_last=True), server.next_token())
+                    self._queue_reply(Reply([ports], len(ports), is_last=True), server.next_token())
                     self._head, self._starved = self._tail, True
                     return
                 raise RemoteProtocolError(f"a request of {size} bytes; expected 1 … {limit}")
@@ -333,7 +333,7 @@ class Connection(BufferedProtocol):
                     outcome = meter.answered(outcome, now)
                 self._throttle_for(meter.delay_ms(now))
             if isinstance(outcome, Reply):
-                self._take(outcome, token)
+                self._queue_reply(outcome, token)
             elif outcome is not Outcome.NOTHING:
                 slot = self._slot(token, parks=outcome is not Outcome.PENDING)
                 slot.meter = meter
@@ -361,7 +361,7 @@ class Connection(BufferedProtocol):
     def _end_pause(self) -> None:
         self._mute -= 1
         self.frame_since = self._server.clock.now()
-        self._go_on()
+        self._resume_or_close()
 
     def _serve_run(self, now: Instant) -> bool:
         """Try to serve, in one step, consecutive Produce requests that differ only in records."""
@@ -393,7 +393,7 @@ class Connection(BufferedProtocol):
         self.served += run.requests
         self.served_bytes += run.end - head
         if run.reply is not None:
-            self._take(run.reply, token, run.requests)
+            self._queue_reply(run.reply, token, run.requests)
         else:
             self._server.park(self._slot(token, parks=False, requests=run.requests))
         return True
@@ -404,7 +404,7 @@ class Connection(BufferedProtocol):
         self._waiting += requests
         return slot
 
-    def _take(self, reply: Reply, token: int, requests: int = 1) -> None:
+    def _queue_reply(self, reply: Reply, token: int, requests: int = 1) -> None:
         if reply.delay_ns:
             self._mute += 1
             self._server.fill_later(self._slot(token, parks=True), reply)
@@ -453,7 +453,7 @@ class Connection(BufferedProtocol):
         """Send the collected replies together, and resume parsing."""
         if self._outbox is not None and not self._closing:
             self._flush()
-            self._go_on()
+            self._resume_or_close()
 
     def _is_stopped(self) -> bool:
         outbox = self._outbox
@@ -471,7 +471,7 @@ class Connection(BufferedProtocol):
             )
         )
 
-    def _go_on(self) -> None:
+    def _resume_or_close(self) -> None:
         """Resume parsing if nothing blocks it, or close a connection that has finished."""
         outbox = self._outbox
         if outbox is None or self._transport is None:
@@ -489,7 +489,7 @@ class Connection(BufferedProtocol):
             self._run()
             self._server.after_turn()
             if self._ended:
-                self._go_on()
+                self._resume_or_close()
 
     # -- sending ----------------------------------------------------------------------------
 
@@ -521,24 +521,24 @@ class Connection(BufferedProtocol):
 
     def _sent(self) -> None:
         self.last = self._server.clock.now()
-        self._go_on()
+        self._resume_or_close()
 
     def _send_failed(self, error: OSError) -> None:
         self.abort()
 
     # -- receiving --------------------------------------------------------------------------
 
-    def _make_room(self) -> None:
+    def _prepare_buffer(self) -> None:
         """Ensure buffer space for the next read, or pause reading."""
         have = self._tail - self._head
         if have == 0:
             self._head = self._tail = 0
         elif not self._starved:
-            self._read_on(len(self.get_buffer(-1)) > 0)
+            self._set_reading(len(self.get_buffer(-1)) > 0)
             return
         elif self._head + self._need > len(self._buffer):
             self._rearrange(have)
-        self._read_on(True)
+        self._set_reading(True)
 
     def _rearrange(self, have: int) -> None:
         """Move the incomplete frame to the front of the buffer, which grows if necessary.
@@ -556,7 +556,7 @@ class Connection(BufferedProtocol):
         self._buffer[:have] = old[self._head : self._tail]
         self._head, self._tail = 0, have
 
-    def _read_on(self, wanted: bool) -> None:
+    def _set_reading(self, wanted: bool) -> None:
         if self._transport is None or wanted == self._reading or self._ended:
             return
         self._reading = wanted
@@ -598,14 +598,14 @@ class Connection(BufferedProtocol):
         """Stop reading, and close once the outbox is empty."""
         self._closing = True
         self._forget_parked()
-        self._read_on(False)
-        self._go_on()
+        self._set_reading(False)
+        self._resume_or_close()
 
     def drain(self) -> None:
         """Stop reading requests, but respond to those that were accepted."""
         self._draining = True
         self._forget_parked()
-        self._read_on(False)
+        self._set_reading(False)
 
     @property
     def backlog_bytes(self) -> int:

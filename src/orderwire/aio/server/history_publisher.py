@@ -21,7 +21,7 @@ from orderwire.verify.replicated.invariants import Committed, Event
 from orderwire.verify.replicated.kafka_batches import batches_of
 
 _LOG = logging.getLogger(__name__)
-_LOOK_S = 0.02
+_POLL_S = 0.02
 _RETRY_S = 0.5
 _WAIT_S = 600.0
 """Delivery timeout of rows. It is long, because a cluster may lack a majority for a while."""
@@ -91,7 +91,7 @@ class HistoryPublisher(threading.Thread):
         self._lost = lost
         self._queue: queue.SimpleQueue[list[Job] | None] = queue.SimpleQueue()
         self._stopping = threading.Event()
-        self._under_way: deque[tuple[int, list[Job]]] = deque()
+        self._in_flight: deque[tuple[int, list[Job]]] = deque()
         """Unacknowledged groups of rows, each with the value of `sink.sent` after its write."""
 
     def put(self, jobs: list[Job]) -> None:
@@ -110,7 +110,7 @@ class HistoryPublisher(threading.Thread):
         failures = 0
         while not self._stopping.is_set():
             with contextlib.suppress(queue.Empty):
-                timeout = _LOOK_S if self._under_way or pending else None
+                timeout = _POLL_S if self._in_flight or pending else None
                 pending += self._queue.get(timeout=timeout) or []
             if self._stopping.is_set():
                 return
@@ -119,7 +119,7 @@ class HistoryPublisher(threading.Thread):
                     sink = self._make_sink()
                 self._publish(sink, pending)
                 pending = []
-                if self._settle(sink):
+                if self._count_acknowledged(sink):
                     failures = 0
             except KafkaException as error:
                 _LOG.info("history: %s", error)
@@ -129,30 +129,32 @@ class HistoryPublisher(threading.Thread):
                 sink = None
                 failures += 1
                 # Some of these may be in the topic already; readers skip duplicates.
-                pending = [job for _, jobs in self._under_way for job in jobs] + pending
-                self._under_way.clear()
+                pending = [job for _, jobs in self._in_flight for job in jobs] + pending
+                self._in_flight.clear()
                 if failures >= FAILURES_MAX:
                     self.done += len(pending)
                     self._lost(Counter((row.topic, row.partition) for row, _ in pending))
                     pending, failures = [], 0
 
     def _publish(self, sink: RowSink, jobs: list[Job]) -> None:
-        for (writer, topic, partition), of in groupby(sorted(jobs, key=_place), key=_place):
+        for (writer, topic, partition), of in groupby(
+            sorted(jobs, key=_sequence_key), key=_sequence_key
+        ):
             noted = ((row.position, row.time_ns, event_of(row, data)) for row, data in of)
             for batch in noted_batches(self._run_id, topic, partition, writer, noted):
                 sink.write(batch)
         if jobs:
-            self._under_way.append((sink.sent, jobs))
+            self._in_flight.append((sink.sent, jobs))
 
-    def _settle(self, sink: RowSink) -> bool:
+    def _count_acknowledged(self, sink: RowSink) -> bool:
         """Add the acknowledged rows to `done`; return whether there were any."""
         sink.poll()
         before = self.done
-        while self._under_way and self._under_way[0][0] <= sink.acknowledged:
-            self.done += len(self._under_way.popleft()[1])
+        while self._in_flight and self._in_flight[0][0] <= sink.acknowledged:
+            self.done += len(self._in_flight.popleft()[1])
         return self.done > before
 
 
-def _place(job: Job) -> tuple[str, str, int]:
+def _sequence_key(job: Job) -> tuple[str, str, int]:
     row = job[0]
     return row.writer, row.topic, row.partition

@@ -68,7 +68,7 @@ _DRAIN_S = 2.0
 _LATE_NS = 20 * NS_PER_MS
 """A timer this late shows that the event loop stalled, so pending input is read first."""
 _READ_FIRST_S = 0.001
-_LOOK_S = 0.002
+_POLL_S = 0.002
 """Polling interval while a broker recovers its logs or stops."""
 
 
@@ -164,11 +164,11 @@ class BrokerServer:
             cluster=host,
             open_replica=None if open_replica is None else self._replica_opener(open_replica),
             guard=guard,
-            aside=self._open_aside,
+            aside=self._run_in_worker,
             space=files.space,
             remove_replica=partial(files.remove_replica, node_id=settings.node_id),
         )
-        self.broker.compress_aside = partial(self._open_aside, worker=self._compressor)
+        self.broker.compress_aside = partial(self._run_in_worker, worker=self._compressor)
         self.broker.loggers = ProcessLoggers()
         self._timer = DeadlineTimer(self.broker.next_deadline, self.clock.now, self._wake)
         self.broker.check_space(self.clock.now())
@@ -201,7 +201,7 @@ class BrokerServer:
             ports = {port for _, port in (self.address, *self.addresses.values())}
             disconnect_clients(descriptors, ports)
 
-    def _open_aside(
+    def _run_in_worker(
         self,
         job: Callable[[], Any],
         then: Callable[[Any, Instant], None],
@@ -271,11 +271,13 @@ class BrokerServer:
                 advertise,
                 member,
                 None if cluster is None else cluster.open_replica,
-                None if security is None else cls._guarded(data, security, alone=cluster is None),
+                None
+                if security is None
+                else cls._create_guard(data, security, alone=cluster is None),
                 tls,
             )
             if security is None:  # users can be prepared before SASL is enabled
-                server.broker.users = cls._guarded(data, None, alone=cluster is None)
+                server.broker.users = cls._create_guard(data, None, alone=cluster is None)
                 server.broker.users.dormant = True
             elif is_readable_by_all(data):
                 server._warn(
@@ -299,13 +301,13 @@ class BrokerServer:
         return server
 
     @staticmethod
-    def _guarded(data: Path, security: SecuritySettings | None, *, alone: bool) -> Guard:
-        chance, lazy = SystemRandom(), security is None
+    def _create_guard(data: Path, security: SecuritySettings | None, *, alone: bool) -> Guard:
+        rng, lazy = SystemRandom(), security is None
         security = security or SecuritySettings()
         if not alone:  # the driver loads the secret, users and ACLs later
-            return Guard(security, b"", chance)
-        store = FileSecurityStore(PrivateStorage(data), chance, lazy=lazy)
-        guard = Guard(security, store.secret, chance)
+            return Guard(security, b"", rng)
+        store = FileSecurityStore(PrivateStorage(data), rng, lazy=lazy)
+        guard = Guard(security, store.secret, rng)
         store.tell(guard)
         return guard
 
@@ -347,7 +349,7 @@ class BrokerServer:
         opening, until = self.broker.opening, self.loop.time() + _RECOVERY_S
         opening.start(self.clock.now())
         while opening and self.loop.time() < until and not self.failed.done():
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         if self._failure is not None and self.host is None:
             raise self._failure
         if opening:
@@ -375,7 +377,7 @@ class BrokerServer:
                 and (self._parked or any(one.backlog_bytes for one in self._connections))
             )
         ):
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         self._timer.close()
         if self.host is not None:  # other brokers now take over our partitions
             await self.host.close()
@@ -549,10 +551,10 @@ class BrokerServer:
         if self.host is not None:
             self.host.flush()
         for aside in broker.parked.take_asides():
-            self._look_aside(aside)
+            self._verify_password(aside)
         piece = broker.scrub.take()
         if piece is not None:
-            self._read_aside(piece)
+            self._scrub_piece(piece)
         while broker.warnings.pending:
             _LOG.warning("%s", broker.warnings.pending.popitem()[1])
         for partition, reason in broker.take_damages():
@@ -565,7 +567,7 @@ class BrokerServer:
             )
         self._timer.rearm_soon()
 
-    def _look_aside(self, aside: Aside) -> None:
+    def _verify_password(self, aside: Aside) -> None:
         """Derive a key from a password in a separate thread, so that it delays no commit."""
         if self._login_worker is None:
             self._login_worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-login")
@@ -578,7 +580,7 @@ class BrokerServer:
 
         future.add_done_callback(found)
 
-    def _read_aside(self, piece: Piece) -> None:
+    def _scrub_piece(self, piece: Piece) -> None:
         """Scrub part of a log in a separate thread, so that it delays no commit."""
         if self._scrub_worker is None:
             self._scrub_worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-scrub")

@@ -10,7 +10,7 @@ from orderwire.broker.wire.parts import FileSlice, Part
 
 _AHEAD_BYTES = 256 << 10
 """Limit on the transport's write buffer, and so on how far files are read ahead."""
-_LOOK_S = 0.005
+_POLL_S = 0.005
 """Polling interval for the transport's buffer, which causes no callback unless it was full."""
 
 
@@ -33,7 +33,7 @@ class TlsOutbox:
         self._queue: deque[Part] = deque()
         self._queued_bytes = 0
         self._is_closed = False
-        self._look: TimerHandle | None = None
+        self._poll_timer: TimerHandle | None = None
         transport.set_write_buffer_limits(high=_AHEAD_BYTES, low=0)
 
     @property
@@ -62,9 +62,9 @@ class TlsOutbox:
     def close(self) -> None:
         """Drop what is left."""
         self._is_closed = True
-        if self._look is not None:
-            self._look.cancel()
-            self._look = None
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+            self._poll_timer = None
         self._queue.clear()
         self._queued_bytes = 0
 
@@ -102,13 +102,13 @@ class TlsOutbox:
             transport.write(data)
             if self._is_closed:  # writing found the connection broken
                 return
-        if self._look is None and (queue or self._ahead_bytes()):
-            self._look = self._loop.call_later(_LOOK_S, self._again)
+        if self._poll_timer is None and (queue or self._ahead_bytes()):
+            self._poll_timer = self._loop.call_later(_POLL_S, self._poll)
 
-    def _again(self) -> None:
-        self._look = None
+    def _poll(self) -> None:
+        self._poll_timer = None
         self._pump()
-        if not self._is_closed and self._look is None:
+        if not self._is_closed and self._poll_timer is None:
             self._sent()
 
     def _fail(self, error: OSError) -> None:

@@ -65,10 +65,10 @@ _KAZOO_LOG.setLevel(logging.ERROR)  # It warns at every attempt; we report state
 SERVERS_MAX = 16
 """Limit on the servers in a connection string."""
 CLOSED_AT_ONCE = "closed at once"
-_CALL_S = 2.0
+_PROBE_S = 2.0
 """Timeout of a diagnostic probe: for connecting, and for the server to close the connection."""
 _STATES_CLOSED = (kazoo_errors.ConnectionClosedError, kazoo_errors.SessionExpiredError)
-_NOT_HEARD = (*_STATES_CLOSED, kazoo_errors.ConnectionLoss, RequestTooLarge)
+_CLIENT_ERRORS = (*_STATES_CLOSED, kazoo_errors.ConnectionLoss, RequestTooLarge)
 """Errors that the client generates itself. Any other result proves that a server responded."""
 _FAILURES: dict[type[Exception], type[ZnodeFailure]] = {
     kazoo_errors.NoNodeError: NoZnode,
@@ -77,7 +77,7 @@ _FAILURES: dict[type[Exception], type[ZnodeFailure]] = {
     kazoo_errors.NotEmptyError: ZnodeNotEmpty,
     kazoo_errors.NoChildrenForEphemeralsError: NoChildrenHere,
 }
-_FOLLOWED = (kazoo_errors.RolledBackError, kazoo_errors.RuntimeInconsistency)
+_SECONDARY_ERRORS = (kazoo_errors.RolledBackError, kazoo_errors.RuntimeInconsistency)
 """The results of a failed transaction's other operations, which did not cause the failure."""
 Told: TypeAlias = Callable[[], None]
 SessionKey: TypeAlias = tuple[int, bytes]
@@ -193,7 +193,7 @@ class ZookeeperClient:
                 self._tls = ClientTlsFiles(access).client
         self._key = key
         self._failover: Failover | None = None
-        self._heard = _Heard()
+        self._connection_errors = _ErrorCapture()
         self._on_session = on_session
         self._where = Ensemble.parse(ensemble)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -218,7 +218,7 @@ class ZookeeperClient:
                 delay=settings.retry_min_ns / NS_PER_S,
                 max_delay=settings.retry_max_ns / NS_PER_S,
             ),
-            logger=self._heard.logger,
+            logger=self._connection_errors.logger,
             client_id=key,
             **_options(self._access),
         )
@@ -289,7 +289,7 @@ class ZookeeperClient:
 
         Raises ZnodeExists, NoZnode without a parent, and NoChildrenHere.
         """
-        made = await self._ask("create", path, data, ephemeral=ephemeral, sequence=sequence)
+        made = await self._request("create", path, data, ephemeral=ephemeral, sequence=sequence)
         return str(made)[len(self._where.chroot) :]
 
     async def ensure(self, path: str, data: bytes = b"") -> None:
@@ -300,43 +300,43 @@ class ZookeeperClient:
         """Work upwards, so that existing ancestors need not grant any permission."""
         with contextlib.suppress(ZnodeExists):
             try:
-                await self._ask_at("create", path, data)
+                await self._request_at("create", path, data)
             except NoZnode:
                 await self._ensure(path.rpartition("/")[0], b"")
-                await self._ask_at("create", path, data)
+                await self._request_at("create", path, data)
             except ZookeeperRefused:  # The server checks permission before existence.
-                if await self._ask_at("exists", path) is None:
+                if await self._request_at("exists", path) is None:
                     raise
 
     async def is_public(self, path: str, *, ignore_read: bool = False) -> bool:
         """Whether a znode grants a permission to `world:anyone`.  Raises NoZnode."""
-        entries, _ = await self._ask("get_acls", path)
+        entries, _ = await self._request("get_acls", path)
         ignored = Permissions.READ if ignore_read else 0
         return any(each.id == ANYONE_ID_UNSAFE and each.perms & ~ignored for each in entries)
 
     async def make_private(self, path: str) -> None:
         """Replace `world:anyone` with this client's user in a znode's ACL.  Raises NoZnode."""
-        entries, _ = await self._ask("get_acls", path)
+        entries, _ = await self._request("get_acls", path)
         kept = [each for each in entries if each.id != ANYONE_ID_UNSAFE]
         if kept != entries:
-            await self._ask("set_acls", path, kept + CREATOR_ALL_ACL)
+            await self._request("set_acls", path, kept + CREATOR_ALL_ACL)
 
     async def get(self, path: str, watch: Told | None = None) -> Znode:
         """Read a znode. Raises NoZnode, in which case no watch is set."""
-        data, stat = await self._ask("get", path, self._hint(watch))
+        data, stat = await self._request("get", path, self._hint(watch))
         return Znode(data or b"", stat.version, stat.czxid, stat.ctime, stat.ephemeralOwner)
 
     async def exists(self, path: str, watch: Told | None = None) -> bool:
         """Return whether a znode exists. `watch` also fires on its creation."""
-        return await self._ask("exists", path, self._hint(watch)) is not None
+        return await self._request("exists", path, self._hint(watch)) is not None
 
     async def sync(self, path: str) -> None:
         """Wait until our server has caught up with the ensemble's leader."""
-        await self._ask("sync", path)
+        await self._request("sync", path)
 
     async def children(self, path: str, watch: Told | None = None) -> list[str]:
         """Return the names below a znode, in no order.  Raises NoZnode."""
-        names: list[str] = await self._ask("get_children", path, self._hint(watch))
+        names: list[str] = await self._request("get_children", path, self._hint(watch))
         return names
 
     async def set(self, path: str, data: bytes, version: int = ANY_VERSION) -> int:
@@ -344,7 +344,7 @@ class ZookeeperClient:
 
         Raises BadVersion and NoZnode.
         """
-        stat = await self._ask("set", path, data, version)
+        stat = await self._request("set", path, data, version)
         return int(stat.version)
 
     def set_from_thread(self, path: str, data: bytes, session: int) -> Any:
@@ -356,7 +356,7 @@ class ZookeeperClient:
 
     async def delete(self, path: str, version: int = ANY_VERSION) -> None:
         """Delete a znode if it has this version.  Raises BadVersion, NoZnode, ZnodeNotEmpty."""
-        await self._ask("delete", path, version)
+        await self._request("delete", path, version)
 
     async def multi(self, *operations: Operation) -> list[Made]:
         """Apply the operations atomically. Raises MultiRefused, which names the failed one."""
@@ -378,9 +378,9 @@ class ZookeeperClient:
             return work.commit_async()
 
         what = f"a transaction at {operations[0].path}"
-        results = await self._answer(start, what)
+        results = await self._execute(start, what)
         for index, result in enumerate(results):
-            if isinstance(result, Exception) and not isinstance(result, _FOLLOWED):
+            if isinstance(result, Exception) and not isinstance(result, _SECONDARY_ERRORS):
                 found = _FAILURES.get(type(result))
                 if found is None:
                     raise self._refusal(result, what) from result
@@ -390,16 +390,16 @@ class ZookeeperClient:
     def _hint(self, watch: Told | None) -> "_Hint | None":
         return None if watch is None or self._loop is None else _Hint(self._loop, watch)
 
-    async def _ask(self, name: str, path: str, *arguments: Any, **options: Any) -> Any:
-        return await self._ask_at(name, self._where.chroot + path, *arguments, **options)
+    async def _request(self, name: str, path: str, *arguments: Any, **options: Any) -> Any:
+        return await self._request_at(name, self._where.chroot + path, *arguments, **options)
 
-    async def _ask_at(self, name: str, path: str, *arguments: Any, **options: Any) -> Any:
+    async def _request_at(self, name: str, path: str, *arguments: Any, **options: Any) -> Any:
         def start(kazoo: Any) -> Any:
             return getattr(kazoo, f"{name}_async")(path, *arguments, **options)
 
-        return await self._answer(start, f"{name} of {path}", path)
+        return await self._execute(start, f"{name} of {path}", path)
 
-    async def _answer(self, start: Callable[[Any], Any], what: str, path: str = "") -> Any:
+    async def _execute(self, start: Callable[[Any], Any], what: str, path: str = "") -> Any:
         """Run a kazoo request with a timeout, and translate its errors."""
         try:
             async with asyncio.timeout(self.settings.reply_ns / NS_PER_S):
@@ -441,7 +441,7 @@ class ZookeeperClient:
 
         def settle(result: Any) -> None:
             error = None if result.successful() else result.exception
-            if kazoo is self._kazoo and not isinstance(error, _NOT_HEARD):
+            if kazoo is self._kazoo and not isinstance(error, _CLIENT_ERRORS):
                 self.heard_ns = max(self.heard_ns, sent_ns)
             if done.done():
                 return
@@ -461,13 +461,13 @@ class ZookeeperClient:
         """Return ": " and the likely reason why there is no connection, or an empty string."""
         if self._connected.is_set():
             return ""
-        asked = [_silent_call(server) for server in self._where.servers]
-        if CLOSED_AT_ONCE in await asyncio.gather(*asked):
+        probes = [_silent_call(server) for server in self._where.servers]
+        if CLOSED_AT_ONCE in await asyncio.gather(*probes):
             return (
                 ": a server closes connections immediately; it may be at its connection limit"
                 " (maxClientCnxns, by default 60 per client address)"
             )
-        last = self._heard.last
+        last = self._connection_errors.last
         if "broken" in last and self._access.ca is None:
             last += "; if the server requires TLS, specify its CA (--zookeeper-ca)"
         return f": {last}" if last else ""
@@ -478,9 +478,9 @@ class ZookeeperClient:
         """Called by kazoo in its own thread."""
         assert self._loop is not None
         with contextlib.suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon_threadsafe(self._told_by, kazoo, _SESSIONS[state])
+            self._loop.call_soon_threadsafe(self._on_state, kazoo, _SESSIONS[state])
 
-    def _told_by(self, kazoo: Any, session: Session) -> None:
+    def _on_state(self, kazoo: Any, session: Session) -> None:
         if kazoo is self._kazoo:
             self._told(session)
 
@@ -566,7 +566,7 @@ def _made(result: Any, skipped: int) -> Made:
     return None if isinstance(result, bool) else int(result.version)
 
 
-class _Heard:
+class _ErrorCapture:
     """Captures the last connection error, which kazoo only logs before it retries."""
 
     def __init__(self) -> None:
@@ -577,9 +577,9 @@ class _Heard:
         self.logger.addHandler(handler)
 
     def _emit(self, record: logging.LogRecord) -> None:
-        said = record.getMessage()
-        if "CONNECTING" not in said:  # That state change would hide its cause.
-            self.last = said.removeprefix("Connection dropped: ")
+        message = record.getMessage()
+        if "CONNECTING" not in message:  # That state change would hide its cause.
+            self.last = message.removeprefix("Connection dropped: ")
         if record.levelno >= logging.ERROR:
             _KAZOO_LOG.handle(record)
 
@@ -588,14 +588,14 @@ async def _silent_call(server: str) -> str:
     """Connect without sending. Return CLOSED_AT_ONCE if the server closes, and otherwise ""."""
     host, port = split_address(server)
     try:
-        async with asyncio.timeout(_CALL_S):
+        async with asyncio.timeout(_PROBE_S):
             reader, writer = await asyncio.open_connection(host, port)
     except (ConnectionResetError, BrokenPipeError):  # Closed before the loop saw the connection.
         return CLOSED_AT_ONCE
     except (OSError, TimeoutError):
         return ""
     try:
-        async with asyncio.timeout(_CALL_S):
+        async with asyncio.timeout(_PROBE_S):
             return "" if await reader.read(1) else CLOSED_AT_ONCE
     except TimeoutError:
         return ""

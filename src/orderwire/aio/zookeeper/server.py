@@ -92,7 +92,7 @@ rootLogger.appenderRef.file.ref = file
 """
 """Warnings and errors go to a file of bounded size in the server's folder."""
 
-_WATCH = """
+_WATCHDOG_SCRIPT = """
 read -r word
 [ "$word" = done ] && exit 0
 kill -9 "$1" 2>/dev/null
@@ -219,12 +219,12 @@ class ManagedZookeeper:
 
     def responds(self) -> bool:
         """Whether it answers a request within a second. Blocks."""
-        reply = _asked(self.settings.host, self._port, self._probe)
+        reply = _query_conf(self.settings.host, self._port, self._probe)
         return b"dataDir=" in reply or self._lacks_leader(reply)
 
     def has_leader(self) -> bool:
         """Whether it serves clients. Blocks."""
-        return b"dataDir=" in _asked(self.settings.host, self._port, self._probe)
+        return b"dataDir=" in _query_conf(self.settings.host, self._port, self._probe)
 
     def _lacks_leader(self, reply: bytes) -> bool:
         return self.settings.ensemble is not None and _NO_LEADER in reply
@@ -273,12 +273,12 @@ class ManagedZookeeper:
     def _launch(self, program: str, jars: list[Path]) -> None:
         settings, data = self.settings, self.data
         with contextlib.ExitStack() as stack:
-            port = stack.enter_context(_held(settings.host, self._port))
+            port = stack.enter_context(_reserve_port(settings.host, self._port))
             lock = stack.enter_context(_locked(data))
             port_number = port.getsockname()[1]
             java_host, java_socket = settings.host, port
             if self._tls_files is not None:
-                java_host, java_socket = LOOPBACK, stack.enter_context(_held(LOOPBACK, 0))
+                java_host, java_socket = LOOPBACK, stack.enter_context(_reserve_port(LOOPBACK, 0))
             java_port = java_socket.getsockname()[1]
             if sys.platform != "linux":  # Elsewhere, our bound socket would block the server's.
                 java_socket.close()
@@ -299,24 +299,32 @@ class ManagedZookeeper:
             (data / "logging.properties").write_text(_LOGGING)
             for old in data.glob("zookeeper.log*"):
                 old.unlink()
-            order = [program, f"-Xmx{settings.heap_mib}m", "-XX:+UseSerialGC", "-Xshare:auto"]
-            order += [f"-Xms{min(settings.heap_mib, _INITIAL_HEAP_MIB)}m"]
-            order += ["-XX:TieredStopAtLevel=1", "-XX:-UsePerfData", "-XX:+ExitOnOutOfMemoryError"]
-            order += [f"-Dzookeeper.preAllocSize={settings.log_kib}"]
-            order += ["-Dlog4j2.configurationFile=logging.properties"]
-            order += [f"-Dzookeeper.snapCount={settings.snapshot_transactions}"]
-            order += JAVA_OPTIONS if settings.ensemble else ()
-            order += ["-Dzookeeper.jmx.log4j.disable=true", "-cp", os.pathsep.join(map(str, jars))]
-            order += ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(config)]
+            arguments = [program, f"-Xmx{settings.heap_mib}m", "-XX:+UseSerialGC", "-Xshare:auto"]
+            arguments += [f"-Xms{min(settings.heap_mib, _INITIAL_HEAP_MIB)}m"]
+            arguments += [
+                "-XX:TieredStopAtLevel=1",
+                "-XX:-UsePerfData",
+                "-XX:+ExitOnOutOfMemoryError",
+            ]
+            arguments += [f"-Dzookeeper.preAllocSize={settings.log_kib}"]
+            arguments += ["-Dlog4j2.configurationFile=logging.properties"]
+            arguments += [f"-Dzookeeper.snapCount={settings.snapshot_transactions}"]
+            arguments += JAVA_OPTIONS if settings.ensemble else ()
+            arguments += [
+                "-Dzookeeper.jmx.log4j.disable=true",
+                "-cp",
+                os.pathsep.join(map(str, jars)),
+            ]
+            arguments += ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(config)]
             (data / "zookeeper.out").unlink(missing_ok=True)
             self._java = spawn(
-                order,
+                arguments,
                 data / "zookeeper.out",
                 cwd=data,
                 pass_fds=(lock,),  # The server inherits the lock.
                 env={**os.environ, "LC_ALL": "C.UTF-8"},  # For non-ASCII paths.
             )
-            self._watch()
+            self._start_watchdog()
             try:
                 self._wait(java_host, java_port)
                 if self._proxy is not None:
@@ -326,10 +334,10 @@ class ManagedZookeeper:
                 raise
         self._port = port_number
 
-    def _watch(self) -> None:
+    def _start_watchdog(self) -> None:
         """Start the watchdog that kills the server if this process dies."""
         temporary = "" if self._given is not None else str(self.data)
-        command = ["/bin/sh", "-c", _WATCH, "sh", str(self.pid), temporary]
+        command = ["/bin/sh", "-c", _WATCHDOG_SCRIPT, "sh", str(self.pid), temporary]
         self._watcher = spawn(command, Path(os.devnull), stdin=subprocess.PIPE)
 
     def _wait(self, host: str, port: int) -> None:
@@ -344,7 +352,7 @@ class ManagedZookeeper:
                     explain_corruption(self.data, replicated=self.settings.ensemble is not None)
                     or f"ZooKeeper exited with status {status}: {self.said()}"
                 )
-            reply = _asked(host, port, self._proxy.context() if self._proxy else None)
+            reply = _query_conf(host, port, self._proxy.context() if self._proxy else None)
             if ours in reply or self._lacks_leader(reply):
                 return
             time.sleep(_PROBE_S)
@@ -426,12 +434,12 @@ def _check_no_foreign_files(data: Path) -> None:
             )
 
 
-def _jars(begins: tuple[str, ...]) -> list[Path]:
+def _jars(prefixes: tuple[str, ...]) -> list[Path]:
     """Return the jars with these prefixes. Raises LocalProtocolError if PySpark lacks one."""
     found = importlib.util.find_spec("pyspark")
     places = [] if found is None else list(found.submodule_search_locations or ())
     jars: list[Path] = []
-    for begin in begins:
+    for begin in prefixes:
         named = [jar for place in places for jar in Path(place, "jars").glob(f"{begin}*.jar")]
         if not named:
             raise LocalProtocolError(
@@ -494,7 +502,7 @@ def _property(text: str) -> str:
     )
 
 
-def _held(host: str, port: int) -> socket.socket:
+def _reserve_port(host: str, port: int) -> socket.socket:
     """Bind a port without listening, which on Linux reserves it until the server listens."""
     family, _, _, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     held = socket.socket(family, socket.SOCK_STREAM)
@@ -520,7 +528,7 @@ def _locked(data: Path) -> Iterator[int]:
         os.close(lock)
 
 
-def _asked(host: str, port: int, tls: ssl.SSLContext | None) -> bytes:
+def _query_conf(host: str, port: int, tls: ssl.SSLContext | None) -> bytes:
     """Return the server's response to `conf`, or no bytes if it does not respond."""
     reply = b""
     try:

@@ -171,9 +171,9 @@ class Backbones:
             _LOG.warning("cannot get an id on backbone %s: it is full", indication.backbone)
         elif isinstance(indication, RoleChanged) and indication.is_gateway:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(JOIN_WARN_S, self._look)
+            self._timer = loop.call_later(JOIN_WARN_S, self._warn_if_not_joined)
 
-    def _look(self) -> None:
+    def _warn_if_not_joined(self) -> None:
         for name, identity in self.state.ids.items():
             if identity is None:
                 _LOG.warning("could not join backbone %s within %g s", name, JOIN_WARN_S)

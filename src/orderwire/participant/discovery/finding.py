@@ -34,7 +34,7 @@ class Finding:
             LocalProtocolError: This participant uses static membership.
         """
         self._opened()
-        others = self._domain_of_others()
+        others = self._require_discovery()
         own, foreign = sorted(others.peers.items()), sorted(others.foreign.peers.items())
         return [*(peer for _, peer in own), *(peer for _, peer in foreign)]
 
@@ -44,7 +44,7 @@ class Finding:
         Args:
             peer: An entry of `peers`.
         """
-        own = self._domain_of_others().offers
+        own = self._require_discovery().offers
         return peer.offers_to(own).shared_with(own)
 
     @property
@@ -64,7 +64,7 @@ class Finding:
             LocalProtocolError: This participant uses static membership.
         """
         self._opened()
-        return self._domain_of_others().listens
+        return self._require_discovery().listens
 
     @property
     def endpoints(self) -> tuple[EndpointData, ...]:
@@ -74,7 +74,7 @@ class Finding:
             LocalProtocolError: This participant uses static membership.
         """
         self._opened()
-        return self._domain_of_others().endpoints
+        return self._require_discovery().endpoints
 
     @property
     def discovery_counters(self) -> DiscoveryCounters:
@@ -84,7 +84,7 @@ class Finding:
             LocalProtocolError: This participant uses static membership.
         """
         endpoint = self._opened()
-        return self._domain_of_others().counters(endpoint.unknown + endpoint.connections.unknown)
+        return self._require_discovery().counters(endpoint.unknown + endpoint.connections.unknown)
 
     @property
     def matching(self) -> Matching:
@@ -103,7 +103,7 @@ class Finding:
         else:
             await self.matching.wait_known(lambda: members.present, ANNOUNCEMENTS_S)
 
-    def _domain_of_others(self) -> Discovering:
+    def _require_discovery(self) -> Discovering:
         if not isinstance(self._members, Discovering):
             raise LocalProtocolError(
                 f"{self.name!r} uses a static member list and has no discovery; create it with "

@@ -38,11 +38,11 @@ class Foreigners:
         self.malformed = 0
         """Invalid entries, counted once per version."""
         self._local: Address | None = None
-        self._told: dict[Hashable, tuple[ForeignData, ...]] = {}
+        self._by_gateway: dict[Hashable, tuple[ForeignData, ...]] = {}
         self._entries: dict[tuple[str, int], ForeignData] = {}
         self._offers = Offers(())
-        self._calling: asyncio.Task[None] | None = None
-        self._again = asyncio.Event()
+        self._probing: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()
 
     def call_from(self, host: str) -> None:
         """Probe from this host, to which our data sockets are bound."""
@@ -50,33 +50,33 @@ class Foreigners:
 
     def tell(self, gateway: Hashable, entries: tuple[ForeignData, ...]) -> None:
         """Replace a gateway's entries. Pass an empty tuple when it has left."""
-        if self._told.get(gateway, ()) == entries:
+        if self._by_gateway.get(gateway, ()) == entries:
             return
         if entries:
-            self._told[gateway] = entries
+            self._by_gateway[gateway] = entries
         else:
-            del self._told[gateway]
-        every = merged(each for told in self._told.values() for each in told)
+            del self._by_gateway[gateway]
+        every = merged(each for reported in self._by_gateway.values() for each in reported)
         now = {each.origin: each for each in every}
         for origin in self._entries.keys() - now.keys():
             self.peers.pop(origin, None)
         for origin, entry in now.items():
             if self._entries.get(origin) != entry:
-                self._take(entry)
+                self._update_peer(entry)
         self._entries = now
-        self._look()
+        self._start_probing()
 
     def offer(self, offers: Offers) -> None:
         """Set the local topics, which determine the peers to probe."""
         self._offers = offers
-        self._look()
+        self._start_probing()
 
     def close(self) -> None:
         """Stop probing."""
-        if self._calling is not None:
-            self._calling.cancel()
+        if self._probing is not None:
+            self._probing.cancel()
 
-    def _take(self, entry: ForeignData) -> None:
+    def _update_peer(self, entry: ForeignData) -> None:
         before = self.peers.pop(entry.origin, None)
         try:
             whole = decode_map(entry.map)
@@ -95,7 +95,7 @@ class Foreigners:
             peer.reachable = before.reachable
         self.peers[entry.origin] = peer
 
-    def _concerning(self) -> list[ForeignPeer]:
+    def _peers_to_probe(self) -> list[ForeignPeer]:
         """Return the peers to probe, and clear `reachable` of those that need no probe."""
         found = []
         for _, peer in sorted(self.peers.items()):
@@ -105,34 +105,34 @@ class Foreigners:
                 peer.reachable = None
         return found[:CALLED_MAX]
 
-    def _look(self) -> None:
-        if not self._concerning():
+    def _start_probing(self) -> None:
+        if not self._peers_to_probe():
             return
-        self._again.set()
-        if self._calling is None:
-            self._calling = asyncio.get_running_loop().create_task(self._call_all())
+        self._changed.set()
+        if self._probing is None:
+            self._probing = asyncio.get_running_loop().create_task(self._probe_all())
 
-    async def _call_all(self) -> None:
+    async def _probe_all(self) -> None:
         """Probe new peers at once, and all peers periodically."""
-        room = asyncio.Semaphore(CALLS_MAX)
+        slots = asyncio.Semaphore(CALLS_MAX)
 
-        async def call(peer: ForeignPeer) -> None:
+        async def probe(peer: ForeignPeer) -> None:
             assert peer.address is not None
-            async with room:
-                peer.reachable = await self._answers(peer.address)
+            async with slots:
+                peer.reachable = await self._is_reachable(peer.address)
 
-        while peers := self._concerning():
-            self._again.clear()
+        while peers := self._peers_to_probe():
+            self._changed.clear()
             fresh = [each for each in peers if each.reachable is None]
-            await asyncio.gather(*(call(each) for each in fresh or peers))
+            await asyncio.gather(*(probe(each) for each in fresh or peers))
             try:
                 async with asyncio.timeout(LOOK_S):
-                    await self._again.wait()
+                    await self._changed.wait()
             except TimeoutError:
                 pass
-        self._calling = None
+        self._probing = None
 
-    async def _answers(self, address: Address) -> bool:
+    async def _is_reachable(self, address: Address) -> bool:
         """Whether the address accepts a TCP connection. No data is sent."""
         try:
             async with asyncio.timeout(CALL_S):

@@ -36,7 +36,7 @@ class Kinds:
         `incarnations()` returns those of all members of our kind, including this one. `wrong(why)`
         is called if a member of the other kind is older than all of them.
         """
-        self._told = told
+        self._label = told
         self._interest_only = interest_only
         self._incarnations = incarnations
         self._wrong = wrong
@@ -50,7 +50,9 @@ class Kinds:
         if self._others.get(identity) != inc:
             self._others[identity] = inc
             if self._timer is None:
-                self._timer = asyncio.get_running_loop().call_later(SETTLE_S, self._judge)
+                self._timer = asyncio.get_running_loop().call_later(
+                    SETTLE_S, self._resolve_mismatch
+                )
         return True
 
     def gone(self, identity: int, inc: int) -> None:
@@ -63,13 +65,13 @@ class Kinds:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _judge(self) -> None:
+    def _resolve_mismatch(self) -> None:
         self._timer = None
         if not self._others:
             return
         oldest = min(self._others, key=self._others.__getitem__)
         why = (
-            f"{self._told} has interest_only={self._interest_only}, but participant {oldest} has "
+            f"{self._label} has interest_only={self._interest_only}, but participant {oldest} has "
             f"{not self._interest_only}: all members must use the same value"
         )
         if self._others[oldest] < min(self._incarnations()):

@@ -89,7 +89,7 @@ class DiscoveryRecorder:
         """Record a sent message."""
         peer = message.to if isinstance(message, Addressed) else None
         name, hop = type(message).__name__, getattr(message, "hop", 0)
-        self._carried(
+        self._write_message(
             lambda line, ahead: line.post(now + ahead, name, size_bytes, hop=hop, peer_id=peer)
         )
 
@@ -97,7 +97,7 @@ class DiscoveryRecorder:
         """Record a received message."""
         peer = message.frm if isinstance(message, Addressed) else None
         name, hop = type(message).__name__, getattr(message, "hop", 0)
-        self._carried(
+        self._write_message(
             lambda line, ahead: line.hear(now + ahead, name, size_bytes, hop=hop, peer_id=peer)
         )
 
@@ -166,7 +166,7 @@ class DiscoveryRecorder:
         entry = self._core.roster.entries.get(identity)
         return 0 if entry is None or entry.inc != inc else max(0, now - entry.fresh)
 
-    def _carried(self, write: _Write) -> None:
+    def _write_message(self, write: _Write) -> None:
         if self._line is None and len(self._early) >= EARLY_EVENTS_MAX:
             self.unrecorded += 1
         else:

@@ -293,7 +293,7 @@ class TotalDomain(TopicDomain):
         self._starts.install(members, left)
         for seat in left:
             self._counters.lost += self._defragmenter.abandon(seat.member.process)
-            self._tell(MemberChange(seat.name, False))
+            self._report_change(MemberChange(seat.name, False))
         self._strangers &= {member.process for member in members}
         self._seated()
         strangers = self._seats.strangers
@@ -382,7 +382,7 @@ class TotalDomain(TopicDomain):
         self.matching.reached[self.key] = self._seats.first_participants
         self.matching.seat(self.key, self._seats.participants)
 
-    def _tell(self, change: MemberChange) -> None:
+    def _report_change(self, change: MemberChange) -> None:
         for reader in self.readers:
             (reader._gate or reader).tell_change(change)
 
@@ -412,7 +412,7 @@ class TotalDomain(TopicDomain):
         """Send samples in as few messages as hold them; return each with its sample count."""
         to: tuple[TotalGroup | None, int] | None
         if origin_of(envelopes[0].meta) is None:
-            to = self._to(outlet, len(envelopes))
+            to = self._destinations(outlet, len(envelopes))
         else:  # all members track the order of durable samples
             to = self._group if self._joined.is_set() else None, EVERYBODY
         if to is None:
@@ -442,7 +442,7 @@ class TotalDomain(TopicDomain):
             for prefix, (body, count, size) in zip(prefixes, messages, strict=True)
         ]
 
-    def _to(self, outlet: Outlet, samples: int) -> tuple[TotalGroup | None, int] | None:
+    def _destinations(self, outlet: Outlet, samples: int) -> tuple[TotalGroup | None, int] | None:
         """Return the group (`None` while joining) and the members that may read this, if any."""
         group = self._group
         if not self._joined.is_set():
@@ -598,37 +598,37 @@ class TotalDomain(TopicDomain):
             if payload.startswith(STARTS):
                 self._starts.receive(source, decode_starts(payload))
                 return
-            said = decode(payload)
+            decoded = decode(payload)
         except RemoteProtocolError:
             self._counters.malformed += 1
             return
-        if isinstance(said, Greeting):
-            if self._authenticate(group, source, said.name):
-                self._greeted_by(group, source, said)
+        if isinstance(decoded, Greeting):
+            if self._authenticate(group, source, decoded.name):
+                self._greeted_by(group, source, decoded)
             else:
                 self._strangers.add(source)
             return
-        if said.topic == HANDOVER_TOPIC:
-            self.agreed.take_over(said.envelopes)
+        if decoded.topic == HANDOVER_TOPIC:
+            self.agreed.take_over(decoded.envelopes)
             return
-        durable = self._count_durable(said.envelopes)
+        durable = self._count_durable(decoded.envelopes)
         seat = self._seats.at(source)
-        if seat is not None and not allows(self._identities[source].publish, said.topic):
+        if seat is not None and not allows(self._identities[source].publish, decoded.topic):
             self._counters.malformed += 1
             return
-        persistent = bool(said.envelopes) and decode_meta(said.envelopes[0].meta) is not None
+        persistent = bool(decoded.envelopes) and decode_meta(decoded.envelopes[0].meta) is not None
         if persistent and source not in self._strangers:
-            said = said._replace(envelopes=self.agreed.deliver(said, message.number))
-        readers = () if seat is None else self._readers_of(said.topic, source == group.me)
+            decoded = decoded._replace(envelopes=self.agreed.deliver(decoded, message.number))
+        readers = () if seat is None else self._readers_of(decoded.topic, source == group.me)
         self._counters.delivered += 1
         if seat is None or not readers:
             self._counters.unclaimed += not durable
             return
-        now = Instant(max(self.clock.now(), said.stamp))  # skew must not make a delay negative
-        envelopes = said.envelopes or [Envelope(each) for each in said.data]
-        schema = self._schemas.of(source, said.topic)
+        now = Instant(max(self.clock.now(), decoded.stamp))  # skew must not make a delay negative
+        envelopes = decoded.envelopes or [Envelope(each) for each in decoded.data]
+        schema = self._schemas.of(source, decoded.topic)
         samples = samples_of(
-            envelopes, said.topic, seat.name, message.number, said.stamp, now, now, schema
+            envelopes, decoded.topic, seat.name, message.number, decoded.stamp, now, now, schema
         )
         meta = samples[0].meta
         offered = VOLATILE if meta is None else TRANSIENT_LOCAL if meta[:1] == TAG else PERSISTENT
@@ -710,7 +710,7 @@ class TotalDomain(TopicDomain):
         if seat is not None:
             self._starts.seated(seat, greeting, own=source == group.me)
             self._seated()
-            self._tell(MemberChange(seat.name, True))
+            self._report_change(MemberChange(seat.name, True))
 
     def _report_starts(self, group: TotalGroup, source: ProcessId, greeting: Greeting) -> None:
         may_read = partial(allows, self._identities[source].subscribe)

@@ -96,7 +96,7 @@ class TotalGroup:
         self._inbox_packs = 0
         self._ready: deque[TotalMessage] = deque()
         self._arrived = asyncio.Event()
-        self._told = asyncio.Event()
+        self._state_changed = asyncio.Event()
         self._closed = False
         self._excluded: str | None = None
         """Why this member was excluded."""
@@ -108,7 +108,7 @@ class TotalGroup:
         """The number of the latest stored view that was processed."""
         self._own: Member | None = None
         self._was_in = False
-        self._heard_ns = 0
+        self._last_received_ns = 0
         self._tracing: GroupTracing | None = None
         self.malformed_packs = 0
 
@@ -272,8 +272,8 @@ class TotalGroup:
                         raise MembershipLostError(
                             f"not a member: {group._port.refused or group._excluded}"
                         )
-                    group._told.clear()
-                    await group._told.wait()
+                    group._state_changed.clear()
+                    await group._state_changed.wait()
         except BaseException as error:
             refused = None if group is None else group._port.refused
             if group is not None:
@@ -329,7 +329,7 @@ class TotalGroup:
         )
         clock = GroupClock(origin_ns=shared_origin_ns())
         member = TotalMember(
-            core, TachikawaSTCodec(), clock, limits, lambda told: group._take(told)
+            core, TachikawaSTCodec(), clock, limits, lambda told: group._on_indication(told)
         )
         port = ChannelPort.open(
             (host, 0),
@@ -346,7 +346,7 @@ class TotalGroup:
             ),
             received=member.on_pdu,
             drained=lambda: group._drained(),
-            told=lambda: group._heed(),
+            told=lambda: group._on_relay_status(),
             now=clock.now,
         )
         member.attach(port)
@@ -587,7 +587,7 @@ class TotalGroup:
                 except RemoteProtocolError:
                     self.malformed_packs += 1
 
-    def _take(self, told: Told) -> None:
+    def _on_indication(self, told: Told) -> None:
         if isinstance(told, Delivered):
             self._inbox.append(told)
             self._inbox_packs += 1
@@ -598,7 +598,7 @@ class TotalGroup:
                 self._seen |= 1 << member.process
             if self._views is not None:
                 self._views.installed(told.number)
-            self._told.set()
+            self._state_changed.set()
         elif isinstance(told, Suspected):
             if self._views is not None:
                 self._views.look_again()
@@ -647,11 +647,11 @@ class TotalGroup:
         if self._excluded is None:
             self._excluded = why
             self._member.close()
-            self._told.set()
+            self._state_changed.set()
             self._arrived.set()
 
     def _drained(self) -> None:
-        self._heard_ns = self._member.now()
+        self._last_received_ns = self._member.now()
         self._member.on_drained()
 
     # ------------------------------------------------------------------ joining and leaving
@@ -660,8 +660,8 @@ class TotalGroup:
         while self._port.present & wanted != wanted:
             if self._port.refused is not None:
                 raise LocalProtocolError(self._port.refused)
-            self._told.clear()
-            await self._told.wait()
+            self._state_changed.clear()
+            await self._state_changed.wait()
 
     def _absent(self, relay: str, members: int) -> str:
         """Describe which members are missing, or that the relay is."""
@@ -677,9 +677,9 @@ class TotalGroup:
             return " (the relay needs an open TCP port)"
         return " (with credentials, the relay needs --tls-cert and an open TCP port)"
 
-    def _heed(self) -> None:
+    def _on_relay_status(self) -> None:
         """Handle a status update from the relay."""
-        self._told.set()
+        self._state_changed.set()
         if self._port.replaced is not None:
             self._exclude(self._port.replaced)
 
@@ -704,7 +704,7 @@ class TotalGroup:
                 await self.settled()
                 while (
                     self._views is None
-                    and (left_ns := self._heard_ns + linger_ns - self._member.now()) > 0
+                    and (left_ns := self._last_received_ns + linger_ns - self._member.now()) > 0
                 ):
                     await asyncio.sleep(left_ns / NS_PER_S)
             rested = self._member.core.is_at_rest
