@@ -65,7 +65,7 @@ class BrokerProcess:
         self.http = http
         """Where it serves metrics, if it was given `--http`."""
         self.log = log
-        """What it wrote to standard error."""
+        """The file that receives its standard error."""
 
     @classmethod
     def start(
@@ -111,7 +111,7 @@ class BrokerProcess:
 
     @property
     def is_running(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the process is still running."""
         return self._process.poll() is None
 
     def cpu_seconds(self) -> float:

@@ -28,7 +28,7 @@ from orderwire.kernel import LocalProtocolError
 
 
 class ClusterProcess:
-    """Brokers 0 … n − 1, and a ZooKeeper server of their own where none is given."""
+    """Brokers 0 … n − 1, with a managed ZooKeeper server unless an ensemble is given."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class ClusterProcess:
         self.zookeeper = zookeeper
         """Address of the ensemble."""
         self.server = server
-        """The ZooKeeper server, where it is ours."""
+        """The managed ZooKeeper server, if there is one."""
         self.brokers: list[BrokerProcess] = []
         self._folder = folder
         self._options = options

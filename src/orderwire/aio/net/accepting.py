@@ -1,20 +1,20 @@
-"""How a listener ends: whoever was accepted has its protocol before the owner ends connections."""
+"""Closes a listener without leaking the connections that it has just accepted."""
 
 import asyncio
 
 from orderwire.aio.net.tls_listener import TlsListener
 
 _TURNS = 4
-"""In so many turns of the loop a connection that was accepted has been given to its protocol."""
+"""Event-loop iterations after which an accepted connection has reached its protocol."""
 
 
 async def accept_no_more(server: asyncio.Server | TlsListener) -> None:
     """Close a listener of the running loop.
 
-    The loop accepts in one turn, makes a transport in the next and calls `connection_made` in a
-    third.  A server of Python 3.11 that closes between these loses the connection, and its socket
-    with it; or its owner, who ends every connection that it knows, hears of one more afterwards,
-    which stays open.  So the loop accepts no more first, and what was accepted arrives.
+    The loop accepts in one iteration, creates a transport in the next and calls `connection_made`
+    in a third. If a Python 3.11 server closes in between, it leaks the socket, or the connection
+    appears after the owner has closed all others and stays open. So this stops accepting first, and
+    then waits for the accepted connections.
     """
     if isinstance(server, TlsListener):
         server.close()
@@ -25,10 +25,10 @@ async def accept_no_more(server: asyncio.Server | TlsListener) -> None:
         loop.remove_reader(listener.fileno())
     await turns()
     server.close()
-    await turns()  # uvloop has accepted until now, one in a turn
+    await turns()  # uvloop has kept accepting until now, once per iteration
 
 
 async def turns() -> None:
-    """Let the loop turn until what was accepted is known, or what was aborted is closed."""
+    """Yield until accepted connections have reached their protocols and aborted ones are closed."""
     for _ in range(_TURNS):
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Addresses: what they say about who can reach them, and their one way of writing."""
+"""Parses, classifies and resolves network addresses."""
 
 import asyncio
 import contextlib
@@ -66,7 +66,7 @@ def source_for(own: str, remote: str) -> tuple[str, int] | None:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return host and port of HOST:PORT; an IPv6 address stands in brackets.
+    """Split HOST:PORT, in which an IPv6 address has brackets.
 
     Raises LocalProtocolError on anything else.
     """
@@ -87,14 +87,14 @@ def join_address(host: str, port: int) -> str:
 
 
 async def looked_up(address: str) -> tuple[socket.AddressFamily, tuple[str, int]]:
-    """Return the family and the number of the host, and the port; IPv4 where there is a choice.
+    """Resolve HOST:PORT to its address family, IP address and port, preferring IPv4.
 
-    Raises LocalProtocolError on no address, OSError for a host that is not known.
+    Raises LocalProtocolError for an invalid address, and OSError for an unknown host.
     """
     host, port = split_address(address)
     with contextlib.suppress(ValueError):
         number = ipaddress.ip_address(host)
-        # A number needs no resolver, nor the thread that asks it.
+        # An IP address needs neither the resolver nor its thread.
         return socket.AF_INET if number.version == 4 else socket.AF_INET6, (str(number), port)
     loop = asyncio.get_running_loop()
     try:
@@ -106,7 +106,7 @@ async def looked_up(address: str) -> tuple[socket.AddressFamily, tuple[str, int]
 
 
 async def looked_up_ipv4(address: str) -> tuple[str, int]:
-    """Return the IPv4 number of the host, and the port.  Raises as `looked_up` does."""
+    """Resolve HOST:PORT to an IPv4 address and a port. Raises as `looked_up` does."""
     family, (number, port) = await looked_up(address)
     if family != socket.AF_INET:
         raise LocalProtocolError(f"{address} resolves to {number}: expected an IPv4 address")
@@ -138,10 +138,10 @@ async def interface_to(address: str) -> str:
 
 
 async def advertised(advertise: str, port: int) -> str:
-    """Return the numeric address that others shall call, from `HOST` or `HOST:PORT`.
+    """Resolve `HOST` or `HOST:PORT` to the numeric address that peers connect to.
 
-    `port` holds where none is given.  Raises LocalProtocolError for what nobody can call, OSError
-    for a host that is not known.
+    `port` is the default port. Raises LocalProtocolError for an invalid address, a wildcard or port
+    0, and OSError for an unknown host.
     """
     if advertise.count(":") > 1 and "[" not in advertise:
         advertise = f"[{advertise}]"
@@ -155,9 +155,9 @@ async def advertised(advertise: str, port: int) -> str:
 
 
 async def resolved(address: str) -> str:
-    """Return the address with the host's number in place of its name: peers know it by that.
+    """Return HOST:PORT with a numeric host, the form by which peers identify each other.
 
-    Raises LocalProtocolError on no address, OSError for a host that is not known.
+    Raises LocalProtocolError for an invalid address, and OSError for an unknown host.
     """
     _, (host, port) = await looked_up(address)
     return join_address(host, port)

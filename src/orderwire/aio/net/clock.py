@@ -26,7 +26,7 @@ STEP_MIN_NS = NS_PER_S
 """A smaller change of a clock's origin is not treated as a step."""
 
 _ORIGIN_READINGS = 16
-"""Tries to read both clocks without being interrupted between the two."""
+"""Attempts to read both clocks without an interruption between them."""
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -50,7 +50,7 @@ class GroupClock:
         origin_ns: int | None = None,
     ) -> None:
         self.monotonic_ns = monotonic_ns
-        """What advances it, for intervals."""
+        """The underlying monotonic clock, for measuring intervals."""
         self.wall_ns = wall_ns
         self.adjustment_ns = 0
         """How far it is ahead of the local clock; nonzero only in an `AdjustedClock`."""
@@ -116,15 +116,15 @@ def _origin(wall_ns: Callable[[], int], monotonic_ns: Callable[[], int], enough_
 
 
 def shared_origin_ns(folder: Path | None = None) -> int | None:
-    """Return wall minus monotonic time as this user's first process since the last step read it.
+    """Return the origin (wall minus monotonic time) that this user's processes share.
 
-    It is kept in a file, in the user's runtime folder or in shared memory.  Returns None where
-    that cannot be: then each process reads the clocks itself.
+    The first process after a boot or a clock step stores it in a file, in the user's runtime folder
+    or in shared memory. If that fails, this returns None and each process reads the clocks itself.
     """
     try:
         folder = folder or Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")
         boot = _BOOT_ID.read_text(encoding="ascii").strip()
-        # In a namespace of its own the monotonic clock counts from another instant.
+        # Each time namespace has its own monotonic clock.
         namespace = os.stat("/proc/self/ns/time").st_ino
         path = folder / f"orderwire-clock-2-{os.getuid()}-{boot}-{namespace}"
         origin_ns = _origin(time.time_ns, _uptime_ns)
@@ -183,7 +183,7 @@ class _Timex(ctypes.Structure):
 
 
 def kernel_clock_error() -> ClockError | None:
-    """Return the kernel's bound on the error of its clock, or None where it cannot be asked."""
+    """Return the kernel's bound on the error of its clock, or None if that is unavailable."""
     libc = ctypes.CDLL(None, use_errno=True)
     # macOS has only ntp_adjtime, whose structure starts with the same fields.
     adjtimex = getattr(libc, "adjtimex", None) or getattr(libc, "ntp_adjtime", None)

@@ -1,7 +1,7 @@
-"""UDP sockets: drained in one go, several datagrams a call where the kernel can segment.
+"""UDP sockets with batched reads, and with segmentation offload where the kernel has it.
 
-asyncio's own datagram transport takes one datagram per turn of the loop, into a new buffer each;
-`add_reader` with a drain loop takes all that wait, into one buffer, on any loop.
+asyncio's datagram transport reads one datagram per event-loop iteration, each into a new buffer.
+`add_reader` with a drain loop reads many into one reused buffer, and works on any event loop.
 """
 
 import asyncio
@@ -36,13 +36,13 @@ The last may be shorter. The buffer is valid until the call returns.
 """
 
 DATAGRAM_BYTES_MAX = 60_000
-"""Largest datagram, even where the path would take more."""
+"""Upper limit of the datagram size, even if the path MTU is larger."""
 
 DATAGRAM_BYTES_MIN = 508
-"""Smallest that a path may ask for."""
+"""Lower limit of the datagram size, even if the path MTU is smaller."""
 
 SOCKET_BUFFER_BYTES = 4 << 20
-"""Asked for; the kernel may give less."""
+"""The requested size. The kernel may grant less."""
 
 DRAIN_MAX = 64
 DRAIN_NS_MAX = RECEIVE_NS
@@ -51,7 +51,7 @@ DRAIN_NS_MAX = RECEIVE_NS
 POSTPONED_NS_MAX = 5 * NS_PER_MS
 
 READS_MAX = 1_000
-"""Turns that reading everything at once may take: a full socket buffer needs fewer."""
+"""Limit on the drains of one `read_all`. A full socket buffer needs fewer."""
 
 SEGMENTS_MAX = 64
 SEGMENTED_BYTES_MAX = 65_000
@@ -108,7 +108,7 @@ def open_multicast_socket(group: Address, interface: str, *, offload: bool = Tru
 
 
 def send_multicasts_on(udp: socket.socket, interface: str) -> None:
-    """Make this socket send multicasts on this interface, one hop, to members here too."""
+    """Send this socket's multicasts on an interface, with a TTL of 1 and with local loopback."""
     ip = socket.IPPROTO_IP
     with _says(f"multicasts on interface {interface}"):
         udp.setsockopt(ip, socket.IP_MULTICAST_IF, socket.inet_aton(interface))
@@ -123,7 +123,7 @@ def _bind(udp: socket.socket, address: Address) -> None:
 
 @contextlib.contextmanager
 def _says(where: str) -> Iterator[None]:
-    """Say of what an error is."""
+    """Prefix the message of an OSError with `where`."""
     try:
         yield
     except OSError as error:
@@ -216,7 +216,7 @@ class DatagramSocket:
         self._view = memoryview(self._buffer)
         self._loop = asyncio.get_running_loop()
         self.send_errors = 0
-        """Datagrams that the kernel did not take; they count as lost on the way."""
+        """Datagrams that the kernel refused. They are treated as network loss."""
         self.calls = 0
         """Send calls."""
         self.receive_bytes = udp.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
@@ -288,7 +288,7 @@ class DatagramSocket:
         try:
             self._socket.sendto(datagram, address)
         except OSError:
-            # A full socket buffer, an unreachable network: to the link both are loss.
+            # The link treats a full socket buffer or an unreachable network as packet loss.
             self.send_errors += 1
 
     def _send_segmented(self, data: list[bytes], address: Address) -> None:
@@ -333,7 +333,7 @@ class DatagramSocket:
         return True
 
     def read_all(self) -> None:
-        """Take what has arrived already: before something that must come after it."""
+        """Read the datagrams that have arrived, ahead of an event that must follow them."""
         for _ in range(READS_MAX):
             self._turn.left_ns = DRAIN_NS_MAX
             if not self._readable():

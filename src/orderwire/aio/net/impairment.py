@@ -1,6 +1,6 @@
-"""A worse network at the socket boundary: delay, loss, duplication, reordering, from one seed.
+"""Simulates delay, loss, duplication and reordering of outgoing datagrams, from one seed.
 
-Applied to datagrams as they leave.  Streams are left alone: TCP heals loss by itself.
+Streams are not affected, because TCP repairs loss itself.
 """
 
 import heapq
@@ -58,7 +58,7 @@ class Impairment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Extra delay of reordered datagrams, in milliseconds."""
 
     def __post_init__(self) -> None:
-        """Refuse what is no probability or no delay."""
+        """Validate the ratios and delays."""
         for name in ("loss_ratio", "duplicate_ratio", "reorder_ratio"):
             value = getattr(self, name)
             if not 0.0 <= value <= 1.0:
@@ -70,7 +70,7 @@ class Impairment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class Fates(Protocol):
-    """Decides what becomes of a datagram."""
+    """Decides whether a datagram is lost, delayed or duplicated."""
 
     def fate(self, to: ProcessId, data: bytes) -> Sequence[int]:
         """Return the delay of each copy that arrives, in ns: none is a loss, two a duplicate."""
@@ -78,7 +78,7 @@ class Fates(Protocol):
 
 
 class DrawnFates:
-    """Fates drawn from named streams, one per concern and destination."""
+    """Random outcomes, from one seeded RNG per destination and kind of fault."""
 
     def __init__(self, impairment: Impairment, me: ProcessId) -> None:
         self._impairment = impairment
@@ -94,7 +94,7 @@ class DrawnFates:
         return found
 
     def fate(self, to: ProcessId, data: bytes) -> Sequence[int]:
-        """Draw the fate of one datagram."""
+        """See `Fates.fate`."""
         impairment = self._impairment
         if impairment.loss_ratio and self._draw(to, "loss").random() < impairment.loss_ratio:
             return ()
@@ -130,7 +130,7 @@ class DrawnFates:
 
 
 class Impairer:
-    """Holds datagrams back until their time has come.  One timer for all of them."""
+    """Applies `Fates` to outgoing datagrams. All delayed datagrams share one timer."""
 
     def __init__(
         self, fates: Fates, send: Callable[[ProcessId, list[bytes]], None], now: Callable[[], int]
@@ -147,7 +147,7 @@ class Impairer:
         """Dropped because HELD_MAX datagrams were held already."""
 
     def datagrams(self, to: ProcessId, data: list[bytes]) -> None:
-        """Send these datagrams over the worse network."""
+        """Send these datagrams with simulated faults."""
         now = self._now()
         at_once = []
         for datagram in data:
@@ -178,6 +178,6 @@ class Impairer:
         self._timer.rearm()
 
     def close(self) -> None:
-        """Drop what is held."""
+        """Drop the delayed datagrams."""
         self._timer.close()
         self._held.clear()

@@ -6,9 +6,9 @@ _PROBES = 3
 
 
 def watch_silence(tcp: socket.socket, silence_s: float) -> None:
-    """Let the kernel break this connection when the other host does not answer for so long.
+    """Make the kernel close the connection if the peer's host is unresponsive for `silence_s`.
 
-    Probed when idle (keepalive), and when what was sent is not acknowledged (user timeout).
+    Keepalive covers an idle connection, and TCP_USER_TIMEOUT one with unacknowledged data.
     """
     tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     pause_s = max(1, round(silence_s / (1 + _PROBES)))

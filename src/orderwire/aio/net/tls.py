@@ -1,4 +1,4 @@
-"""Mutual TLS between the members of a domain: who has no certificate of its CA learns nothing."""
+"""Mutual TLS between a domain's members. Only peers with a certificate from its CA get data."""
 
 import ssl
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""Connections that begin with a TLS handshake: each counts from its first byte on.
+"""A TLS listener that counts each connection as soon as it is accepted.
 
-asyncio's own server tells of one when its handshake is over: until then nobody would count them.
+asyncio's server reports a connection only after its handshake, so limits would miss it until then.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from orderwire.aio.net.acceptor import Acceptor
 
 
 class TlsListener(Acceptor):
-    """A listening socket.  `handshakes` has those that are under way, by address."""
+    """A listening socket. `handshakes` counts those in progress, by remote host."""
 
     def __init__(
         self,
@@ -25,7 +25,7 @@ class TlsListener(Acceptor):
         may_enter: Callable[[str], bool],
         handshake_s: float,
     ) -> None:
-        """`may_enter(address)` says whether another one is taken; it tells why not."""
+        """`may_enter(host)` decides whether to accept a connection, and logs a refusal itself."""
         super().__init__(self._take, context, handshake_s)
         self.handshakes: Counter[str] = Counter()
         self._make = make
@@ -33,7 +33,7 @@ class TlsListener(Acceptor):
         self.address = ("", 0)
 
     async def bind(self, host: str, port: int, backlog: int) -> None:
-        """Take the address; `start` accepts.  Raises OSError."""
+        """Bind and listen. Accepting begins with `start`. Raises OSError."""
         found = await self._loop.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
@@ -64,5 +64,5 @@ class TlsListener(Acceptor):
         self.handshakes[host] -= 1
         if not self.handshakes[host]:
             del self.handshakes[host]
-        if task.cancelled() or task.exception() is not None:  # nothing came of it
+        if task.cancelled() or task.exception() is not None:  # the handshake did not complete
             accepted.close()

@@ -129,7 +129,7 @@ def _beside_log(partition: Path) -> list[Path]:
 
 
 class DataDirectoryInUse(OrderwireError):
-    """Another process has the data directory."""
+    """Another process has locked the data directory."""
 
 
 def lock_directory(directory: Path) -> int:
@@ -155,7 +155,7 @@ class BrokerFiles:
     """The data directory, locked."""
 
     def __init__(self, directory: Path, *, alone: bool = False) -> None:
-        """Lock the directory; make it when missing.
+        """Lock the directory, creating it if necessary.
 
         `alone` refuses the directory of a cluster member.
         Raises DataDirectoryInUse, MetadataMismatch, StorageError.
@@ -183,11 +183,11 @@ class BrokerFiles:
         return self._topics / topic.topic_id.hex() / str(index)
 
     def storage_of(self, topic: Topic, index: int) -> DiskStorage:
-        """Return one partition's directory; made when missing."""
+        """Return one partition's directory, creating it if necessary."""
         return _PartitionStorage(self.path_of(topic, index), self.space)
 
     def open_log(self, topic: Topic, index: int, config: LogConfig, now: Instant) -> PartitionLog:
-        """Open, repair or make one partition's log.  Raises StorageError."""
+        """Open, repair or create one partition's log. Raises StorageError."""
         if self.path_of(topic, index) in self._missing:
             raise LogDamaged("its files are missing")
         storage = self.storage_of(topic, index)
@@ -295,7 +295,7 @@ class BrokerFiles:
         return [path for path in aside if path is not None]
 
     def close(self) -> None:
-        """Give the directory free."""
+        """Unlock the directory."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
