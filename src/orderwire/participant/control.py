@@ -1,9 +1,9 @@
-"""What participants tell each other about topics and readers, over the streams.
+"""The control messages that match topics with readers, sent over the members' streams.
 
-On each connection both sides send their whole `State`; later changes follow in order.  A writer's
-participant declares its topics under small numbers; a reader's participant answers how many of its
-readers want one. Readers are also advertised, before the `State` and as they are created, so that a
-new writer need not wait for that answer.
+On each connection both sides send their whole `State`, and later changes follow in order. A
+writer's participant declares its topics under small numbers, and a reader's participant responds
+with its count of matching readers. Readers are also advertised, before the `State` and as they are
+created, so that a new writer need not wait for that response.
 """
 
 from typing import Annotated, TypeAlias
@@ -23,7 +23,7 @@ STATE_TOPICS_MAX = 1_024
 """Topics in one part of a `State`, which must fit into a control message."""
 
 NUMBER_MAX = 1 << 31
-"""Topics that one participant may write to in its life."""
+"""The largest topic number. A participant never reuses a number."""
 
 DOMAIN_KEY_BYTES_MAX = 512
 
@@ -34,7 +34,7 @@ _Rank = Annotated[int, msgspec.Meta(ge=VOLATILE, le=PERSISTENT)]
 
 
 class Declare(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """I write to this topic under this number, in this ordering domain."""
+    """The sender writes to this topic under this number, in this ordering domain."""
 
     number: int
     name: str
@@ -47,25 +47,24 @@ class Declare(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """I write to the topic of this number no more."""
+    """The sender no longer writes to the topic with this number."""
 
     number: int
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """So many readers here want your topic of this number; none is 0."""
+    """The sender's count of readers, possibly 0, for the receiver's topic with this number."""
 
     number: int
     readers: int
 
 
 class State(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """All that holds now; what was said before is void."""
+    """All the sender's topics, which replace its earlier declarations."""
 
     version: int
     members: str
-    """The names of all members in the order of their ids, or the domain that they found each other
-    in: it must be the same everywhere."""
+    """The member names by id, or the discovery domain's name. It must be equal at all members."""
     topics: tuple[Declare, ...]
     continues: bool = False
     """Whether another `State` follows with further topics."""

@@ -78,7 +78,7 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 CHANNELS = 65_521
-"""Channel numbers are drawn from a domain's key: largest prime that fits sixteen bits."""
+"""Modulus of the hash from a domain's key to its channel: the largest 16-bit prime."""
 
 RECOVERY_NS = NS_PER_S // 2
 """Interval at which causal order without a lifetime checks for lost dependencies."""
@@ -99,7 +99,7 @@ def channel_number(key: str) -> int:
 
 
 class Domain(TopicDomain):
-    """The part of a participant that one order's topics share: a core on the data channel."""
+    """An ordering domain that runs its core on a channel of the data transport."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class Domain(TopicDomain):
         self._writing = b""
         """The payload that is being submitted."""
         self._failure: LocalProtocolError | None = None
-        """Why a burst could not be sent, until the application has been told."""
+        """Why a burst could not be sent, until that is raised to the application."""
         self._lifetime_ns = order.delivery_ns
         self._writing_lifetime_ns: int | None = None
         self._routes: Routes = matching.routes.setdefault(self.key, {})
@@ -212,9 +212,9 @@ class Domain(TopicDomain):
     def trace(
         self, run: str, sink: "Sink", *, one_clock: bool, timer_slack_ns: int, found: bool
     ) -> None:
-        """Record what happens from now on, as the run `run/domain`.
+        """Start tracing as the run `run/domain`.
 
-        `found`: members find each other, so that not every id is somebody's.
+        `found`: membership comes from discovery, so some ids may be unused.
         """
         from orderwire.trace.writer import Tracer  # imports Arrow
 
@@ -292,7 +292,7 @@ class Domain(TopicDomain):
 
     @property
     def counters(self) -> Counters:
-        """What was counted so far, the link's part included."""
+        """The current counters, including those of the links."""
         counters = self._counters
         links = [self.channel.counters(peer) for peer in self.channel.peers]
         counters.lost = sum(link.lost_samples for link in links) + self._skip_totals.samples
@@ -430,7 +430,7 @@ class Domain(TopicDomain):
             raise failure
 
     async def drain(self, outlet: Outlet | None = None) -> None:
-        """Wait until there is room to write more."""
+        """Wait for space in the send buffers."""
         self._raise_failure()
         if self._holding.full and outlet is not None:
             await self._holding.wait(outlet)
@@ -440,7 +440,7 @@ class Domain(TopicDomain):
         )
 
     async def sent(self) -> None:
-        """Wait until nothing written is under way."""
+        """Wait until no written message is in flight."""
         await self.sent_to(-1)
 
     async def sent_to(self, members: int) -> None:
@@ -467,13 +467,13 @@ class Domain(TopicDomain):
         return self._backpressure.take_losses(self.matching.count_sent(self.key))
 
     def trace_gone(self, member: ProcessId) -> None:
-        """Record that this member was killed: it cannot say so itself."""
+        """Record that a member was killed, which it cannot record itself."""
         if self._tracer is not None:
             self._traced_at = max(self._traced_at, self.clock.now())
             DiscoveryTimeline.on(self._tracer).gone(self._traced_at, process=member)
 
     def flush_trace(self) -> None:
-        """Hand the events that wait to the sink."""
+        """Write buffered trace events to the sink."""
         # The audit orders incarnations by their START events, so those wait for the group time.
         if self._tracer is not None and (self._clocks.has_synced or self._tracer.events > 1):
             self._trace_log(self._tracer)
@@ -486,7 +486,7 @@ class Domain(TopicDomain):
             tracer.log_progress(self._traced_at, progress)
 
     async def close(self, linger_s: float) -> None:
-        """Feed the core no more and end the trace."""
+        """Stop the core and end the trace."""
         self._bursts.seal()
         self._bursts.lone_sender = None
         self._host.close()
@@ -496,7 +496,7 @@ class Domain(TopicDomain):
             self._trace_log(self._tracer)
             self._tracer.close(max(self._traced_at, self.clock.now()))
 
-    # What the core says.
+    # Indications of the core.
 
     def _tell(self, indication: OrderingIndication) -> None:
         try:
@@ -591,7 +591,7 @@ class Domain(TopicDomain):
         late, refused = self._counters.late, self._counters.refused
         for part, size, samples in parts:
             now = min(self._host.now, part.stamp) if isinstance(part, Sent) else self._host.now
-            # A traced timeline never goes back, whatever the loop's readings of the clock did.
+            # Trace times must not decrease, even if the clock was read in another order.
             self._traced_at = now = max(now, self._traced_at)
             number, stamp, control = part.number, part.stamp, part.control_bytes
             if isinstance(part, Discarded):

@@ -46,7 +46,7 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
     access: ZookeeperAccess | None
     insecure: bool
     out: Callable[[str], None]
-    """Called when this participant is out of a group with one order, with the reason."""
+    """Called with the reason when this participant loses its membership of a total-order group."""
     clocks: Clocks | None = None
 
 
@@ -58,7 +58,7 @@ class Domains:
         self._clocks = around.clocks or Clocks(around.endpoint, around.members.names)
         self._domains: dict[str, TopicDomain] = {}
         self._lost: list[TopicDomain] = []
-        """Groups we are out of, and which were entered again."""
+        """Total-order domains that lost their membership, and were replaced in order to rejoin."""
 
     def __getitem__(self, key: str) -> TopicDomain:
         return self._domains[key]
@@ -167,12 +167,12 @@ class Domains:
             )
 
     async def sent(self) -> None:
-        """Wait until nothing written is under way.  Raises LocalProtocolError of a lost group."""
+        """Wait until no message is in flight. Raises LocalProtocolError after an exclusion."""
         for domain in self.current():
             await domain.sent()
 
     async def settle(self) -> None:
-        """`sent`, of those that can."""
+        """Like `sent`, but skip domains that have lost their membership, and only log errors."""
         for domain in self.current():
             if not domain.lost:
                 try:
@@ -181,7 +181,7 @@ class Domains:
                     _LOG.warning("%s", error)
 
     async def close(self, linger_s: float) -> None:
-        """Take part in none any more, after so long at most."""
+        """Close all domains, waiting up to `linger_s` for messages in flight."""
         failed = await asyncio.gather(
             *(domain.close(linger_s) for domain in self), return_exceptions=True
         )
@@ -190,7 +190,7 @@ class Domains:
                 raise error
 
     def flush_traces(self) -> None:
-        """Hand the events that wait to the sink."""
+        """Write buffered trace events to the sink."""
         try:
             for domain in self:
                 domain.flush_trace()

@@ -1,8 +1,8 @@
-"""Telling the application what was dropped, whoever dropped it: the link, the order or a reader.
+"""Reports the drops of links, ordering protocols and readers to the application.
 
-Every drop is counted where it happens.  What the counters have grown by is told here, a few times a
-second: that costs a message nothing, and the counts told add up to the counters, except for
-messages that only durable readers missed. Those readers count what they cannot recover.
+Each drop is counted where it happens. This module polls the counters and reports their increases,
+which adds no cost per message. The reports add up to the counters, except for messages that only
+durable readers missed. Those readers count what they cannot recover.
 """
 
 import asyncio
@@ -21,12 +21,12 @@ from orderwire.participant.topic_domain import TopicDomain
 _LOG = logging.getLogger(__name__)
 
 LOOK_PAUSE_S = 0.05
-"""How long a drop waits to be told, at most."""
+"""The polling interval, and so the longest delay of a report."""
 
 COPIES_DROPPED = ("late", "refused", "lost", "malformed", "unclaimed", "unsent", "unconfirmed")
-"""Counters of a domain that tell of copies nobody was handed."""
+"""The counters of an ordering domain that count dropped per-destination messages."""
 SAMPLES_DROPPED = ("expired", "dropped", "undecodable", "abandoned", "lost")
-"""Counters of a reader that tell of samples it did not hand over."""
+"""The counters of a reader that count samples that did not reach the application."""
 
 
 class Dropped(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +48,7 @@ Tell: TypeAlias = Callable[[Dropped], None]
 
 
 class DropWatch:
-    """Looks at the counters of a participant's domains and readers and tells what has grown."""
+    """Polls the counters of a participant's domains and readers, and reports new drops."""
 
     def __init__(
         self, tell: Tell, domains: Callable[[], Iterable[TopicDomain]], readers: Iterable[Reader]
@@ -62,14 +62,14 @@ class DropWatch:
         self._timer = self._loop.call_later(LOOK_PAUSE_S, self._on_timer)
 
     def track(self, reader: Reader) -> None:
-        """Report this reader's last drops even if it is freed before the next look."""
+        """Report this reader's last drops even if it is freed before the next poll."""
         told = self._told.setdefault(reader, {})
         finalize(
             reader, self._freed.append, (told, reader.counters, reader.label, reader.pattern.text)
         )
 
     def look(self) -> None:
-        """Tell what was dropped since the last look."""
+        """Report the drops since the last call."""
         for domain in self._domains():
             counters, excused = domain.counters, domain.excused()
             told = self._told.setdefault(domain, {})
@@ -84,7 +84,7 @@ class DropWatch:
             self._compare_reader(*self._freed.popleft())
 
     def close(self) -> None:
-        """Tell the rest and look no more."""
+        """Report the remaining drops and stop polling."""
         self._timer.cancel()
         self.look()
 

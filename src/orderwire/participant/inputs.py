@@ -1,4 +1,4 @@
-"""Recording what a participant's ordering cores are fed, for `orderwire sim replay --inputs`."""
+"""Records the inputs of a participant's ordering cores, for `orderwire sim replay --inputs`."""
 
 import logging
 from collections.abc import Callable
@@ -26,8 +26,8 @@ NAMES_MAX = 10_000
 class InputRecorder:
     """Writes one file per ordering domain into a folder, `<member>-<domain>.jsonl`.
 
-    A file that is there already is kept, and the new one numbered: it may be from an earlier life.
-    Lines are buffered: a process that is killed leaves its file without the last of them.
+    An existing file may be from an earlier incarnation, so it is kept and the new one gets a
+    number. Writes are buffered, so a killed process loses its last lines.
     """
 
     def __init__(self, folder: Path | str, member: str) -> None:
@@ -40,7 +40,7 @@ class InputRecorder:
     def open(
         self, label: str, algorithm: str, me: ProcessId, settings: OrderingSettings
     ) -> Callable[[Input], None]:
-        """Begin a domain's file; return who takes its core's inputs.  Raises OSError."""
+        """Create a domain's file; return the function that records an input. Raises OSError."""
         file = self._create(quote(f"{self._member}-{label}", safe=" "))
         self._files.append(file)
         header = InputsHeader(

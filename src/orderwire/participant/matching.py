@@ -96,9 +96,9 @@ class Matching:
         self._numbers: dict[int, Outlet] = {}
         self._next_number = 0
         self._held: set[str] = set()
-        """Domains in which this participant keeps quiet."""
+        """Ordering domains whose writers are in the wait after a restart; see `quiet`."""
         self._seated: dict[str, frozenset[ProcessId]] = {}
-        """Domain → members whose readers count, where members need a seat."""
+        """Total-order domain → the participants in its group. Only their readers count."""
         self._outlets_by_name: NameIndex[Outlet] = NameIndex()
         self._partial_states: dict[ProcessId, list[Declare]] = {}
         self._subscriptions = {me: Subscriptions(me)}
@@ -108,7 +108,7 @@ class Matching:
         self.routes = self.table.routes
         self.starts = Starts(me, members, self._connected, self._outlets_by_name, send)
         self.on_offers: Callable[[], None] | None = None
-        """Called when this participant writes or reads something else than before."""
+        """Called when the local writers or readers have changed."""
         self.absences: dict[str, Absences] = {}
         """By domain."""
         self.sent_live: defaultdict[str, Counter[ProcessId]] = defaultdict(Counter)
@@ -135,7 +135,7 @@ class Matching:
         self.changes = 0
         """Grows whenever there may be a new advertised reader."""
 
-    # Of this participant.
+    # Local writers and readers.
 
     def declare(
         self,
@@ -156,7 +156,7 @@ class Matching:
                     f"cannot write to {name!r}: this participant has reached the limit of "
                     f"{TOPICS_MAX} topics; close a writer that is no longer needed"
                 )
-            # Numbers are not used again: an answer under way may still be about an earlier topic.
+            # Numbers are never reused, because a response in flight may refer to an earlier topic.
             number = self._next_number
             self._next_number += 1
             outlet = Outlet(
@@ -218,7 +218,7 @@ class Matching:
         )
 
     def withdraw(self, outlet: Outlet) -> None:
-        """A writer of this outlet was closed."""
+        """Release a closed writer's outlet. The topic is withdrawn with its last writer."""
         outlet.writers -= 1
         if outlet.writers == 0:
             outlet.record_skips()
@@ -236,9 +236,9 @@ class Matching:
             self._offers_changed()
 
     def offers(self) -> list[tuple[int, bool, str, str]]:
-        """Return what is written and read here: key, whether it is read, name or pattern, domain.
+        """Return (key, is a reader, name or pattern, domain) for each local outlet and reader.
 
-        The key is the same as long as the thing is.
+        A key stays the same for as long as its outlet or reader exists.
         """
         written = [
             (2 * number, False, outlet.name, outlet.domain)
@@ -266,7 +266,7 @@ class Matching:
             self.on_offers()
 
     def hold(self, domain: str) -> None:
-        """Count no readers of other members in this domain, whose outlets are yet to come."""
+        """Ignore remote readers in a domain until `release`. Call it before the first `declare`."""
         self._held.add(domain)
 
     def release(self, domain: str) -> None:
@@ -277,9 +277,9 @@ class Matching:
                 outlet.release()
 
     def seat(self, domain: str, members: frozenset[ProcessId]) -> None:
-        """Count readers and writers of these members alone in this domain, from now on.
+        """Set the participants in a total-order group. Only their readers and writers count.
 
-        What they want holds although their streams break: they get the data another way.
+        Their matches outlast a broken stream, because the group's data goes through the relay.
         """
         self._seated[domain] = members
         for outlet in self._numbers.values():
@@ -407,10 +407,10 @@ class Matching:
             and (member, declared.name) not in matched
         )
 
-    # Of the others.
+    # Remote members.
 
     def connected(self, member: ProcessId) -> None:
-        """The stream to this member stands: tell it everything."""
+        """Send all our readers and topics to a member that has connected."""
         if member in self._connected:
             self.disconnected(member)
         self._connected.add(member)
@@ -426,7 +426,7 @@ class Matching:
         # Wants follow the member's own State, since they are about the topics in it.
 
     def disconnected(self, member: ProcessId) -> None:
-        """Unmatch a member's readers. It stays a destination where it has a seat or is awaited."""
+        """Unmatch a member's readers, except in total-order domains and where it is awaited."""
         self._connected.discard(member)
         awaiting = [domain for domain in self.absences if self._awaits(member, domain)]
         for outlet in self._numbers.values():
@@ -460,7 +460,7 @@ class Matching:
                 outlet.set_readers(member, 0)
 
     def forget(self, member: ProcessId) -> None:
-        """This member has left: it writes nothing any more, and reads nothing."""
+        """Remove the writers and readers of a member that has left."""
         self._refused.discard(member)
         self._connected.discard(member)
         self._known.discard(member)
@@ -509,7 +509,7 @@ class Matching:
                 self.table.retire(member, message.number)
             case Want():
                 outlet = self._numbers.get(message.number)
-                if outlet is not None:  # else: withdrawn while the message was under way
+                if outlet is not None:  # else: withdrawn while the message was in flight
                     allowed = message.readers and self._serves(member, outlet)
                     if allowed and outlet.domain in self.absences:
                         self.absences[outlet.domain].matched(member, outlet)
@@ -540,7 +540,8 @@ class Matching:
         kept = {declared.number for declared in topics}
         for number in [n for n in self.table.declared.get(member, {}) if n not in kept]:
             self.table.retire(member, number)
-        # It may remember what an earlier life of ours wanted of topics with seats: tell them all.
+        # The member may still have our previous incarnation's Wants for total-order topics, so send
+        # one for each of those, even if it is 0.
         self.table.wanted[member] = {d.number: -1 for d in topics if d.domain.startswith(SEATED)}
         for declared in topics:
             self.table.learn(member, declared)

@@ -1,4 +1,4 @@
-"""Who belongs to a group by address list, and where."""
+"""Static membership: a fixed list of names and addresses."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -13,8 +13,8 @@ NAME_BYTES_MAX = 64
 class Members:
     """The members of a group: names in the order of their ids, and addresses.
 
-    Ids count the names in ascending order (numbers: by value), so they are the same everywhere.
-    Raises LocalProtocolError.
+    Ids follow the sorted names, numerically if all are numbers, so every member computes the same
+    ids. Raises LocalProtocolError.
     """
 
     def __init__(self, addresses: Mapping[str, str] | Mapping[int, str]) -> None:
@@ -75,11 +75,11 @@ class Members:
 
     @property
     def group(self) -> str:
-        """What must be the same at all members."""
+        """The list of names, which must be equal at all members."""
         return "\n".join(self.names)
 
     def address_of(self, member: ProcessId) -> Address:
-        """Return where the data sockets of this member are."""
+        """Return the address of a member's data sockets."""
         return self.addresses[member]
 
     @property
@@ -91,7 +91,7 @@ class Members:
 def listed(
     members: Mapping[str, str] | Mapping[int, str], me: str | int, *, insecure: bool
 ) -> Members:
-    """Return the members of a list that we may take part in.  Raises LocalProtocolError."""
+    """Validate a member list and our own address in it. Raises LocalProtocolError."""
     found = Members(members)
     identity = found.id_of(me)
     name, host = found.names[identity], found.address_of(identity)[0]

@@ -79,7 +79,7 @@ from orderwire.participant.writer import Writer
 _LOG = logging.getLogger(__name__)
 
 LINGER_S = 2.0
-"""How long leaving `async with` waits for what was written to arrive, at most."""
+"""The longest wait for messages in flight when leaving `async with`."""
 CONNECT_S = 2.0
 """How long a new participant expects connections to the members that are already running."""
 
@@ -264,7 +264,7 @@ class Participant(Subscribing, Requesting, Spooling):
         self._components: contextlib.AsyncExitStack | None = None
         self._linger_s = 0.0
 
-    # Life.
+    # Lifecycle.
 
     async def __aenter__(self) -> Self:
         if self._endpoint is not None or self._closed:
@@ -278,7 +278,7 @@ class Participant(Subscribing, Requesting, Spooling):
             transport = await stack.enter_async_context(contextlib.AsyncExitStack())
             outputs.callback(call_before_handlers(self._leave_fast_path))
             if self._recorders.trace is not None:
-                self._recorders.trace.load()  # before the others know us
+                self._recorders.trace.load()  # slow, so do it before peers depend on this member
             if self._discovery is not None:
                 stack.push_async_callback((await self._join_or_defer(self._discovery)).close)
             origin_ns = shared_origin_ns() if self._members.on_one_machine else None
@@ -729,7 +729,7 @@ class Participant(Subscribing, Requesting, Spooling):
         finally:
             self._losing.remove(waiter)
 
-    # What is known.
+    # Status.
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -800,7 +800,7 @@ class Participant(Subscribing, Requesting, Spooling):
     def malformed(self, count: int) -> None:
         self._control.malformed = count
 
-    # Inside.
+    # Internals.
 
     def _opened(self) -> Endpoint:
         if self._endpoint is None:

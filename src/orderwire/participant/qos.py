@@ -1,8 +1,8 @@
-"""Order as a quality of service: what a topic's readers are promised.
+"""The ordering guarantees that a topic can have.
 
-Topics whose order is equal form one ordering domain and share its causality: an answer on one topic
-never overtakes the question on another.  Give `domain` a name to keep two domains apart that are
-equal otherwise.
+Topics with equal orders form one ordering domain, and the guarantee spans them: in causal order, a
+response on one topic never overtakes its request on another. Set `domain` to separate two ordering
+domains that are otherwise equal.
 """
 
 from typing import Any, ClassVar, Self
@@ -18,18 +18,18 @@ from orderwire.ordering.total.settings import Delivery
 from orderwire.participant.lifetimes import TICK_NS, delivered_within_ns
 
 LIFETIME_MS_MAX = 86_400_000
-"""A day.  Longer is no lifetime: leave it out where that is possible."""
+"""One day. For longer, use an order without a lifetime."""
 
 DOMAIN_NAME_MAX = 64
 
 DEFAULT_GROUP = "group"
-"""What a group with one order is called, here and at its relay, unless it is named."""
+"""The default name of a total-order group, both here and at its relay."""
 
 SELECTIVE_TOTAL = "tachikawa-st"
 """Name in the catalog of total orders."""
 
 SEATED = "selective-total"
-"""What the keys of domains begin with whose members have seats in a group with one order."""
+"""The prefix of the keys of total-order domains."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=True):
@@ -116,7 +116,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     @property
     def _bounds(self) -> dict[str, Any]:
-        """Settings of the algorithm that were chosen."""
+        """The algorithm's optional settings that were specified."""
         return {}
 
     def settings(self, members: int) -> OrderingSettings:
@@ -437,7 +437,7 @@ def _refuse_clock_error(clock_error_ms: float, lifetime_ms: float | None) -> Non
 
 
 def _refuse_settings(order: Order) -> None:
-    """Refuse what the algorithm itself does not accept, before any member is there."""
+    """Validate the settings early, by creating the algorithm for a group of one."""
     for name, value in order._bounds.items():
         if isinstance(value, bool) or not isinstance(value, int):
             raise LocalProtocolError(f"{name}={value!r} must be a whole number")
@@ -448,7 +448,7 @@ def _refuse_settings(order: Order) -> None:
 
 
 def whole_ticks(name: str, value_ms: float) -> int:
-    """Convert milliseconds to nanoseconds; refuse what is no positive number of microseconds."""
+    """Convert milliseconds to nanoseconds. The value must be a positive multiple of 1 µs."""
     _refuse_no_number(name, value_ms)
     if not 0 < value_ms <= LIFETIME_MS_MAX:
         raise LocalProtocolError(

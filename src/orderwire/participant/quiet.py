@@ -1,11 +1,11 @@
-"""Keeping quiet after a restart: a participant that lost its memory must not write too early.
+"""Delays a restarted participant's writes, because it has lost its causal state.
 
-What it wrote in an earlier life may still be under way, and it no longer knows of it: what it
-writes now could overtake that at a third member.  After Δ + ε every trace of the past has expired
-everywhere, and it may write.  Until then its writers see no readers but its own.
+Messages of its previous incarnation may still be in flight, and a new one could overtake them at a
+third member. After Δ + ε they have expired everywhere. Until then, its writers match only local
+readers.
 
-A participant cannot know by itself that it was restarted.  Members that knew it tell it when they
-meet.  While it has not met them all it must assume that one of them knew it.  Decision 0008.
+A participant cannot detect its own restart; members that knew it report that in the handshake.
+Until it has connected to all members, it must assume a restart. Decision 0008.
 """
 
 import asyncio
@@ -24,10 +24,10 @@ SKEW_MAX_NS = 2 * NS_PER_S
 
 
 class Quiet:
-    """Holds back the writers of those domains whose order needs it.
+    """Holds back the writers of the ordering domains that need a wait after a restart.
 
-    `restarted` says for certain whether there was an earlier life within the last Δ + ε; None: the
-    others tell.  `skew_ns()` is the measured clock skew, which is added to the configured ε.
+    `restarted` states whether a previous incarnation ran within the last Δ + ε; with None, the
+    peers report that. `skew_ns()` is the measured clock skew, which is added to the configured ε.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class Quiet:
         return self._endpoint.has_met_all and not self._endpoint.restarted
 
     def begin(self, domain: str, quiet_ns: int) -> None:
-        """Open a domain in which a restarted member keeps quiet for so long after its start."""
+        """Hold a new domain until `quiet_ns` after our start, if we may have restarted."""
         until = Instant(self._endpoint.started + quiet_ns + 1)
         if self._is_first_life or self._endpoint.clock.now() >= until + self._skew_ns():
             return
@@ -66,7 +66,7 @@ class Quiet:
         self._arm(domain, until)
 
     def met(self) -> None:
-        """Take notice that a member has said hello."""
+        """After a peer's handshake or report, end the waits that have proved unnecessary."""
         for domain in list(self._timers):
             if self._is_first_life or self._was_vacant_for(self._quiet_ns[domain]):
                 self._end(domain)
@@ -108,7 +108,7 @@ class Quiet:
         if self._endpoint.clock.now() >= until + self._skew_ns():
             self._end(domain)
         else:
-            self._arm(domain, until)  # loops fire a hair early
+            self._arm(domain, until)  # timers may fire slightly early
 
     def _end(self, domain: str) -> None:
         self._timers.pop(domain).cancel()

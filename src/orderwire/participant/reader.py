@@ -1,4 +1,4 @@
-"""Readers: a bounded queue with a stated policy, handed over by iterator or by callback."""
+"""Readers: a bounded queue with an overflow policy, consumed by iteration or by a callback."""
 
 import asyncio
 import contextlib
@@ -46,17 +46,17 @@ QUEUE_BYTES_MAX = 256 << 20
 """Default limit of the payload bytes in a reader's queue."""
 
 TURN_S = 0.005
-"""Whoever gets samples without a pause for so long gives the loop its turn: protocols go on.
+"""A consumer yields to the event loop after this long, so that the protocols keep running.
 
-Counting samples would not do: a flood brings more of them in one turn than any count.
+A limit on the number of samples would not work, because a flood can exceed it in every iteration.
 """
 FULL_TURN_S = 0.05
-"""The same while the queue is more than half full: what comes meanwhile waits in the kernel."""
+"""The same while the queue is more than half full. New input waits in the kernel meanwhile."""
 PROGRESS_S = 0.002
 """A blocking participant waits for a thread with such a queue if it takes a sample this often."""
 
 EXPIRY_PAUSE_S = 0.05
-"""How often those who wait for an empty queue look whether something in it has expired."""
+"""Interval at which `drain` checks the queue for expired samples."""
 SWEEP_INTERVAL_S = 0.25
 """How often expired samples are freed from a queue that is not being read."""
 
@@ -703,7 +703,7 @@ class Reader(ReaderBase):
                 counters.expired,
             )
 
-    # Handing over.
+    # Consuming.
 
     def _outlived(self, sample: Sample) -> Sample | None:
         if self._persistent:
@@ -757,7 +757,7 @@ class Reader(ReaderBase):
     # Callbacks.
 
     def _pump(self) -> None:
-        """Hand over to the callback, where it belongs."""
+        """Run the callback on queued samples, in a task if it has to await."""
         if self._awaits:
             self._start_task(self._pump_awaiting())
         else:
@@ -786,7 +786,7 @@ class Reader(ReaderBase):
         return None
 
     def _turn_s(self) -> float:
-        """How long the loop may wait for its turn."""
+        """Return how long the consumer may run before it yields to the event loop."""
         return FULL_TURN_S if self.crowded else TURN_S
 
     def _start_thread(self) -> None:
@@ -894,7 +894,7 @@ class Reader(ReaderBase):
         )
 
     def _pumped(self) -> None:
-        if self._queue:  # something came while the callback was being left
+        if self._queue:  # samples remain, or have arrived meanwhile
             self._loop.call_soon(self._pump)
             return
         self._pumping = False

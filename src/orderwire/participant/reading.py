@@ -1,4 +1,4 @@
-"""What a reader is asked for, and that its options go together."""
+"""Validates the arguments of `Participant.reader`."""
 
 import inspect
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from orderwire.participant.topics import Decode, Pattern, Topic
 
 
 class Asked(NamedTuple):
-    """Which topics, in which order, read how."""
+    """The pattern, order and decoder that a reader requests."""
 
     pattern: Pattern
     order: Order
@@ -21,7 +21,7 @@ class Asked(NamedTuple):
 
 
 def asked_for(pattern: Topic | str, order: Order | None, decode: Decode | None) -> Asked:
-    """Return what `participant.reader(…)` is asked for.  Raises LocalProtocolError."""
+    """Resolve a reader's topic or pattern, order and decoder. Raises LocalProtocolError."""
     if isinstance(pattern, Topic):
         if order is not None or decode is not None:
             raise LocalProtocolError(
@@ -63,7 +63,7 @@ def check_options(
     in_thread: bool,
     queue_bytes_max: int = QUEUE_BYTES_MAX,
 ) -> Overflow:
-    """Refuse what has no effect or makes no sense; return what a full queue does.
+    """Reject invalid or ineffective options, and return the overflow policy.
 
     Raises LocalProtocolError.
     """

@@ -24,7 +24,7 @@ _READABLE_VERSIONS = (b"1", b"2", RECORDING_VERSION)
 """Version 2 added `lifetime_ns`, and version 3 the columns after it."""
 BATCH_SAMPLES = 1_024
 BATCH_BYTES = 4 << 20
-"""A batch is written when it has so many samples or so many bytes of data."""
+"""A batch is written when it reaches either limit."""
 
 _VERSION_KEY = b"orderwire.recording.version"
 _ORDER_KEY = b"orderwire.recording.order"
@@ -121,7 +121,7 @@ class Recorder(Closing):
 
 
 class Recording:
-    """A recording, read: its order and a table with a row for each sample."""
+    """A loaded recording: its order, and a table with one row per sample."""
 
     def __init__(self, path: Path | str) -> None:
         """Raises RecordingError and OSError."""

@@ -1,4 +1,4 @@
-"""What a reader hands over, and what is counted."""
+"""Samples, write results and counters."""
 
 from collections.abc import Mapping
 from typing import Any, NoReturn

@@ -1,4 +1,4 @@
-"""What all ordering domains of a participant have in common, whatever carries their messages."""
+"""The base class of a participant's ordering domains, independent of their transport."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 
 class TopicDomain(ABC):
-    """The part of a participant that one order's topics share."""
+    """The state that a participant's topics with equal orders share."""
 
     tells_changes = False
-    """Whether members enter and leave at a place in the order."""
+    """Whether membership changes have a position in the order, and are reported to readers."""
     coalescer: Coalescer | None = None
     """Takes single writes. Without it, they go through `write_envelopes`."""
 
@@ -53,7 +53,7 @@ class TopicDomain(ABC):
         self.histories: dict[int, History] = {}
         """The open writers' histories, by id."""
         self.lost = ""
-        """Why nothing can be written or read here any more."""
+        """Why this domain has lost its membership; empty while it is usable."""
         self.past = Past()
         """The persistent samples that precede this participant's next write."""
         self.streams: list[Callable[[int], LogProgress | None]] = []
@@ -70,7 +70,7 @@ class TopicDomain(ABC):
 
     @property
     def counters(self) -> Counters:
-        """What was counted so far."""
+        """The current counters."""
         return self._counters
 
     def excused(self) -> Counter[str]:
@@ -123,11 +123,11 @@ class TopicDomain(ABC):
 
     @abstractmethod
     async def drain(self, outlet: Outlet | None = None) -> None:
-        """Wait until there is room to write more."""
+        """Wait for space in the send buffers."""
 
     @abstractmethod
     async def sent(self) -> None:
-        """Wait until nothing written is under way."""
+        """Wait until no written message is in flight."""
 
     async def sent_to(self, members: int) -> None:
         """Wait until nothing is in flight to the members in this bit mask."""
@@ -156,31 +156,31 @@ class TopicDomain(ABC):
         return {}
 
     def add_reader(self, reader: Reader) -> None:
-        """Let this reader take part."""
+        """Match a new reader."""
         self.readers[reader] = None
         self.matching.add_reader(reader, reader.durability, reader.asks_start)
 
     def forget_reader(self, reader: Reader) -> None:
-        """This reader was closed."""
+        """Remove a closed reader."""
         self.readers.pop(reader, None)
 
     @abstractmethod
     def trace(
         self, run: str, sink: "Sink", *, one_clock: bool, timer_slack_ns: int, found: bool
     ) -> None:
-        """Record what happens from now on, as the run `run/domain`.
+        """Start tracing as the run `run/domain`.
 
-        `found`: members find each other, so that not every id is somebody's.
+        `found`: membership comes from discovery, so some ids may be unused.
         """
 
     @abstractmethod
     def trace_gone(self, member: ProcessId) -> None:
-        """Record that this member was killed: it cannot say so itself."""
+        """Record that a member was killed, which it cannot record itself."""
 
     @abstractmethod
     def flush_trace(self) -> None:
-        """Hand the events that wait to the sink."""
+        """Write buffered trace events to the sink."""
 
     @abstractmethod
     async def close(self, linger_s: float) -> None:
-        """Take part no more, after so long at most, and end the trace."""
+        """Close the domain and its trace, waiting up to `linger_s` for messages in flight."""

@@ -122,10 +122,10 @@ class Topic(msgspec.Struct, frozen=True):
 
 
 class Pattern:
-    """Which topics a reader wants: `*` stands for one level, `**` for any number, none included."""
+    """A topic filter, in which `*` matches one level and `**` zero or more."""
 
     def __init__(self, text: str) -> None:
-        """Refuse what is no pattern, with a LocalProtocolError."""
+        """Raises LocalProtocolError for an invalid pattern."""
         self.text = text
         self._levels = _levels(text, "pattern")
         for level in self._levels:
@@ -142,7 +142,7 @@ class Pattern:
             )
 
     def matches(self, name: str) -> bool:
-        """Whether this topic name is meant.  Linear in practice, never exponential."""
+        """Whether a topic name matches. It takes linear time in practice, and never exponential."""
         if name == self.text:
             return True
         pattern, levels = self._levels, name.split("/")

@@ -115,7 +115,7 @@ class Trace(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 def _free(folder: Path, participant: str) -> Path:
-    """Take the first name in the folder that is free: others may look for one, too."""
+    """Reserve the first free file name atomically, because other processes may compete for it."""
     path, life = folder / f"{participant}.arrow", 1
     while True:
         try:

@@ -1,4 +1,4 @@
-"""Writers: one topic each; a write is sent to whoever reads the topic now."""
+"""Writers. Each publishes to one topic, and sends to the readers that are matched at the time."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -327,7 +327,7 @@ class Writer(WriterBase):
         return self._domain.write_envelopes(self._outlet, envelopes, lifetime_ns)
 
     def _own_lifetime_ns(self, lifetime_ms: float | None) -> int | None:
-        """Return how long the order may deliver a message, where that is not as usual."""
+        """Return the time allowed for delivering a message, or None if the order's applies."""
         if lifetime_ms is None:
             return None
         lifetime_ns = self.topic.order.own_lifetime_ns(lifetime_ms)

@@ -116,7 +116,7 @@ class LivePart(Reader):
 
 
 class _Queues:
-    """The queues of a reader's parts, as one for those who only look."""
+    """A read-only view that combines the queues of a reader's parts."""
 
     def __init__(self, parts: Sequence[Reader]) -> None:
         self._parts = parts

@@ -15,7 +15,7 @@ from orderwire.schemas import Schema
 
 
 class Outlet(OutletState):
-    """A topic that this participant writes to: its number, and who reads it."""
+    """A topic that this participant writes to, with its number and its destinations."""
 
     def __init__(
         self,
@@ -53,14 +53,14 @@ class Outlet(OutletState):
         self.writers = 0
         """How many writers of this participant share it."""
         self.held = held
-        """Whether readers of other members do not count yet: this participant keeps quiet."""
+        """Whether remote readers are ignored, during the wait after a restart."""
         self._me = me
         self._seated = seated
-        """Whose readers count, where members need a seat."""
+        """With total order: the participants in the group. Only their readers count."""
         self.matched = 0
-        """Readers at all members."""
+        """Number of matched readers at all members."""
         self.prefix = encode_varint(number << 1)
-        """What a message to this topic begins with."""
+        """The bytes that identify this topic at the start of a message."""
         self._readers: dict[ProcessId, int] = {}
         """By member; 0 if it is only expected."""
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -76,12 +76,12 @@ class Outlet(OutletState):
             self._skips.record(self.name, destinations)
 
     def set_readers(self, member: ProcessId, readers: int) -> None:
-        """Note how many readers this member has."""
+        """Record a member's confirmed number of readers."""
         self.expected.discard(member)
         self._set(member, readers or None)
 
     def expect(self, member: ProcessId, reads: bool = True) -> None:
-        """Note whether a member advertises a matching reader."""
+        """Record whether a member advertises a matching reader."""
         if self._readers.get(member):
             self._changed()
             return
@@ -108,7 +108,7 @@ class Outlet(OutletState):
         self._count()
 
     def seat(self, members: frozenset[ProcessId]) -> None:
-        """Count the readers of these members alone."""
+        """Count only the readers of these members, which are in the total-order group."""
         self._seated = members
         self._count()
 
@@ -137,7 +137,7 @@ class Outlet(OutletState):
         self._waiters = [entry for entry in self._waiters if not entry[1].done()]
 
     def fail(self, why: str) -> None:
-        """Let nobody wait for readers any more."""
+        """Make pending `wait` calls raise MembershipLostError."""
         for _, waiter in self._waiters:
             if not waiter.done():
                 waiter.set_exception(MembershipLostError(why))

@@ -47,7 +47,7 @@ class Subscriber(Receiver, Protocol):
         ...
 
     def wants(self, name: str, *, own: bool) -> bool:
-        """Whether it reads this topic; `own` says that this participant writes it."""
+        """Whether it reads this topic. `own` marks a local writer."""
         ...
 
     def matches_changed(self) -> None:

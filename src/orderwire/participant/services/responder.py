@@ -29,7 +29,7 @@ ERROR_CHARACTERS_MAX = 4_096
 
 Handler = Callable[[Sample], Any]
 _Result = bytes | BaseException | Awaitable[Any] | None
-"""What came of calling a handler; None if the request had expired."""
+"""The outcome of a handler call; None if the request had expired."""
 
 
 class Job(Protocol):
