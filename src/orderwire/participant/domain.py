@@ -162,7 +162,7 @@ class Domain(TopicDomain):
             entry.codec(me, settings),
             self.channel,
             clocks.clock,
-            self._tell,
+            self._on_indication,
             lost=self._lost,
             restarted=self._restarted,
             catch_up=clocks.catch_up,
@@ -498,7 +498,7 @@ class Domain(TopicDomain):
 
     # Indications of the core.
 
-    def _tell(self, indication: OrderingIndication) -> None:
+    def _on_indication(self, indication: OrderingIndication) -> None:
         try:
             if isinstance(indication, Delivered):
                 if self._postponed.bursts:

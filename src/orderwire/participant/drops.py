@@ -53,33 +53,35 @@ class DropWatch:
     def __init__(
         self, tell: Tell, domains: Callable[[], Iterable[TopicDomain]], readers: Iterable[Reader]
     ) -> None:
-        self._tell = tell
+        self._on_drop = tell
         self._domains = domains
         self._readers = readers
-        self._told: WeakKeyDictionary[object, dict[str, int]] = WeakKeyDictionary()
+        self._reported: WeakKeyDictionary[object, dict[str, int]] = WeakKeyDictionary()
         self._freed: deque[tuple[dict[str, int], ReaderCounters, str, str]] = deque()
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(LOOK_PAUSE_S, self._on_timer)
 
     def track(self, reader: Reader) -> None:
         """Report this reader's last drops even if it is freed before the next poll."""
-        told = self._told.setdefault(reader, {})
+        reported = self._reported.setdefault(reader, {})
         finalize(
-            reader, self._freed.append, (told, reader.counters, reader.label, reader.pattern.text)
+            reader,
+            self._freed.append,
+            (reported, reader.counters, reader.label, reader.pattern.text),
         )
 
     def look(self) -> None:
         """Report the drops since the last call."""
         for domain in self._domains():
             counters, excused = domain.counters, domain.excused()
-            told = self._told.setdefault(domain, {})
+            reported = self._reported.setdefault(domain, {})
             for reason in COPIES_DROPPED:
                 total = getattr(counters, reason) - excused[reason]
-                self._compare(told, reason, total, domain.order.label, None)
+                self._compare(reported, reason, total, domain.order.label, None)
         for reader in list(self._readers):
             reader.expire()
-            told = self._told.setdefault(reader, {})
-            self._compare_reader(told, reader.counters, reader.label, reader.pattern.text)
+            reported = self._reported.setdefault(reader, {})
+            self._compare_reader(reported, reader.counters, reader.label, reader.pattern.text)
         while self._freed:
             self._compare_reader(*self._freed.popleft())
 
@@ -93,20 +95,20 @@ class DropWatch:
         self.look()
 
     def _compare_reader(
-        self, told: dict[str, int], counters: ReaderCounters, domain: str, pattern: str
+        self, reported: dict[str, int], counters: ReaderCounters, domain: str, pattern: str
     ) -> None:
         for reason in SAMPLES_DROPPED:
-            self._compare(told, reason, getattr(counters, reason), domain, pattern)
+            self._compare(reported, reason, getattr(counters, reason), domain, pattern)
 
     def _compare(
-        self, told: dict[str, int], reason: str, total: int, domain: str, pattern: str | None
+        self, reported: dict[str, int], reason: str, total: int, domain: str, pattern: str | None
     ) -> None:
-        count = total - told.get(reason, 0)
+        count = total - reported.get(reason, 0)
         if count <= 0:
             return
-        told[reason] = total
+        reported[reason] = total
         event = Dropped(reason=reason, count=count, total=total, domain=domain, pattern=pattern)
         try:
-            self._tell(event)
+            self._on_drop(event)
         except Exception:
             _LOG.exception("on_drop(%r) failed", event)

@@ -184,7 +184,7 @@ class Matching:
                     outlet.expect(member)
                 for each in self._subscriptions[member].of(name):
                     self._check(self._me, declared, member, each)
-            self._tell_all(self._schemas.add(declared))
+            self._broadcast(self._schemas.add(declared))
             self.table.learn(self._me, declared)
             self._offers_changed()
         outlet.writers += 1
@@ -229,7 +229,7 @@ class Matching:
             self._schemas.remove(outlet.number, outlet.schema)
             del self._numbers[outlet.number]
             self._outlets_by_name.remove(outlet.name, outlet)
-            self._tell_all(Withdraw(outlet.number))
+            self._broadcast(Withdraw(outlet.number))
             self.table.retire(self._me, outlet.number)
             if self.on_withdrawn is not None:
                 self.on_withdrawn(outlet)
@@ -311,14 +311,14 @@ class Matching:
         """Advertise a reader or responder."""
         subscribe = Subscribe(secrets.randbits(63), pattern, domain, durability, asks_start)
         self._subscriptions[self._me].add(subscribe)
-        self._tell_all(subscribe)
+        self._broadcast(subscribe)
         self.wake()
         return subscribe
 
     def unsubscribe(self, token: int) -> None:
         """Withdraw an advertisement."""
         self._subscriptions[self._me].remove(token)
-        self._tell_all(Unsubscribe(token))
+        self._broadcast(Unsubscribe(token))
 
     def is_known(self, member: ProcessId) -> bool:
         """Return whether a member is connected and has sent its topics and readers."""
@@ -630,7 +630,7 @@ class Matching:
                 absences.wanted(member)
             self._send(member, encode(Want(number, readers)))
 
-    def _tell_all(self, message: Message) -> None:
+    def _broadcast(self, message: Message) -> None:
         data = encode(message)
         for member in sorted(self._connected):
             self._send(member, data)

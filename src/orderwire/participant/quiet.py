@@ -49,7 +49,7 @@ class Quiet:
         """When this member's id became free, according to each peer."""
 
     @property
-    def _is_first_life(self) -> bool:
+    def _is_first_incarnation(self) -> bool:
         if self._restarted is not None:
             return not self._restarted
         return self._endpoint.has_met_all and not self._endpoint.restarted
@@ -57,7 +57,7 @@ class Quiet:
     def begin(self, domain: str, quiet_ns: int) -> None:
         """Hold a new domain until `quiet_ns` after our start, if we may have restarted."""
         until = Instant(self._endpoint.started + quiet_ns + 1)
-        if self._is_first_life or self._endpoint.clock.now() >= until + self._skew_ns():
+        if self._is_first_incarnation or self._endpoint.clock.now() >= until + self._skew_ns():
             return
         if self._was_vacant_for(quiet_ns):
             return
@@ -68,7 +68,7 @@ class Quiet:
     def met(self) -> None:
         """After a peer's handshake or report, end the waits that have proved unnecessary."""
         for domain in list(self._timers):
-            if self._is_first_life or self._was_vacant_for(self._quiet_ns[domain]):
+            if self._is_first_incarnation or self._was_vacant_for(self._quiet_ns[domain]):
                 self._end(domain)
 
     def departed(self, peer: ProcessId) -> None:

@@ -144,7 +144,7 @@ class Reader(ReaderBase):
         self._overflow = overflow
         self._abandoned = False
         self._wants_changes = False
-        self._drop_told_at = self._expiry_told_at = 1
+        self._next_drop_warning = self._next_expiry_warning = 1
         self._waiter: asyncio.Future[None] | None = None
         self._matched: list[tuple[int, asyncio.Future[None]]] = []
         self._loop = asyncio.get_running_loop()
@@ -551,7 +551,7 @@ class Reader(ReaderBase):
             )
         self.counters.delivered += samples
         self.counters.dropped += samples
-        self._drop_told_at = max(self._drop_told_at, self.counters.dropped + 1)
+        self._next_drop_warning = max(self._next_drop_warning, self.counters.dropped + 1)
         self._has_gaps = True
 
     def _writer_event(self, member: ProcessId, topic: Declare, state: WriterState) -> WriterEvent:
@@ -681,8 +681,8 @@ class Reader(ReaderBase):
         counters = self.counters
         counters.dropped += 1
         self._has_gaps = True
-        if counters.dropped == self._drop_told_at:
-            self._drop_told_at *= 4
+        if counters.dropped == self._next_drop_warning:
+            self._next_drop_warning *= 4
             _LOG.warning(
                 "reader of %r is too slow: its queue of %s is full, %d dropped so far (%s)",
                 self.pattern.text,
@@ -695,8 +695,8 @@ class Reader(ReaderBase):
         counters = self.counters
         counters.expired += 1
         self._has_gaps = True
-        if counters.expired == self._expiry_told_at:
-            self._expiry_told_at *= 4
+        if counters.expired == self._next_expiry_warning:
+            self._next_expiry_warning *= 4
             _LOG.warning(
                 "reader of %r is too slow: samples expired in its queue, %d so far",
                 self.pattern.text,

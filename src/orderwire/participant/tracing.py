@@ -116,12 +116,12 @@ class Trace(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 def _free(folder: Path, participant: str) -> Path:
     """Reserve the first free file name atomically, because other processes may compete for it."""
-    path, life = folder / f"{participant}.arrow", 1
+    path, incarnation = folder / f"{participant}.arrow", 1
     while True:
         try:
             path.touch(exist_ok=False)
         except FileExistsError:
-            life += 1
-            path = folder / f"{participant}-{life}.arrow"
+            incarnation += 1
+            path = folder / f"{participant}-{incarnation}.arrow"
         else:
             return path

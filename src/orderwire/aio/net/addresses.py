@@ -146,12 +146,12 @@ async def advertised(advertise: str, port: int) -> str:
     if advertise.count(":") > 1 and "[" not in advertise:
         advertise = f"[{advertise}]"
     with_port = ":" in advertise.rpartition("]")[2]
-    _, (host, told) = await looked_up(advertise if with_port else f"{advertise}:{port}")
-    if ipaddress.ip_address(host).is_unspecified or not told:
+    _, (host, advertised_port) = await looked_up(advertise if with_port else f"{advertise}:{port}")
+    if ipaddress.ip_address(host).is_unspecified or not advertised_port:
         raise LocalProtocolError(
             f"advertise={advertise!r} is not an address that peers can connect to"
         )
-    return join_address(host, told)
+    return join_address(host, advertised_port)
 
 
 async def resolved(address: str) -> str:

@@ -85,7 +85,7 @@ class DrawnFates:
         self._me = me
         self._streams: dict[tuple[ProcessId, str], Random] = {}
 
-    def _draw(self, to: ProcessId, concern: str) -> Random:
+    def _rng(self, to: ProcessId, concern: str) -> Random:
         key = (to, concern)
         found = self._streams.get(key)
         if found is None:
@@ -96,15 +96,15 @@ class DrawnFates:
     def fate(self, to: ProcessId, data: bytes) -> Sequence[int]:
         """See `Fates.fate`."""
         impairment = self._impairment
-        if impairment.loss_ratio and self._draw(to, "loss").random() < impairment.loss_ratio:
+        if impairment.loss_ratio and self._rng(to, "loss").random() < impairment.loss_ratio:
             return ()
         delays = [self._delay_ns(to)]
         if impairment.reorder_ratio:
-            draw = self._draw(to, "reorder").random()
+            draw = self._rng(to, "reorder").random()
             if draw < impairment.reorder_ratio:
                 delays[0] += round(impairment.reorder_ms * NS_PER_MS)
         if impairment.duplicate_ratio:
-            draw = self._draw(to, "duplicate").random()
+            draw = self._rng(to, "duplicate").random()
             if draw < impairment.duplicate_ratio:
                 delays.append(self._delay_ns(to))
         return delays
@@ -114,16 +114,16 @@ class DrawnFates:
         mean = impairment.jitter_mean_ms
         if not mean:
             return round(impairment.delay_ms * NS_PER_MS)
-        chance = self._draw(to, "delay")
+        rng = self._rng(to, "delay")
         match impairment.jitter:
             case Jitter.CONSTANT:
                 extra = mean
             case Jitter.UNIFORM:
-                extra = chance.uniform(0.0, 2.0 * mean)
+                extra = rng.uniform(0.0, 2.0 * mean)
             case Jitter.EXPONENTIAL:
-                extra = chance.expovariate(1.0 / mean)
+                extra = rng.expovariate(1.0 / mean)
             case Jitter.LOGNORMAL:
-                extra = chance.lognormvariate(math.log(mean) - 0.5, 1.0)
+                extra = rng.lognormvariate(math.log(mean) - 0.5, 1.0)
             case _:
                 assert_never(impairment.jitter)
         return min(DELAY_MAX_NS, round((impairment.delay_ms + extra) * NS_PER_MS))

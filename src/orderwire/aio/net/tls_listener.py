@@ -58,9 +58,13 @@ class TlsListener(Acceptor):
             accepted.close()
             return
         self.handshakes[host] += 1
-        self.connect(accepted, self._make).add_done_callback(partial(self._taken, host, accepted))
+        self.connect(accepted, self._make).add_done_callback(
+            partial(self._on_handshake_done, host, accepted)
+        )
 
-    def _taken(self, host: str, accepted: socket.socket, task: "asyncio.Task[None]") -> None:
+    def _on_handshake_done(
+        self, host: str, accepted: socket.socket, task: "asyncio.Task[None]"
+    ) -> None:
         self.handshakes[host] -= 1
         if not self.handshakes[host]:
             del self.handshakes[host]
