@@ -1,7 +1,8 @@
-"""T5: what came by the channel is a part of the channel's order.  [S003:sec.2]
+"""T5: each member receives a subsequence of the channel's order. [S003:sec.2]
 
-The channel numbers its PDUs, an incarnation of it after the other: who receives must see pairs
-(incarnation, number) that only grow, and the same PDU under the same pair as everybody else.
+Each incarnation of the channel (the relay) numbers its PDUs. A channel position is a pair
+(incarnation, number). Positions must increase strictly at each receiver, and all receivers must see
+the same PDU at the same position.
 """
 
 import numpy as np
@@ -15,8 +16,8 @@ from orderwire.verify.kernels.violations import Witness, no_violations, violatio
 def channel_order(run_id: str, columns: GroupColumns) -> pa.Table:
     """Return the violations of T5.
 
-    Kinds: `reordered` (after a higher place, or the same), `mixed` (after a later incarnation of
-    the channel), `other-pdu` (somebody else received another PDU in this place).
+    Kinds: `reordered` (after a higher or equal channel position), `mixed` (after a PDU of a later
+    incarnation of the channel), `other-pdu` (another receipt has a different PDU at this position).
     """
     inside = (columns.process >= 0) & (columns.process < columns.members)
     rows = np.flatnonzero(columns.received & inside)
@@ -33,7 +34,7 @@ def channel_order(run_id: str, columns: GroupColumns) -> pa.Table:
     tables = [no_violations()]
     if len(wrong):
         proof = np.searchsorted(highest, highest[wrong - 1])
-        # Incarnations are told apart by equality only: places of later ones are higher.
+        # Inequality suffices: the witness's position is not lower, so neither is its incarnation.
         mixed = columns.incarnation[rows[wrong]] != columns.incarnation[rows[proof]]
         for kind, which in (("mixed", mixed), ("reordered", ~mixed)):
             tables.append(_table(run_id, kind, columns, rows[wrong[which]], rows[proof[which]]))
@@ -47,7 +48,7 @@ def channel_order(run_id: str, columns: GroupColumns) -> pa.Table:
 
 
 def places(incarnation: I64, number: I64) -> I64:
-    """Return numbers in the order of (incarnation, number), the same for the same pair."""
+    """Map each (incarnation, number) to a small integer, preserving order and equality."""
     unsigned = incarnation.view(np.uint64)
     lowest, highest = int(number.min()), int(number.max())
     if np.all(unsigned == unsigned[0]) and highest - lowest <= 8 * len(number) + 1024:
@@ -63,7 +64,7 @@ def places(incarnation: I64, number: I64) -> I64:
 
 
 def firsts(place: I64) -> I64:
-    """Return for each entry the first one with the same place."""
+    """Return, for each entry, the index of the first entry with the same value."""
     first = np.empty(int(place.max()) + 1, np.int64)
     first[place[::-1]] = np.arange(len(place))[::-1]
     return first[place]

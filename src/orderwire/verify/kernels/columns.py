@@ -1,7 +1,7 @@
-"""A run's trace as numpy columns: what every kernel reads.
+"""A run's trace as NumPy columns, which are the input of the kernels.
 
-Rows are sorted by (process, position) and hold one run.  Masks of destinations become a matrix of
-bits, one row a send.
+Rows belong to one run and are sorted by (process, position). Destination masks become a bit matrix
+with one row per send.
 """
 
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ LATE, DUPLICATE, FUTURE, FULL, EXPIRED, OVERTAKEN = range(len(REASONS))
 TIME_MIN = -(2**62)
 TIME_MAX = 2**62
 OTHER = -1
-"""Code of a kind or reason that the audit does not know and passes over."""
+"""The code of an unknown kind or reason, which the audit ignores."""
 
 NEEDED = (
     "run_id",
@@ -44,7 +44,7 @@ NEEDED = (
     "reason",
     "lifetime_ns",
 )
-"""Columns of the trace that the audit reads, `detail` and `vector_clock` left aside."""
+"""The trace columns that the audit reads, apart from `detail` and `vector_clock`."""
 
 assert KINDS[:7] == ("start", "send", "receive", "deliver", "discard", "lost", "end")
 assert KINDS[7:12] == ("boot", "adopt", "update", "leave", "gone")
@@ -66,9 +66,9 @@ class Columns:
     arrived_ns: I64
     reason: I8
     destinations: pa.Array
-    """Binary: little-endian bit masks, of sends."""
+    """The destinations of each send, as a little-endian bit mask."""
     lifetime_ns: I64 | None = None
-    """Own lifetimes of messages, at their sends; TIME_MIN where there is none.  None: nowhere."""
+    """Each send's own lifetime, or TIME_MIN if it has none. None if no send has one."""
 
     def __len__(self) -> int:
         return len(self.process)
@@ -160,7 +160,7 @@ def bits_of(masks: pa.Array, members: int) -> tuple[Bools, Bools]:
 
 
 def whole(table: pa.Table, name: str) -> pa.Array:
-    """Return a column in one piece."""
+    """Return a column as one contiguous array."""
     column = table.column(name)
     if column.num_chunks == 1:
         return column.chunk(0)
@@ -182,7 +182,7 @@ def _lifetimes(table: pa.Table) -> I64 | None:
 
 
 def codes_of(table: pa.Table, name: str, known: Sequence[str]) -> I8:
-    """Return the index of each value among those that are known, else OTHER."""
+    """Return the index of each value in `known`, or OTHER."""
     column = whole(table, name)
     found = pc.index_in(column, value_set=pa.array(known, column.type))
     codes: I8 = pc.fill_null(found, OTHER).to_numpy(zero_copy_only=False).astype(np.int8)

@@ -1,8 +1,9 @@
-"""C1: no copy is missing, delivered twice, delivered to a non-destination, or made up.
+"""C1: no message is missing, delivered twice, delivered to a non-destination, or spurious.
 
-A copy is a message and one of its destinations.  Its send and what became of it lie at most one
-window apart, so a slice settles nearly all copies by itself; what it cannot settle, it hands on as
-a residue: copies without an outcome and outcomes without a send.
+A *copy* is a per-destination message: a message paired with one of its destinations. Its *outcome*
+is its delivery or discard. A send and its delivery are at most one window apart, so a slice matches
+nearly all its copies. It leaves the rest to `settle`: copies without an outcome, and outcomes
+without a send.
 """
 
 from dataclasses import dataclass
@@ -31,9 +32,9 @@ from orderwire.verify.kernels.matching import Matches, first_of
 from orderwire.verify.kernels.violations import Witness, no_violations, violations
 
 DROPS = ("late", "expired", "overtaken", "refused")
-"""What becomes of copies that are discarded: past the run's lifetime or their own, overtaken, or
-refused for a stamp from the future or a full buffer.  A copy that came several times and was
-discarded each time is counted once, by the first of its discards."""
+"""The categories of discarded copies: past the run's lifetime, past their own lifetime, overtaken,
+or refused because of a future timestamp or a full buffer. A copy that was discarded several times
+counts once, under its first discard."""
 DROP_OF = {
     LATE: "late",
     EXPIRED: "expired",
@@ -41,15 +42,15 @@ DROP_OF = {
     FUTURE: "refused",
     FULL: "refused",
 }
-"""By the discard's reason; a duplicate says nothing about the copy."""
+"""The category of each discard reason. Discarding a duplicate is not an outcome of the copy."""
 TALLIES = ("written", "delivered", *DROPS, "missing", "reported_lost", "overdue")
-"""What is counted of each (source, destination) pair, in copies. `overdue` is the part of
-`delivered` that was first delivered after its deadline, whatever the run's timer slack."""
+"""The counts of copies for each (source, destination) pair. `overdue` is the part of `delivered`
+that was first delivered after its deadline, regardless of the run's timer slack."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copies:
-    """What a slice says about copies."""
+    """One slice's accounting of per-destination messages."""
 
     violations: pa.Table
     tallies: dict[str, I64]
@@ -57,7 +58,7 @@ class Copies:
     missing: pa.Table
     """Copies without an outcome, columns of `MISSING`."""
     stray: pa.Table
-    """Outcomes without a send in view, columns of `STRAY`."""
+    """Outcomes whose send is not in the slice, columns of `STRAY`."""
 
 
 MISSING = pa.schema(
@@ -95,9 +96,9 @@ def audit_copies(
     core: Bools,
     decided: Bools,
 ) -> Copies:
-    """Settle the copies of the sends marked in `decided` (by index), judge the rows in `core`.
+    """Account for the sends marked in `decided` (by send index), and check the rows in `core`.
 
-    Kinds: `duplicate`, `non-destination`, `altered` (the delivered stamp is not the sent one).
+    Kinds: `duplicate`, `non-destination`, `altered` (the timestamp differs from that of the send).
     """
     process = columns.process[matches.rows]
     kind, reason = columns.kind[matches.rows], columns.reason[matches.rows]
@@ -152,7 +153,7 @@ def _by_pair(pair: I64, members: int) -> I64:
 
 
 def _reported(columns: Columns, core: Bools, members: int) -> I64:
-    """Count what each link said it had lost: LOST events, by source and destination."""
+    """Sum the losses that LOST events report, by source and destination."""
     counts = np.zeros((members, members), np.int64)
     rows = np.flatnonzero((columns.kind == LOST) & core)
     source, process = columns.source[rows], columns.process[rows]
@@ -172,7 +173,7 @@ def _misdelivered(run_id: str, columns: Columns, matches: Matches, core: Bools) 
         key = send * matches.members + process
         _, first, which = np.unique(key, return_index=True, return_inverse=True)
         proof = rows[first[which[again]]]
-        # Who crashed in between has forgotten the first one: that is no fault.
+        # A process that restarted in between has lost its state, so it may deliver again.
         starts = np.flatnonzero(columns.kind == START)
         crashed = np.searchsorted(starts, proof) < np.searchsorted(starts, rows[again])
         again, proof = again[~crashed], proof[~crashed]

@@ -1,4 +1,4 @@
-"""Events of discovery as numpy columns: what the kernels of discovery read."""
+"""Discovery events as NumPy columns, which are the input of the discovery kernels."""
 
 from dataclasses import dataclass
 
@@ -24,7 +24,7 @@ DISCOVERY_NEEDED = (
     *("run_id", "process", "position", "kind", "time_ns", "clock_ns", "source", "number"),
     *("arrived_ns", "reason", "payload_bytes", "peer_id", "incarnation"),
 )
-"""Columns of the trace that the kernels of discovery read."""
+"""The trace columns that the discovery kernels read."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
-"""Lives whose end nobody tells: a process was killed, or its trace is cut off.
+"""Finds timelines without a recorded end: the process was killed, or its trace is truncated.
 
-It may have ended just after its last event, or as late as its process begins another one.
+Such a timeline may have ended at any time between its last event and the process's next START.
 """
 
 from collections.abc import Callable
@@ -13,15 +13,15 @@ from orderwire.verify.kernels.discovery_columns import discovery_columns_of
 from orderwire.verify.kernels.discovery_facts import TRUTH_KINDS
 
 TOLD_KINDS = (*TRUTH_KINDS, KINDS[START], KINDS[END])
-"""Events by which participants tell of themselves, and where their timelines begin and end."""
+"""The events that record a participant's own state, and the start and end of its timelines."""
 
 
 def cuts_of(told: pa.Table, times_of: Callable[[int], I64]) -> tuple[tuple[int, int], ...]:
-    """Return (process, time of its last event) of each life without an end.
+    """Return (process, time of the last event) for each timeline without a recorded end.
 
-    `told` holds one run's events of the kinds `TOLD_KINDS`, lined up.  A life lasts from a START to
-    the next one.  It has an end when it has END, or when anybody says within that time that it is
-    gone.
+    `told` holds one run's events of the kinds `TOLD_KINDS`, renumbered by `lined_up`. A timeline
+    lasts from one START to the next. Its end is recorded if that period has an END of the process,
+    or a GONE that names it.
     """
     columns = discovery_columns_of(told)
     starts: dict[int, list[int]] = {}

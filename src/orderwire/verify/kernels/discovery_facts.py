@@ -1,20 +1,20 @@
-"""What is true of a domain: who lives, under which id, with which MAP, and when all is quiet.
+"""The ground truth of a discovery domain: participants, ids, announcements and stable periods.
 
-Read from the few events by which participants tell of themselves; all that is judged of their views
-is judged against this.
+It is read from the few events that record the participants' own state (`TRUTH_KINDS`). Their peer
+lists are checked against it.
 
-*   A life of a participant lasts from BOOT (or from an ADOPT outside any life) to the first of
-    LEAVE, GONE and the next BOOT in its timeline, or to a GONE that another process tells of it
-    later than it began, or to the end of the run.
-*   A tenure is the time a life holds an id: from ADOPT to the next ADOPT of another id or
-    incarnation, or to the life's end.
-*   An incarnation is an id with its incarnation number.  It is the life's that had it first, and
-    lasts from the start of that life's first tenure of it to the end of its last.  That nobody else
-    has it is for D4 to say.
-*   A life of which nobody tells the end may be over just after its last event (`discovery_cuts`):
-    nobody must list it from then on, and nobody is wrong who does until it is surely over.
-*   Its MAP's version at a time is the largest that was told by then.
-*   The run is quiet from `settle_ns` after one of these events to the next one.
+- A *session* (`life` in the code) begins with BOOT, or with an ADOPT outside any session. It ends
+  at the first of: a LEAVE, its own GONE or the next BOOT in its timeline; a later GONE in which
+  another process names it; and the end of the run.
+- A *tenure* is the period in which a session holds an id. It lasts from ADOPT until the session
+  adopts another id or incarnation number, or ends.
+- An *incarnation* is an id with its incarnation number. It belongs to the session that held it
+  first, and lasts from the start of that session's first tenure of it to the end of the last. D4
+  checks that no other session holds it.
+- A session without a recorded end may have ended just after its last event (`discovery_cuts`). From
+  then until its latest possible end, peers may list it but need not.
+- An incarnation's *version* at a given time is the highest that it has announced by then.
+- The run is *stable* from `settle_ns` + 2ε after one of these events until the next.
 """
 
 from collections.abc import Iterator, Sequence
@@ -43,23 +43,23 @@ from orderwire.verify.kernels.discovery_columns import (
 )
 
 TRUTH_KINDS = tuple(KINDS[code] for code in (BOOT, ADOPT, UPDATE, LEAVE, GONE))
-"""Events by which participants tell of themselves."""
+"""The events that record a participant's own state."""
 VERSION_MAX = 2**40 - 1
-"""Versions above this one count as this one."""
+"""Higher versions are clamped to this."""
 POSITION_BITS = 42
 """Positions are below 2 to this power, processes below 2^21."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lives:
-    """Sorted by process and position.  Half-open spans of time."""
+    """The sessions, as half-open time intervals, sorted by process and position."""
 
     process: I64
     position: I64
-    """Of its first event."""
+    """The position of the session's first event."""
     boot_ns: I64
     adopted_ns: I64
-    """Its first id; TIME_MAX without any."""
+    """When it adopted its first id, or TIME_MAX if it never did."""
     end_ns: I64
 
     def __len__(self) -> int:
@@ -68,24 +68,24 @@ class Lives:
 
 @dataclass(frozen=True, slots=True)
 class Tenures:
-    """In the order of lives, then of time."""
+    """The periods in which a session holds an id, sorted by session and time."""
 
     life: I64
     process: I64
     position: I64
-    """Of the ADOPT."""
+    """The position of the ADOPT event."""
     id: U64
     incarnation: U64
     from_ns: I64
     to_ns: I64
     over_ns: I64
-    """When it was surely over: later than `to_ns` where nobody tells the end of the life."""
+    """The latest possible end. It exceeds `to_ns` if the session's end is not recorded."""
 
     def __len__(self) -> int:
         return len(self.life)
 
     def held(self, life: I64, time_ns: I64) -> I64:
-        """Return the tenure of each of these lives at its time, which is in one.  For a few."""
+        """Return each session's tenure at the given time, which must exist. Not vectorised."""
         found = np.zeros(len(life), np.int64)
         for row, (whose, when) in enumerate(zip(life.tolist(), time_ns.tolist(), strict=True)):
             low, high = np.searchsorted(self.life, [whose, whose + 1])
@@ -95,25 +95,25 @@ class Tenures:
 
 @dataclass(frozen=True, slots=True)
 class Incarnations:
-    """Sorted by id, then by incarnation."""
+    """The incarnations that sessions held, sorted by id and incarnation number."""
 
     ids: U64
     """Distinct, ascending."""
     numbers: U64
     """Distinct, ascending."""
     pair: I64
-    """Index in `ids` times the number of `numbers` plus index there, ascending."""
+    """(index in `ids`) × `len(numbers)` + (index in `numbers`), ascending."""
     life: I64
     from_ns: I64
     to_ns: I64
     over_ns: I64
-    """As of tenures."""
+    """The latest possible end, as in `Tenures`."""
 
     def __len__(self) -> int:
         return len(self.pair)
 
     def find(self, id: U64, number: U64) -> I64:
-        """Return the index of each of these incarnations, −1 where there is no such."""
+        """Return the index of each of these incarnations, or −1 for an unknown one."""
         if not len(self):
             return np.full(len(id), -1, np.int64)
         at_id = np.minimum(np.searchsorted(self.ids, id), len(self.ids) - 1)
@@ -134,7 +134,7 @@ class Versions:
     time_ns: I64
 
     def reached(self, incarnation: I64, version: I64) -> I64:
-        """Return when the version was at least this one; TIME_MAX if it never was."""
+        """Return when each incarnation reached at least this version, or TIME_MAX for never."""
         wanted = incarnation << 40 | np.clip(version, 0, VERSION_MAX)
         at = np.searchsorted(self.key, wanted)
         if not len(self.key):
@@ -144,7 +144,7 @@ class Versions:
         return np.where(there, self.time_ns[at_most], TIME_MAX)
 
     def at(self, incarnation: I64, time_ns: I64) -> I64:
-        """Return the version at each of these times, 0 before the first.  For a few."""
+        """Return the version at each of these times, or 0 before the first. Not vectorised."""
         found = np.zeros(len(incarnation), np.int64)
         for row, (which, when) in enumerate(
             zip(incarnation.tolist(), time_ns.tolist(), strict=True)
@@ -157,7 +157,7 @@ class Versions:
 
 @dataclass(frozen=True, slots=True)
 class Stretches:
-    """When the run is quiet: half-open, ascending, apart."""
+    """The run's stable periods: disjoint half-open intervals, in ascending order."""
 
     from_ns: I64
     to_ns: I64
@@ -166,7 +166,7 @@ class Stretches:
         return len(self.from_ns)
 
     def first_in(self, low: I64, high: I64) -> I64:
-        """Return the earliest quiet instant in each [low, high), TIME_MAX where there is none."""
+        """Return the earliest stable instant in each [low, high), or TIME_MAX if it has none."""
         if not len(self):
             return np.full(len(low), TIME_MAX)
         at = np.searchsorted(self.to_ns, low, side="right")
@@ -177,26 +177,26 @@ class Stretches:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What is true of one run."""
+    """The ground truth of one run."""
 
     run_id: str
     first_ns: int
     end_ns: int
     """Just after the last event of any kind."""
     gone: I64
-    """Processes of which anybody says that they are gone, ascending."""
+    """The processes that a GONE event names, ascending."""
     lives: Lives
     tenures: Tenures
     incarnations: Incarnations
     versions: Versions
     stretches: Stretches
     regressions: tuple[I64, I64, I64, I64, I64]
-    """Versions told that are not above the one before: process, position, time, version, before."""
+    """Announced versions that did not increase: process, position, time, version and previous."""
     open: bool = False
-    """An incarnation that nobody had may be a participant's without a trace."""
+    """Whether an unknown incarnation may belong to an untraced participant."""
 
     def life_of(self, process: I64, position: I64, time_ns: I64) -> I64:
-        """Return the life that each of these events is in, −1 outside all."""
+        """Return the session of each of these events, or −1 for an event outside any session."""
         lives = self.lives
         if not len(lives):
             return np.full(len(process), -1, np.int64)
@@ -207,7 +207,7 @@ class Facts:
 
 
 class _Life:
-    """A life that is being read."""
+    """A session whose events are still being read."""
 
     def __init__(self, process: int, position: int, boot_ns: int) -> None:
         self.process = process
@@ -215,11 +215,11 @@ class _Life:
         self.boot_ns = boot_ns
         self.end_ns = TIME_MAX
         self.over_ns = TIME_MAX
-        """When it had surely ended."""
+        """The latest possible end."""
         self.tenures: list[tuple[int, int, int, int]] = []
         """(position, id, incarnation, from)."""
         self.told: list[tuple[int, int, int]] = []
-        """(tenure, time, version)."""
+        """Its announcements, as (tenure, time, version)."""
 
     @property
     def holds(self) -> tuple[int, int] | None:
@@ -235,10 +235,10 @@ def facts_of(
     last_ns: int,
     cuts: Sequence[tuple[int, int]] = (),
 ) -> Facts:
-    """Read what participants tell of themselves in one run, whose events end at `last_ns`.
+    """Build the ground truth of one run, whose events end at `last_ns`.
 
-    `told` holds its events of the kinds `TRUTH_KINDS`, others do no harm; `cuts` are the
-    (process, time) of the last events of lives without an end.
+    `told` holds its events of the kinds `TRUTH_KINDS`; other kinds are ignored. `cuts` holds the
+    (process, time) of the last event of each timeline without a recorded end.
     """
     kinds = pa.array(TRUTH_KINDS, pa.string())
     columns = discovery_columns_of(told.filter(pc.is_in(told.column("kind"), value_set=kinds)))
@@ -274,7 +274,7 @@ def _column(values: Iterator[int]) -> I64:
 
 
 def _read(columns: DiscoveryColumns) -> tuple[list[_Life], tuple[I64, I64, I64, I64, I64]]:
-    """Read lives, their ends but for what others tell, and versions that do not grow."""
+    """Return the sessions, ended only by their own events, and the version regressions."""
     lives: list[_Life] = []
     life: _Life | None = None
     version = 0
@@ -317,7 +317,7 @@ def _read(columns: DiscoveryColumns) -> tuple[list[_Life], tuple[I64, I64, I64, 
 def _end(
     lives: list[_Life], columns: DiscoveryColumns, over: Sequence[tuple[int, int]], end_ns: int
 ) -> None:
-    """End lives where others tell that a process is gone, where its trace does, with the run."""
+    """End each session by a peer's GONE, the truncation of its trace, or the end of the run."""
     rows = np.flatnonzero((columns.kind == GONE) & (columns.source != columns.process))
     told: dict[int, list[int]] = {}
     for process, time_ns in zip(
@@ -410,6 +410,6 @@ def _stretches(
 
 
 def discovery_of(settings: RunSettings) -> DiscoveryRun:
-    """Return what a run promises of its discovery; the usual where it does not say."""
+    """Return the run's discovery settings, or the defaults if it has none."""
     told = settings.discovery
     return told if isinstance(told, DiscoveryRun) else DiscoveryRun()

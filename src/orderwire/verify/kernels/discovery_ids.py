@@ -1,4 +1,4 @@
-"""D4 and what else the facts alone decide: ids and incarnations, participants without an id."""
+"""The discovery checks that need only the ground truth: ids, incarnations and versions."""
 
 import numpy as np
 import pyarrow as pa
@@ -10,11 +10,12 @@ from orderwire.verify.kernels.violations import merge
 
 
 def judge_ids(facts: Facts) -> pa.Table:
-    """Judge what participants tell of themselves.
+    """Check the ids and versions that participants record for themselves.
 
-    D1 `no-id`: all is quiet and somebody who began has no id.  D4 `not-newer`: an id is had again
-    without a larger incarnation; `shared`: two have one id while all is quiet; `version`: a
-    participant's own MAP gets a version that is not above the one before.
+    - D1 `no-id`: a live participant has no id while the run is stable.
+    - D4 `not-newer`: an id is reused without a higher incarnation number.
+    - D4 `shared`: two participants hold the same id while the run is stable.
+    - D4 `version`: the version of a participant's own announcement does not increase.
     """
     return merge([_without_id(facts), _not_newer(facts), _shared(facts), _regressions(facts)])
 
@@ -43,12 +44,13 @@ def _without_id(facts: Facts) -> pa.Table:
 
 
 def _not_newer(facts: Facts) -> pa.Table:
-    """Find tenures whose incarnation is not above all that had the id and ended before."""
+    """Find tenures whose incarnation does not exceed that of every ended tenure of the same id."""
     tenures = facts.tenures
     _, id_code = np.unique(tenures.id, return_inverse=True)
     numbers, number = np.unique(tenures.incarnation, return_inverse=True)
     width = len(numbers) + 1
-    # Ends and starts in one order, an end first: the largest incarnation among ends before.
+    # Sort each id's ends and starts by time, ends first on a tie. A running maximum then gives the
+    # highest incarnation that ended before each start.
     count = len(tenures)
     time_ns = np.concatenate([tenures.to_ns, tenures.from_ns])
     starts = np.repeat([0, 1], count)
@@ -75,7 +77,11 @@ def _shared(facts: Facts) -> pa.Table:
 
 
 def _earlier(tenures: Tenures) -> tuple[I64, I64, I64]:
-    """Return tenures by id and start, until when an earlier one of the id reaches, and the id."""
+    """Sort the tenures by id and start.
+
+    Return that order and, for each tenure in it, the latest end among the earlier tenures of its
+    id, and the rank of the id.
+    """
     _, code = np.unique(tenures.id, return_inverse=True)
     rows = np.lexsort((tenures.position, tenures.process, tenures.from_ns, code))
     reach = np.full(len(rows), TIME_MIN)

@@ -1,7 +1,7 @@
-"""What a domain's discovery cost and how long it took: sums that add up over parts of a run.
+"""Discovery latency and traffic, as counts that can be summed over the parts of a run.
 
-Durations are counted in buckets that are at most 1/1024 wide, relatively; a quantile is the upper
-end of its bucket, so at most 0.1 % above the exact one, and whoever counted what does not show.
+Durations are counted in buckets with a relative width of at most 1/1024. A quantile is the upper
+end of its bucket, so it is at most 0.1 % too high and does not depend on how the run was divided.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,7 +19,7 @@ MANTISSA_BITS = 10
 DURATION_MAX = 2**53 - 1
 """Longer durations count as this: 104 days."""
 INSTANTS_MAX = 1_024
-"""Of a series, beside its first."""
+"""The most samples in a time series, not counting the first."""
 
 TRAFFIC = pa.schema(
     [
@@ -48,8 +48,9 @@ PAIRS = pa.schema(
         ("from_both_ns", pa.int64()),
     ]
 )
-"""When `process`, begun at `boot_ns`, first listed `of` with its MAP: in the run's time, since
-`of` began, and since both were there.  Ids are decimal strings, for Spark has no unsigned ones."""
+"""When `process`, booted at `boot_ns`, first listed `of` with its announcement: as trace time,
+since the boot of `of`, and since the later boot. Ids are decimal strings, because Spark has no
+unsigned integers."""
 
 FROM_START, FROM_BOTH, AGE = "from_start", "from_both", "age"
 
@@ -79,7 +80,7 @@ def counted(measure: str, durations: I64) -> pa.Table:
 
 @dataclass(frozen=True, slots=True)
 class Histogram:
-    """Durations that were counted."""
+    """Counts of durations by bucket."""
 
     buckets: I64
     counts: I64
@@ -125,13 +126,13 @@ def traffic_of(columns: DiscoveryColumns) -> pa.Table:
 
 
 def instants_of(first_ns: int, end_ns: int) -> I64:
-    """Return the instants at which a run's series are taken: equally spaced, the last one too."""
+    """Return the equally spaced sampling instants of a run, including its first and last."""
     steps = max(1, min(INSTANTS_MAX, end_ns - 1 - first_ns))
     return first_ns + np.arange(steps + 1) * (end_ns - 1 - first_ns) // steps
 
 
 def level(instants: I64, from_ns: I64, to_ns: I64) -> I64:
-    """Return how many of these half-open spans hold each instant."""
+    """Count the half-open spans that contain each instant."""
     steps = np.zeros(len(instants) + 1, np.int64)
     np.add.at(steps, np.searchsorted(instants, from_ns), 1)
     np.add.at(steps, np.searchsorted(instants, to_ns), -1)
@@ -139,7 +140,7 @@ def level(instants: I64, from_ns: I64, to_ns: I64) -> I64:
 
 
 def series_of(facts: Facts, spans: Mapping[str, Spans]) -> pa.Table:
-    """Return how many of each kind of spans hold each of the run's instants."""
+    """Count the spans of each kind that contain each sampling instant."""
     instants = instants_of(facts.first_ns, facts.end_ns)
     tables = [SERIES.empty_table()]
     for name, some in spans.items():
@@ -150,13 +151,13 @@ def series_of(facts: Facts, spans: Mapping[str, Spans]) -> pa.Table:
 
 
 def lives_at(facts: Facts) -> I64:
-    """Return how many participants live at each of the run's instants."""
+    """Count the live participants at each sampling instant."""
     instants = instants_of(facts.first_ns, facts.end_ns)
     return level(instants, facts.lives.boot_ns, facts.lives.end_ns)
 
 
 def pairs_together(facts: Facts, lives: I64) -> int:
-    """Count the pairs of one of these lives and another one that lived at the same time."""
+    """Count the pairs of a session in `lives` and any other session that overlaps it."""
     every = facts.lives
     before = np.searchsorted(np.sort(every.end_ns), every.boot_ns[lives], side="right")
     behind = len(every) - np.searchsorted(np.sort(every.boot_ns), every.end_ns[lives])
@@ -164,7 +165,7 @@ def pairs_together(facts: Facts, lives: I64) -> int:
 
 
 def pairs_of(right: Spans, facts: Facts) -> pa.Table:
-    """Return when each life first listed each other one rightly: rows of `PAIRS`."""
+    """Return when each session first listed each other one correctly, as rows of `PAIRS`."""
     incarnations, lives = facts.incarnations, facts.lives
     listed = incarnations.life[right.what]
     first = np.ones(len(right.life), np.bool_)

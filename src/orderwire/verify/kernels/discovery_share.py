@@ -1,6 +1,6 @@
-"""A share of a run's discovery: the participants of a range, judged against the facts.
+"""Checks one share of a run's discovery, a range of processes, against the ground truth.
 
-Whatever shares a run is cut into, their findings add up to the same.
+The combined findings do not depend on how the run is divided into shares.
 """
 
 from collections.abc import Mapping, Sequence
@@ -44,7 +44,7 @@ from orderwire.verify.kernels.violations import merge
 from orderwire.verify.kernels.wellformed import before_first_start, drop_repeats, timelines
 
 SHARE_EVENTS = 500_000
-"""Events of a share, about."""
+"""The default target number of events per share."""
 ALL_NEEDED = tuple(dict.fromkeys((*NEEDED, *DISCOVERY_NEEDED)))
 _OF_DISCOVERY = tuple(KINDS[code] for code in (START, END, *range(BOOT, HEAR + 1)))
 RIGHT, OUTDATED, GHOSTS = "right", "outdated", "ghosts"
@@ -60,7 +60,7 @@ DISCOVERY_PARTS: Mapping[str, pa.Schema] = {
     "sums": SUMS,
     "members": MEMBERS,
 }
-"""What a share finds beside violations."""
+"""The tables that a share produces in addition to its violations."""
 
 
 class Share(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +72,7 @@ class Share(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan_shares(run_id: str, events: int, processes: int, target: int = 0) -> list[Share]:
-    """Cut a run into ranges of processes of about `target` events each; 0 chooses."""
+    """Divide a run into ranges of processes of about `target` events; 0 selects the default."""
     count = max(1, min(processes, -(-events // (target or SHARE_EVENTS))))
     edges = [processes * at // count for at in range(count)]
     return [
@@ -94,11 +94,11 @@ def share_kinds(settings: RunSettings) -> tuple[str, ...]:
 def audit_share(
     table: pa.Table, share: Share, facts: Facts, settings: RunSettings
 ) -> dict[str, pa.Table]:
-    """Judge what the participants of a share saw.
+    """Check the peer lists of the participants in a share.
 
-    `table` holds the events of these processes, of `share_kinds` with `share_columns`.  Returns
-    `violations` and the tables of `DISCOVERY_PARTS`.  Where the run has no order to judge, W1 is
-    judged here.
+    `table` holds their events of the kinds `share_kinds`, with the columns `share_columns`. Returns
+    `violations` and the tables of `DISCOVERY_PARTS`. For a run without an order, this also checks
+    W1.
     """
     columns = discovery_columns_of(table)
     listings = listings_of(columns, facts)
@@ -153,7 +153,7 @@ def audit_share(
 
 
 def _ended(columns: DiscoveryColumns) -> I64:
-    """Return the processes whose last life has an END."""
+    """Return the processes whose last timeline has an END."""
     ends = columns.rows(START, END)
     last = np.ones(len(ends), np.bool_)
     last[:-1] = columns.process[ends][1:] != columns.process[ends][:-1]
@@ -168,7 +168,7 @@ def pairs_of_share(table: pa.Table, facts: Facts) -> pa.Table:
 
 
 def join_shares(parts: Sequence[Mapping[str, pa.Table]]) -> dict[str, pa.Table]:
-    """Add up what shares found beside violations."""
+    """Aggregate the `DISCOVERY_PARTS` tables of several shares."""
     joined = {
         name: pa.concat_tables([schema.empty_table(), *(part[name] for part in parts)])
         for name, schema in DISCOVERY_PARTS.items()

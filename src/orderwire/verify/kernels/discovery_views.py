@@ -1,8 +1,9 @@
-"""What participants listed, and when: views of a domain as spans of time, judged against the facts.
+"""Checks the participants' peer lists, as spans of time, against the ground truth.
 
-A listing lasts from a LEARN to the next event of the same life about the same id that changes it:
-another LEARN, or an EXPIRE of the incarnation listed.  Everything is linear in the events, but for
-one look at each pair of participants.  All spans are half-open, in nanoseconds.
+A *listing* is an entry in a session's peer list. It lasts from a LEARN until the session's next
+LEARN of the same id, or its EXPIRE of the listed incarnation. `discovery_facts` defines the other
+terms. The cost is linear in the events, plus one test per pair of participants. All spans are
+half-open, in nanoseconds.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,31 +19,31 @@ from orderwire.verify.kernels.discovery_facts import Facts, discovery_of
 from orderwire.verify.kernels.violations import merge, violation_rows
 
 LEFT = "left"
-"""Reason of an EXPIRE that is final."""
+"""The reason of an EXPIRE for a peer that announced its departure, which is final."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listings:
-    """What lives listed of others: one row a LEARN, in the order of lives, then of ids."""
+    """The peer entries of all sessions: one row per LEARN, sorted by session and peer id."""
 
     rows: I64
-    """Of the columns."""
+    """The row of the LEARN in the `DiscoveryColumns`."""
     life: I64
     process: I64
     position: I64
     peer: U64
     incarnation: U64
     which: I64
-    """Index of the incarnation among the facts', −1 for one that nobody had."""
+    """The index in `Facts.incarnations`, or −1 for an incarnation that no session held."""
     version: I64
     evidence_ns: I64
-    """Age of the evidence."""
+    """The age of the evidence that the peer is alive."""
     from_ns: I64
     to_ns: I64
     after_left: Bools
-    """The same life had been told that this incarnation had left."""
+    """Whether the session had already recorded that this incarnation left."""
     older: Bools
-    """The same life had learnt of a newer incarnation, or listed a newer version just before."""
+    """Whether the session had learnt a newer incarnation, or listed a newer version just before."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -50,7 +51,7 @@ class Listings:
 
 @dataclass(frozen=True, slots=True)
 class Spans:
-    """When something was so in the view of a life."""
+    """Time intervals in which a condition held in a session's peer list."""
 
     life: I64
     what: I64
@@ -60,9 +61,9 @@ class Spans:
 
 
 def listings_of(columns: DiscoveryColumns, facts: Facts) -> Listings:
-    """Return what the participants in these columns listed.
+    """Return the listings of the participants in these columns.
 
-    In an open run without the incarnations that nobody had: see `untraced`.
+    In an open run, incarnations that no session held are omitted; see `untraced`.
     """
     rows = columns.rows(LEARN, EXPIRE)
     life = facts.life_of(columns.process[rows], columns.position[rows], columns.time_ns[rows])
@@ -98,7 +99,7 @@ def listings_of(columns: DiscoveryColumns, facts: Facts) -> Listings:
         & (number[1:] == number[:-1])
         & (version[1:] < version[:-1])
     )
-    if facts.open:  # What nobody had may be a participant's without a trace: nothing can be said.
+    if facts.open:  # An unknown incarnation may belong to an untraced participant.
         learns = learns & (which >= 0)
     rows = rows[learns]
     return Listings(
@@ -119,7 +120,7 @@ def listings_of(columns: DiscoveryColumns, facts: Facts) -> Listings:
 
 
 def untraced(columns: DiscoveryColumns, facts: Facts) -> I64:
-    """Return the ids of incarnations that were listed in an open run, and that nobody had."""
+    """Return the ids of listed incarnations that no session held, if the run is open."""
     if not facts.open:
         return np.zeros(0, np.int64)
     rows = columns.rows(LEARN)
@@ -129,9 +130,9 @@ def untraced(columns: DiscoveryColumns, facts: Facts) -> I64:
 
 
 def right_spans(listings: Listings, facts: Facts) -> Spans:
-    """Return when lives listed an incarnation, with a MAP of any version, while there was one.
+    """Return the spans in which a session listed a live incarnation with any announcement.
 
-    Sorted by life, by the life that is listed, and by time.
+    They are sorted by listing session, listed session and time.
     """
     known = (listings.which >= 0) & (listings.version > 0)
     which = listings.which[known]
@@ -143,9 +144,9 @@ def right_spans(listings: Listings, facts: Facts) -> Spans:
 
 
 def wrong_versions(listings: Listings, facts: Facts) -> tuple[Spans, Spans]:
-    """Return when listings had an older MAP than was told, and when a newer one.
+    """Return the spans in which a listed version was outdated, and those in which it was ahead.
 
-    `what` is the listing.
+    `what` is the index of the listing.
     """
     known = np.flatnonzero((listings.which >= 0) & (listings.version > 0))
     which, version = listings.which[known], listings.version[known]
@@ -160,7 +161,7 @@ def wrong_versions(listings: Listings, facts: Facts) -> tuple[Spans, Spans]:
 
 
 def ghost_spans(listings: Listings, facts: Facts) -> Spans:
-    """Return when listings were of somebody who is not there; `what` is the listing."""
+    """Return the spans in which a listed peer had ended or never existed; `what` is the listing."""
     every = np.arange(len(listings))
     ended = np.full(len(listings), TIME_MIN)
     known = listings.which >= 0
@@ -170,10 +171,10 @@ def ghost_spans(listings: Listings, facts: Facts) -> Spans:
 
 
 def judge_views(listings: Listings, right: Spans, facts: Facts, lives: I64) -> tuple[pa.Table, int]:
-    """D1: whenever all is quiet, views equal the truth.  Judges the views of these lives.
+    """Check D1 for these sessions: while the run is stable, peer lists equal the ground truth.
 
-    Returns violations and how many pairs there were to check.  Kinds: `missing`, `outdated` and
-    `ahead` (a version of the MAP that is not the newest), `ghost`.
+    Returns the violations and the number of pairs checked. Kinds: `missing`, `outdated` (an old
+    version), `ahead` (a version not yet announced), `ghost` (the peer has ended or never existed).
     """
     tables = [
         _listed_wrongly("ghost", ghost_spans(listings, facts), listings, facts),
@@ -189,11 +190,13 @@ def judge_views(listings: Listings, right: Spans, facts: Facts, lives: I64) -> t
 
 
 def judge_evidence(listings: Listings, facts: Facts, settings: RunSettings) -> pa.Table:
-    """D3: nobody comes back to life; evidence is young, and of what there was.
+    """Check D3: peers are learnt only from recent and genuine evidence.
 
-    Kinds: `stale` (evidence much older than T_fail), `resurrected` (learnt later after its end than
-    evidence of it lives), `too-fresh` (the evidence is said to be newer than its end),
-    `after-left` (it had said goodbye), `invented` (that MAP had not been told by then).
+    - `stale`: the evidence is older than T_fail plus the margin.
+    - `resurrected`: the peer was learnt more than T_fail plus the margin after its end.
+    - `too-fresh`: the evidence is dated after the peer's end.
+    - `after-left`: the session had already recorded the peer's departure.
+    - `invented`: the peer had not yet announced that version.
     """
     promise = discovery_of(settings)
     margin = promise.margin_ns + 2 * settings.epsilon_ns
@@ -218,14 +221,14 @@ def judge_evidence(listings: Listings, facts: Facts, settings: RunSettings) -> p
 
 
 def judge_growth(listings: Listings, facts: Facts) -> pa.Table:
-    """D4, as views show it: nobody learns an older incarnation or version after a newer one."""
+    """Check D4 in the peer lists: no older incarnation or version is learnt after a newer one."""
     return _at("D4", "backwards", listings, np.flatnonzero(listings.older), facts)
 
 
 def _after_left(
     entry: I64, number: I64, learns: Bools, columns: DiscoveryColumns, rows: I64
 ) -> Bools:
-    """Tell which rows come after one that says that this incarnation has left."""
+    """Mark the rows that follow an EXPIRE with reason `LEFT` of the same entry and incarnation."""
     found = np.zeros(len(rows), np.bool_)
     if LEFT not in columns.reasons:
         return found
@@ -249,7 +252,7 @@ def _listed_before(entry: I64, learns: Bools) -> I64:
 
 
 def _outdone(entry: I64, number: I64, learns: Bools) -> Bools:
-    """Tell which LEARNs come after one of a larger incarnation of the same entry."""
+    """Mark the LEARNs that follow a LEARN of a higher incarnation for the same entry."""
     if not len(entry):
         return np.zeros(0, np.bool_)
     opens = np.ones(len(entry), np.bool_)
@@ -281,7 +284,7 @@ def _at(
     facts: Facts,
     time_ns: I64 | None = None,
 ) -> pa.Table:
-    """Return a violation for each of these listings; `time_ns` is when, else when it was learnt."""
+    """Return a violation for each of these listings, at `time_ns` or else when it was learnt."""
     when = listings.from_ns[rows] if time_ns is None else time_ns
     which = listings.which[rows]
     told = np.zeros(len(rows), np.int64)
@@ -333,9 +336,10 @@ def discovery_violations(
     version: I64 | None = None,
     details: Sequence[Mapping[str, object]] | None = None,
 ) -> pa.Table:
-    """Return violations: at `process`, `of` is the participant concerned, `version` of its MAP.
+    """Return violations at `process` about the peer `of` and its announcement's `version`.
 
-    Ids and incarnations are in the details, as decimal strings: JSON has no integers of 64 bits.
+    Ids and incarnations go into the details as decimal strings, because JSON has no 64-bit
+    integers.
     """
     return violation_rows(
         facts.run_id,
@@ -351,7 +355,7 @@ def discovery_violations(
 
 
 def _missing(right: Spans, facts: Facts, lives: I64) -> tuple[pa.Table, int]:
-    """Find pairs of members of which one does not list the other although all is quiet."""
+    """Find the members that do not list a live member while the run is stable."""
     every = facts.lives
     joined, ended = every.adopted_ns, every.end_ns
     listed = facts.incarnations.life[right.what]
@@ -403,11 +407,11 @@ def _missing(right: Spans, facts: Facts, lives: I64) -> tuple[pa.Table, int]:
 
 
 def _covered_before(opens: Bools, to_ns: I64, low: I64) -> I64:
-    """Return until when each pair's earlier spans reach, `low` before the first of a pair."""
+    """Return, for each span, the latest end of its pair's earlier spans, but at least `low`."""
     covered = low.copy()
     if len(opens) < 2:
         return covered
-    # Ends grow within a pair but where one incarnation was had twice; a running maximum each.
+    # Ends ascend within a pair unless an incarnation was held twice, hence the running maximum.
     order = np.argsort(to_ns, kind="stable")
     rank = np.empty(len(to_ns), np.int64)
     rank[order] = np.arange(len(to_ns))

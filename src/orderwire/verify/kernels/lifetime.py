@@ -1,7 +1,7 @@
-"""C2: what came in time is delivered in time, what came late is discarded.
+"""C2: a timely message is delivered by its deadline, and a late one is discarded.
 
-Every process judges by its own clock: `clock_ns` and `arrived_ns`, without ε.  A message's lifetime
-is its own, which its send tells, or the run's.
+Each process is checked on its own clock (`clock_ns` and `arrived_ns`), without ε. A message has the
+lifetime in its send event, or else the run's.
 """
 
 from typing import TypeVar
@@ -29,12 +29,12 @@ InstantT = TypeVar("InstantT", int, I64)
 
 
 def expires(stamp_ns: InstantT, lifetime_ns: InstantT | int) -> InstantT:
-    """Return the last instant at which a message is in time: a copy is late strictly after it."""
+    """Return a message's deadline. The message is late only strictly after this instant."""
     return stamp_ns + lifetime_ns
 
 
 def deadlines(columns: Columns, matches: Matches, settings: RunSettings) -> I64:
-    """Return the deadline of each send of `matches`, TIME_MAX for messages that live for ever."""
+    """Return the deadline of each send of `matches`, or TIME_MAX if it has no lifetime."""
     stamp_ns = columns.stamp_ns[matches.send_rows]
     if settings.lifetime_ns is None:
         deadline = np.full(len(stamp_ns), TIME_MAX, np.int64)
@@ -49,15 +49,16 @@ def deadlines(columns: Columns, matches: Matches, settings: RunSettings) -> I64:
 def lifetime(
     run_id: str, columns: Columns, matches: Matches, settings: RunSettings, core: Bools
 ) -> pa.Table:
-    """Return the violations of lifetimes at the rows in `core`.
+    """Return the lifetime violations at the rows in `core`.
 
-    Kinds: `late-accepted` (arrived after its deadline, delivered all the same), `overdue`
-    (delivered after its deadline by more than the timers' slack), `before-arrival`, `rejected`
-    (arrived in time, discarded as late or as expired), `out-of-bounds` (a send's own lifetime is
-    not positive, or longer than the run's).
+    - `late-accepted`: delivered although it arrived after its deadline.
+    - `overdue`: delivered later than its deadline plus the timer slack.
+    - `before-arrival`: delivered before it arrived.
+    - `rejected`: discarded as late or expired although it arrived in time.
+    - `out-of-bounds`: a send's own lifetime is not positive, or exceeds the run's.
 
-    Late is what is past the run's lifetime, expired what is past its own.  What a send would tell
-    that is not in view, as of expired copies that nobody sent, is not judged.
+    A message is *late* after the run's lifetime, and *expired* after its own. Only the send records
+    the latter, so it is not checked if the send is outside `columns`.
     """
     limits = _limits(columns, matches, settings)
     delivered = np.flatnonzero((columns.kind == DELIVER) & core)
@@ -80,14 +81,17 @@ def lifetime(
 
 
 def _limits(columns: Columns, matches: Matches, settings: RunSettings) -> I64 | None:
-    """Return the lifetime of each row's message, TIME_MAX / 2 for ever; None: all the run's."""
+    """Return each row's message lifetime, or None if no message has its own.
+
+    TIME_MAX // 2 means unlimited.
+    """
     if columns.lifetime_ns is None:
         return None
     usual = TIME_MAX // 2 if settings.lifetime_ns is None else settings.lifetime_ns
     own = columns.lifetime_ns[matches.send_rows]
     own = np.append(np.where(own == TIME_MIN, usual, own), usual)
     limits = np.full(len(columns), usual, np.int64)
-    limits[matches.rows] = own[matches.send]  # −1, not in view, is the last
+    limits[matches.rows] = own[matches.send]  # A missing send, −1, selects the appended default.
     return limits
 
 

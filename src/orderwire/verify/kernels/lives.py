@@ -1,11 +1,12 @@
-"""Members that were started again under the same number: their timelines, one behind the other.
+"""Joins the incarnations of a restarted process into one timeline. The code calls them lives.
 
-On sockets a process that starts again knows nothing of its past: positions and numbers of messages
-count from 0 again.  A START at position 0 begins such a *life*.  An event belongs to the last life
-of its process that began by then; the message it is about, to the last life of its sender that
-began by the message's stamp.  The k-th life's positions and numbers are put k · 2^32 higher, so
-that names are unique and grow.  Traces without second lives stay as they are, and so do simulated
-ones, whose restarted processes go on counting.
+A real process loses its state in a restart, so its positions and message numbers start at 0 again.
+A START at position 0 begins an incarnation. An event belongs to the last incarnation of its process
+that had started by the event's time. Its message belongs to the last incarnation of the sender that
+had started by the message's timestamp.
+
+Adding k · 2^32 to the positions and numbers of incarnation k makes them unique and increasing.
+Traces without restarts are unchanged. So are simulated traces, whose counters survive a restart.
 """
 
 from collections.abc import Iterable
@@ -19,26 +20,26 @@ from orderwire.trace.events import EventKind
 from orderwire.verify.kernels.columns import I64, Bools, integers
 
 LIFE_BITS = 32
-"""Events of one life, and messages sent in it: below 2 to this power."""
+"""One incarnation has fewer than 2 to this power events and messages."""
 LIVES_MAX = 1 << 10
-"""Of one process; those beyond count as the last."""
+"""The most incarnations per process. Further ones are merged into the last."""
 _OF_MESSAGES = (EventKind.SEND, EventKind.RECEIVE, EventKind.DELIVER, EventKind.DISCARD)
 
 
 def life_in(position: I64) -> I64:
-    """Return the life that each of these positions, or message numbers, is in."""
+    """Return the incarnation index of each of these positions or message numbers."""
     return position >> LIFE_BITS
 
 
 def opens_life(position: I64) -> Bools:
-    """Tell which positions are a later life's first."""
+    """Mark the positions that begin an incarnation other than the first."""
     opens: Bools = (position > 0) & (position & ((1 << LIFE_BITS) - 1) == 0)
     return opens
 
 
 @dataclass(frozen=True, slots=True)
 class Lives:
-    """When the lives of those processes began that have several, in nanoseconds, ascending."""
+    """The ascending start times of the incarnations of each process that has several."""
 
     starts_ns: dict[int, tuple[int, ...]]
 
@@ -46,7 +47,7 @@ class Lives:
         return bool(self.starts_ns)
 
     def ranks(self, process: I64, time_ns: I64) -> I64:
-        """Return which life of its process each of these times is in."""
+        """Return the index of each process's incarnation at the corresponding time."""
         ranks = np.zeros(len(process), np.int64)
         for one, starts in self.starts_ns.items():
             mine = np.flatnonzero(process == one)
@@ -56,11 +57,11 @@ class Lives:
 
 
 NO_LIVES = Lives({})
-"""Every process has one, or goes on counting."""
+"""For a run in which no process resets its counters."""
 
 
 def lives_of(starts: pa.Table, run_id: str) -> Lives:
-    """Read the lives of a run's processes out of its START events, repeated or not."""
+    """Read the incarnations of a run's processes from START events, which may be duplicated."""
     first = (pc.field("run_id") == run_id) & (pc.field("position") == 0)
     mine = starts.filter(first)
     return lives_from(
@@ -69,7 +70,7 @@ def lives_of(starts: pa.Table, run_id: str) -> Lives:
 
 
 def lives_from(starts: Iterable[tuple[int, int]]) -> Lives:
-    """Return the lives that began so: pairs of process and time of a START at position 0."""
+    """Return the incarnations, given the (process, time) of each START at position 0."""
     times: dict[int, set[int]] = {}
     for process, time_ns in starts:
         times.setdefault(process, set()).add(time_ns)
@@ -77,7 +78,7 @@ def lives_from(starts: Iterable[tuple[int, int]]) -> Lives:
 
 
 def lined_up(table: pa.Table, lives: Lives) -> pa.Table:
-    """Return a run's events with the positions and numbers of their lives."""
+    """Return a run's events with positions and message numbers offset by their incarnation."""
     if not lives or not table.num_rows:
         return table
     names = table.schema.names

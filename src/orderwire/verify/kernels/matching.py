@@ -1,7 +1,7 @@
-"""Which send a delivery belongs to: one table look-up per event.
+"""Matches each delivery with its send, by one table look-up per event.
 
-A message is (source, number); numbers of one source are dense, so the send's row is found by
-subtraction.  Where they are not (a damaged trace), by bisection.
+A message is (source, number). One source's numbers are normally dense, so subtraction gives the
+send's row. If they have gaps, as in a corrupt trace, a binary search does.
 """
 
 from dataclasses import dataclass
@@ -26,19 +26,19 @@ _SPARSE = 64
 
 @dataclass(frozen=True, slots=True)
 class Matches:
-    """The sends in view, sorted by (source, number), and every other event's send among them."""
+    """A slice's sends, sorted by (source, number), and the send of each receiving event."""
 
     members: int
     send_rows: I64
     """Row of each send."""
     intended: Bools
-    """(sends × members): who the message is for."""
+    """(sends × members): whether the member is a destination of the message."""
     strange: Bools
     """Sends that name a destination beyond the members."""
     rows: I64
     """Rows of deliveries, discards and receipts, ascending."""
     send: I64
-    """For each of those rows its send's index, −1 when that is not in view."""
+    """The index of each such row's send, or −1 if the slice lacks it."""
 
 
 def match(columns: Columns, members: int) -> Matches:
@@ -105,7 +105,7 @@ def _bisect(source: I64, number: I64, wanted_source: I64, wanted_number: I64) ->
 
 
 def first_of(send: I64, process: I64, members: int) -> Bools:
-    """Tell of each (send, process) pair whether it is the first such pair; −1 sends never are."""
+    """Mark the first occurrence of each (send, process) pair, ignoring sends of −1."""
     key = send * members + process
     known = send >= 0
     first = np.zeros(len(send), np.bool_)

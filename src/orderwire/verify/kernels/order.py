@@ -1,10 +1,10 @@
-"""O1 and O2: causal and FIFO order, in linear time; and whether what was overtaken was.
+"""O1 and O2: causal and FIFO order, in linear time. Also checks discards of overtaken messages.
 
-Every process keeps K: how many sends of each process lie in its causal past.  A message carries
-its sender's K, the send itself included.  A delivery of (j, s) at q is overtaken exactly when some
-message delivered at q before it carried an entry for j above s: its send is then in that message's
-past.  The first such delivery is the witness.  In the same way a copy may be discarded as overtaken
-exactly when a message delivered before it has it in its past.
+The replay keeps a vector clock per process: the number of each process's sends in its causal past.
+A message carries its sender's clock, which includes the send itself. A delivery of (j, s) at q is
+overtaken exactly when q earlier delivered a message whose entry for j exceeds s, since that message
+has the send in its past. The first such delivery is the witness. A message may be discarded as
+overtaken under exactly the same condition.
 """
 
 from collections.abc import Iterator
@@ -23,10 +23,10 @@ Knowledge = npt.NDArray[np.int64] | npt.NDArray[np.int32]
 
 
 def replay(columns: Columns, matches: Matches, steps: Steps) -> tuple[Knowledge, I64]:
-    """Replay the steps; return what each send carried, and the deliveries that were overtaken.
+    """Replay the steps; return each send's vector clock, and the overtaken deliveries.
 
-    A row for each send: how many sends of each process its past holds, itself included.  The
-    deliveries are indices of steps, ascending; copies to oneself are not judged here.
+    A clock includes its own send. The deliveries are ascending indices of steps. A process's
+    deliveries of its own messages are not checked here.
     """
     order = replay_order(steps, columns.time_ns[steps.rows])
     numbers = columns.number[matches.send_rows]
@@ -34,7 +34,7 @@ def replay(columns: Columns, matches: Matches, steps: Steps) -> tuple[Knowledge,
     carried = np.zeros((len(numbers), matches.members), np.int64 if wide else np.int32)
     rows = list(carried)
     known = list(np.zeros((matches.members, matches.members), carried.dtype))
-    maximum = np.fmax  # Of integers the same as np.maximum, whose third argument costs more.
+    maximum = np.fmax  # Equals np.maximum for integers, but its output argument costs less.
     overtaken: list[int] = []
     for step, process, send, is_send, source, number in zip(
         order.tolist(),
@@ -61,7 +61,7 @@ def causal_order(
 ) -> tuple[pa.Table, pa.Table, pa.Table]:
     """Return the violations of causal order (O1) and of FIFO order (O2) at the rows in `core`.
 
-    And, as C2, the copies that were discarded as overtaken and were not: `not-overtaken`.
+    The third table has the C2 kind `not-overtaken`: messages wrongly discarded as overtaken.
     """
     steps = steps_of(columns, matches)
     if len(steps.rows) == 0:
@@ -103,7 +103,7 @@ def _not_overtaken(
     pairs = np.stack([columns.process[dropped], columns.source[dropped]], axis=1)
     for (at, source), which in _groups(pairs):
         start, stop = np.searchsorted(process, [at, at + 1]).tolist()
-        # A message is not in its own past: its number is what it carries, less itself.
+        # A message's clock counts its own send, which is not in its past, so subtract that.
         itself = columns.source[rows[start:stop]] == source
         told = np.maximum.accumulate(carried[send[start:stop], source] - itself)
         before = np.searchsorted(rows[start:stop], dropped[which])
@@ -113,9 +113,9 @@ def _not_overtaken(
 
 
 def _overtaken_to_oneself(columns: Columns, rows: I64, send: I64, carried: Knowledge) -> I64:
-    """Return the deliveries to oneself that came after one with the message in its past.
+    """Return a process's deliveries of its own messages that follow a causal successor.
 
-    A process knows its own sends, so that only what it was told by deliveries counts.
+    Its own clock already includes all its sends, so only the clocks of delivered messages count.
     """
     process = columns.process[rows]
     own = np.flatnonzero(columns.source[rows] == process)
@@ -147,7 +147,7 @@ def _with_witness(
 
 
 def _groups(pairs: I64) -> Iterator[tuple[tuple[int, int], I64]]:
-    """Yield each distinct row of two numbers and where it stands."""
+    """Yield each distinct pair with the indices at which it occurs."""
     if len(pairs) == 0:
         return
     order = np.lexsort((pairs[:, 1], pairs[:, 0]))

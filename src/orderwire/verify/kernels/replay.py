@@ -1,7 +1,7 @@
-"""An order in which sends and deliveries can be replayed: every cause before its effects.
+"""Orders sends and deliveries for a replay, with every cause before its effects.
 
-Sorted by time where the clock allows it, which is checked; otherwise topologically.  Both are
-linear, and the knowledge that a replay computes is the same in any such order.
+The steps are sorted by time. If that order proves inconsistent with causality, they are sorted
+topologically, in linear time. A replay computes the same vector clocks in any such order.
 """
 
 import heapq
@@ -27,9 +27,9 @@ class Steps:
 
 
 def steps_of(columns: Columns, matches: Matches) -> Steps:
-    """Return what carries causality: each send, and the first delivery of each copy.
+    """Return the events that create causality: sends, and first deliveries at each destination.
 
-    A copy that was discarded carries none; nor does a delivery whose send is not in view.
+    Discards create none. Deliveries whose send is outside the slice are omitted.
     """
     delivered = columns.kind[matches.rows] == DELIVER
     rows, send = matches.rows[delivered], matches.send[delivered]

@@ -1,9 +1,9 @@
-"""Slices: a long run, audited piece by piece, with the same result as in one piece.
+"""Audits a long run in time slices, with the same result as auditing it whole.
 
-A delivery at t whose message took at most W can only have been overtaken by what was sent,
-forwarded and delivered within [t − W, t].  So a slice [low, high) of deliveries is judged from the
-events in [low − W, high), starting from no knowledge: nothing is missed, nothing made up.  Clocks
-that differ by ε widen both ends by ε.
+Let the window W be the longest time from a send to a delivery. A delivery at t can be overtaken
+only through sends and deliveries within [t − W, t]. The deliveries in [low, high) can therefore be
+checked exactly from the events in [low − W, high), starting with empty vector clocks. A clock skew
+of ε widens both ends by ε.
 """
 
 from collections.abc import Sequence
@@ -43,22 +43,22 @@ from orderwire.verify.kernels.wellformed import (
 )
 
 EVENTS_TARGET = 200_000
-"""Events of one slice: large enough to hide the cost of starting, small enough for memory."""
+"""Events per slice: enough to amortise the start-up cost, and few enough to fit in memory."""
 EVENTS_MIN = 5_000
 CELLS_MAX = 16_000_000
 """Largest (sends × members) matrix that a slice should need, in entries."""
 LENGTH_WINDOWS_MIN = 8
-"""A slice is at least so many windows long: at most an eighth is read twice."""
+"""The minimum length of a slice, in windows, so that at most an eighth is read twice."""
 BUCKETS_MAX = 4_096
-"""Resolution of the plan: events are counted in at most so many stretches of time (and one)."""
+"""The resolution of the plan: events are counted in at most `BUCKETS_MAX + 1` time buckets."""
 
 
 class Slice(msgspec.Struct, frozen=True, kw_only=True):
-    """A piece of a run: the events it judges and those it must see."""
+    """A time range of a run to check, and the wider range of events that the check reads."""
 
     run_id: str
     low: int = TIME_MIN
-    """Judges the events with low ≤ time_ns < high."""
+    """The slice checks the events with low ≤ time_ns < high."""
     high: int = TIME_MAX
     window_ns: int = 0
     """W: the longest time from a send to a delivery in the run."""
@@ -76,22 +76,22 @@ class Slice(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def whole(self) -> bool:
-        """It is the run in one piece."""
+        """Whether the slice covers the whole run."""
         return self.low == TIME_MIN and self.high == TIME_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """What a plan needs to know of a run."""
+    """The size and time range of a run, for planning its slices."""
 
     run_id: str
     events: int
     first_ns: int
     last_ns: int
     window_ns: int
-    """Upper bound of the time from a send to a delivery, or to a discard that its send or later
-    deliveries must justify: the largest `time_ns − stamp_ns` of these plus the largest
-    `stamp_ns − time_ns` of a send, for stamps may run ahead of time."""
+    """An upper bound on the time from a send to its delivery, or to its discard as expired or
+    overtaken. It is the largest `time_ns − stamp_ns` of those events plus the largest `stamp_ns −
+    time_ns` of a send, because timestamps may run ahead of the clock."""
 
 
 def events_target(members: int) -> int:
@@ -138,18 +138,18 @@ def plan_slices(
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """All that a slice says of a run, as tables: they travel, and are joined in `settle`."""
+    """The results of one slice, as tables that can be serialised and then joined in `settle`."""
 
     violations: pa.Table
     tallies: pa.Table
     missing: pa.Table
     stray: pa.Table
     timelines: pa.Table
-    """One row a life of a process: its stretch, see `STRETCHES`."""
+    """One row of `STRETCHES` per incarnation: the part of its timeline in this slice."""
     edges: pa.Table
-    """START and END events, and GONE: `source` is who is gone; INSTALL, of groups with views."""
+    """The START, END, GONE and INSTALL events. For GONE, `source` is the departed process."""
     counts: pa.Table
-    """How much there was to check."""
+    """The numbers of events, deliveries and outcomes that were checked."""
 
     def parts(self) -> dict[str, pa.Table]:
         """Return the tables by name."""
@@ -188,8 +188,8 @@ COUNTS = pa.schema([("events", pa.int64()), ("deliveries", pa.int64()), ("outcom
 def audit_slice(table: pa.Table, piece: Slice, settings: RunSettings) -> Findings:
     """Audit one slice of one run.
 
-    `table` holds the trace's events of the run with view_low ≤ time_ns < view_high; more do no
-    harm.  Whatever order and chunks its rows have, and repeated ones, the findings are the same.
+    `table` holds the run's events with view_low ≤ time_ns < view_high; others are ignored. The
+    findings do not depend on the order, chunking or duplication of rows.
     """
     return audit_columns(columns_of(table), piece, settings)
 
@@ -212,7 +212,7 @@ def audit_columns(columns: Columns, piece: Slice, settings: RunSettings) -> Find
     copied = matches
     if piece.low != TIME_MIN:
         decided &= sent >= piece.low - window
-        # What became of earlier sends is for the slice before, even where ε lets us see them.
+        # The previous slice accounts for earlier sends, even if the ε margin includes them here.
         settled = np.append(sent < piece.low - window, False)[matches.send]
         copied = replace(matches, send=np.where(settled, -1, matches.send))
     if piece.high != TIME_MAX:

@@ -1,8 +1,8 @@
-"""S1: audit by recorded vector clocks, without a common clock and without slices.
+"""S1: checks recorded vector clocks, without a shared clock and without slices.
 
-Each send may carry, outside the wire budget, how many sends of each process lay in its past.  If at
-every process the clocks of what it delivered, with its own count, give the clock of each of its
-sends, then by induction along the causal order all clocks are right.
+A send event may record its vector clock, which does not count as ordering metadata. Each such clock
+must follow from the process's earlier sends and the clocks of the messages that it delivered. If
+so, all clocks are correct, by induction over the causal order.
 """
 
 import numpy as np
@@ -54,9 +54,9 @@ def recorded_clocks(table: pa.Table, columns: Columns, matches: Matches) -> tupl
 def audit_clocks(
     run_id: str, columns: Columns, matches: Matches, recorded: I64, whole: Bools
 ) -> pa.Table:
-    """Return the sends whose recorded clock does not follow from what their process saw.
+    """Return the sends whose recorded clock does not follow from their process's earlier events.
 
-    Kinds: `forged` (the clock differs), `absent` (this send has no clock though others have).
+    Kinds: `forged` (the clock differs), `absent` (this send has no clock although others do).
     """
     if not whole.any():
         return no_violations()
@@ -68,7 +68,7 @@ def audit_clocks(
     for process in np.unique(steps.process).tolist():
         mine = np.flatnonzero(steps.process == process)
         send, is_send = steps.send[mine], steps.is_send[mine]
-        # A send adds itself to what comes after it, exactly as a delivery adds what it carried.
+        # Sends and deliveries both merge the message's inclusive clock into the process's clock.
         told = np.maximum.accumulate(inclusive[send], axis=0)
         before = np.zeros_like(told)
         before[1:] = told[:-1]

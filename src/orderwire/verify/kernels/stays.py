@@ -1,8 +1,8 @@
-"""Who was a member of which views: the stays of a totally ordered group, and what they owe.
+"""The membership history of a totally ordered group, and the deliveries that it requires.
 
-A stay begins with the first view that a process installs in a life, or after one without it.
-There are few views, so that this is no vector code; what comes of it are small tables by view and
-process.
+A *stay* is an uninterrupted period of membership. It begins with the first view that includes the
+process after a start or an exclusion. Views are few, so this code is not vectorised. It produces
+small tables by view and process.
 """
 
 from collections.abc import Sequence
@@ -20,11 +20,11 @@ NO_VIEW = -1
 
 @dataclass
 class Stay:
-    """A process is a member, without a break."""
+    """One uninterrupted period of a process's membership."""
 
     process: int
     rows: list[int] = field(default_factory=list)
-    """Of the trace, where it installs its views."""
+    """The rows of its INSTALL events."""
     numbers: list[int] = field(default_factory=list)
     masks: list[int] = field(default_factory=list)
     excluded: bool = False
@@ -41,41 +41,41 @@ class Stay:
         self.masks.append(mask)
 
     def place(self, number: int) -> int | None:
-        """Return which of its views this is; None if it does not have it."""
+        """Return the index of this view in `numbers`, or None if the stay lacks it."""
         return self._first.get(number)
 
     def after(self, number: int) -> int | None:
-        """Return the view after this one, which it has; None when that is its last."""
+        """Return the view that follows this installed view, or None if it is the last."""
         at = self._first[number] + 1
         return self.numbers[at] if at < len(self.numbers) else None
 
 
 @dataclass(frozen=True)
 class Views:
-    """All stays of a run, and what follows from them by view and process."""
+    """All stays of a run, and look-up tables derived from them."""
 
     stays: list[Stay]
     numbers: I64
-    """Of the views, ascending: views are indices into this."""
+    """The view numbers, ascending. The tables identify a view by its index here."""
     obliged: Bools
-    """(views × members): owes what is handed over in the view."""
+    """(views × members): whether the member survives the view, and must deliver its messages."""
     settled: I64
     """(views × members): the last view, if the process was a member from this one to the end."""
     passages: list[tuple[int, int]]
-    """From one view on to another one, by number."""
+    """The view changes, as (old number, new number)."""
     passed: Bools
-    """(passages × members): went on so."""
+    """(passages × members): whether the member made this view change."""
     marks: I64
-    """Rows at which a view begins, or none: ascending."""
+    """The rows of START and INSTALL events, at which a process's view changes, ascending."""
     view: I64
-    """Of each mark; NO_VIEW where the process is no member."""
+    """The view that begins at each mark, or NO_VIEW if the process is not a member."""
     passage: I64
-    """Of each mark: the way on from its view, −1 when that is its last."""
+    """For each mark, the index of the view change that ends its view, or −1 if none does."""
     departed: list[int]
-    """Processes that others have left behind, whose traces need no end."""
+    """The processes that are not in the last view. Their traces need no END."""
 
     def mark_of(self, rows: I64, columns: GroupColumns) -> I64:
-        """Return the mark that each of these rows is behind; −1 without one."""
+        """Return, for each row, the last preceding mark of the same process, or −1."""
         at = np.searchsorted(self.marks, rows) - 1
         same = columns.process[self.marks[np.maximum(at, 0)]] == columns.process[rows]
         return np.where((at >= 0) & same, at, -1)
@@ -87,7 +87,7 @@ def views_of(columns: GroupColumns) -> Views:
     masks = [int.from_bytes(mask, "little") for mask in columns.destinations.take(rows).to_pylist()]
     stays: list[Stay] = []
     marks: list[tuple[int, Stay | None, int]] = []
-    """(row, stay, which of its views)."""
+    """(row, stay, index of the view within the stay)."""
     stay: Stay | None = None
     last = -1
     for row, mask in zip(rows.tolist(), masks, strict=True):
@@ -173,7 +173,7 @@ def _tabled(
 
 
 def _departed(stays: Sequence[Stay], present: Sequence[int]) -> list[int]:
-    """Return who is no member of the last view, or was told so; of those present, who never was."""
+    """Return the processes that were excluded, are not in the last view, or never joined."""
     among: dict[int, int] = {}
     """Process → the highest view that it is in."""
     installed = {
@@ -193,7 +193,7 @@ def _departed(stays: Sequence[Stay], present: Sequence[int]) -> list[int]:
 
 
 def wrong_views(views: Views) -> list[tuple[str, int, int, dict[str, int]]]:
-    """Return (kind, row, row of the evidence, detail) of what is wrong with the views."""
+    """Return (kind, row, witness row, detail) for each inconsistency among the views."""
     found: list[tuple[str, int, int, dict[str, int]]] = []
     first: dict[int, tuple[int, int]] = {}
     for stay in views.stays:
@@ -202,7 +202,7 @@ def wrong_views(views: Views) -> list[tuple[str, int, int, dict[str, int]]]:
             if known != mask:
                 found.append(("members", row, at, {}))
     before: dict[int, set[int]] = {}
-    """View → those from which somebody came to it."""
+    """View → the views that directly precede it at some member."""
     grow = True
     for stay in views.stays:
         for (_, was), (row, number) in pairwise(zip(stay.rows, stay.numbers, strict=True)):
@@ -215,7 +215,7 @@ def wrong_views(views: Views) -> list[tuple[str, int, int, dict[str, int]]]:
         pairs = pairwise(zip(stay.rows, stay.numbers, strict=True))
         for (_, was), (row, number) in pairs:
             if grow and len(before[number]) == 1:
-                continue  # Everybody came from there.
+                continue  # All members entered this view from the same view.
             for other in views.stays:
                 start, end = other.place(was), other.place(number)
                 if start is not None and end is not None and end - start > 1:

@@ -1,8 +1,7 @@
-"""Surveys: what a plan must know of a run before the run is cut, from one look at its events.
+"""Surveys: the statistics for planning a run's slices, collected in one pass over its events.
 
-A survey of any part of a trace adds up with those of its other parts, so parts are surveyed where
-they are read.  Events are counted by time in buckets of 2ᵏ ns; when surveys are joined, k grows so
-that their number stays bounded.
+Surveys of the parts of a trace can be merged, so each part is surveyed where it is read. Events are
+counted in time buckets of 2ᵏ ns. Merging increases k to keep the number of buckets bounded.
 """
 
 from collections.abc import Iterable, Sequence
@@ -20,17 +19,17 @@ from orderwire.verify.kernels.slices import BUCKETS_MAX, Extent
 SURVEYED = ("run_id", "kind", "time_ns", "stamp_ns", "process", "reason")
 """Columns of the trace that a survey reads."""
 JUSTIFIED = (REASONS[EXPIRED], REASONS[OVERTAKEN])
-"""Reasons of discards that are judged by the message's send, or by deliveries behind it."""
+"""Discard reasons whose check needs the message's send, or the deliveries of its successors."""
 _BATCHES_MAX = 64
 """Surveys of batches that are kept before they are joined."""
 OF_DISCOVERY = tuple(kind.value for kind in DISCOVERY_KINDS if kind is not EventKind.GONE)
-"""Kinds that make a run one with discovery: that a member is gone may be said in any run."""
+"""The event kinds that show that a run has discovery. GONE may occur in any run."""
 _DISCOVERY = pa.array(OF_DISCOVERY, pa.string())
 
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """One run, or the part of it that was looked at.  All times in nanoseconds."""
+    """Statistics of one run, or of a part of it. All times are in nanoseconds."""
 
     run_id: str
     events: int
@@ -46,9 +45,9 @@ class Survey:
     participant: int
     """Highest process of all."""
     discovery: int
-    """Events of discovery."""
+    """The number of discovery events."""
     views: int
-    """Views that were installed: the group has a total order."""
+    """The number of INSTALL events. Only a totally ordered group has any."""
     shift: int
     """Buckets are 2^shift ns long."""
     buckets: I64
@@ -56,7 +55,7 @@ class Survey:
     counts: I64
 
     def extent(self) -> Extent:
-        """Return what a plan of slices needs."""
+        """Return the input of `plan_slices`."""
         window_ns = window_of(self.age_ns, self.ahead_ns)
         return Extent(self.run_id, self.events, self.first_ns, self.last_ns, window_ns)
 
@@ -65,12 +64,12 @@ class Survey:
         return self.buckets << self.shift
 
     def assumed(self) -> RunSettings:
-        """Return settings for a run without any: as many members as it shows, no lifetime."""
+        """Return fallback settings: the observed number of members, and no lifetime."""
         return RunSettings(algorithm="", members=self.process + 1)
 
 
 def survey(batches: Iterable[pa.RecordBatch]) -> dict[str, Survey]:
-    """Look at all events of a trace: its runs, by name.  Batches hold the columns `SURVEYED`."""
+    """Survey a trace, by run id. The batches must have the columns `SURVEYED`."""
     found: dict[str, list[Survey]] = {}
     for batch in batches:
         column = batch.column("run_id")
@@ -115,7 +114,7 @@ def join_surveys(parts: Sequence[Survey]) -> Survey:
 
 
 def window_of(age_ns: int, ahead_ns: int) -> int:
-    """Return W from the largest age of a stamp at delivery and the largest lead at sending."""
+    """Return W from a timestamp's largest age at delivery and its largest lead at sending."""
     return 0 if TIME_MIN in (age_ns, ahead_ns) else max(0, age_ns + ahead_ns)
 
 

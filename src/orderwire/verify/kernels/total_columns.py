@@ -1,6 +1,6 @@
-"""A totally ordered group's run as numpy columns, with its messages numbered through.
+"""A totally ordered group's run as NumPy columns, with an integer index for each message.
 
-Only what the checks T1 … T5 read: rows sorted by process and position, without repeats.
+It holds only the columns that T1 to T5 read. Rows are unique, and sorted by process and position.
 """
 
 from dataclasses import dataclass
@@ -41,7 +41,7 @@ GROUP_KINDS = tuple(
 )
 """Kinds of events that they read."""
 _ROOMY = 4
-"""Messages are named by subtraction when no more than so many names for each are left unused."""
+"""Messages are indexed by subtraction if that needs at most this many indices per row."""
 
 
 @dataclass(frozen=True)
@@ -56,15 +56,15 @@ class GroupColumns:
     source: I64
     number: I64
     incarnation: I64
-    """Of the channel: 64 bits of an unsigned number."""
+    """The channel's incarnation: the 64 bits of an unsigned number."""
     channel_number: I64
     received: Bools
-    """Came by the channel, with a number of it."""
+    """Whether the row is a RECEIVE event with a channel number."""
     destinations: pa.Array
     """Binary: little-endian bit masks."""
 
     def rows(self, *kinds: int) -> I64:
-        """Return the rows of these kinds of members, ascending."""
+        """Return the rows of members' events of these kinds, ascending."""
         return np.flatnonzero(np.isin(self.kind, kinds) & self._inside)
 
     @cached_property
@@ -79,12 +79,12 @@ class GroupColumns:
 
     @cached_property
     def sends(self) -> tuple[I64, I64]:
-        """The first send of each message: rows, and which messages they are."""
+        """The first send of each message, as rows and message indices."""
         return self._firsts(SEND)
 
     @cached_property
     def deliveries(self) -> tuple[I64, I64]:
-        """The first delivery of each message by each process: rows, and which they are."""
+        """Each process's first delivery of each message, as rows and message indices."""
         rows, message = self._of(DELIVER)
         first = first_of(message, self.process[rows], self.members)
         return rows[first], message[first]
@@ -103,16 +103,16 @@ class GroupColumns:
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """Numbers of messages, in the order of (source, number); some may be unused."""
+    """Message indices, assigned in the order of (source, number). Some may be unused."""
 
     count: int
     rows: I64
     message: I64
-    """Of each of these rows."""
+    """The message index of each of `rows`."""
 
 
 def name_messages(rows: I64, source: I64, number: I64) -> Names:
-    """Number the messages of these rows through."""
+    """Assign an index to each distinct message of these rows."""
     if len(rows) == 0:
         return Names(0, rows, rows)
     sources, which = np.unique(source, return_inverse=True)
@@ -120,7 +120,7 @@ def name_messages(rows: I64, source: I64, number: I64) -> Names:
     highest = np.full(len(sources), np.iinfo(np.int64).min)
     np.minimum.at(lowest, which, number)
     np.maximum.at(highest, which, number)
-    # In floating point first: numbers of a damaged trace may span more than 64 bits.
+    # Test in floating point, because the ranges in a corrupt trace may overflow 64 bits.
     if np.sum(highest.astype(float) - lowest.astype(float) + 1) <= _ROOMY * len(rows) + 1024:
         sizes = highest - lowest + 1
         base = np.cumsum(sizes) - sizes

@@ -1,10 +1,11 @@
-"""T1 and T2: selective total order, two logs at a time and all at once, in linear time.
+"""T1 and T2: pairwise and global selective total order.
 
-Messages are the nodes of a graph, with an edge from each delivery to the process's next one.  All
-logs fit into one order exactly when the graph has no cycle (T2).  Two logs that disagree about two
-messages make a cycle of these, so only messages on cycles can break T1: its strongly connected
-components are found in linear time, and no two logs are compared but in what is inside them.
-Three logs may make a cycle of which no two disagree: T2 is more than T1.
+Messages are the nodes of a graph, with an edge from each delivery to the same process's next one.
+All delivery logs fit one total order exactly when the graph has no cycle (T2). Two logs that
+disagree about two messages form a cycle, so only messages on cycles can violate T1. The strongly
+connected components (`knots`) are found in linear time, and logs are compared only within them.
+
+T2 is stronger than T1: three logs can form a cycle although no two of them disagree.
 """
 
 from collections import deque
@@ -20,18 +21,20 @@ from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.kernels.violations import Witness, no_violations, violation_rows, violations
 
 STEPS_MAX = 64
-"""Of a cycle that a violation lists; a longer one is cut off."""
+"""The most steps of a cycle that a violation lists. A longer cycle is truncated."""
 
 
 def total_order(run_id: str, columns: GroupColumns, pairs_max: float = inf) -> pa.Table:
     """Return the violations of T1 and T2.
 
-    T1, `order`: at this process the message comes after the witness, at the other one, of which
-    `detail` tells, before it.  A row for every two processes that disagree: the first message that
-    is too late at the lower one, the first before it that should not be, and how many are late.
-    T2, `cycle`: a row for every knot of messages that must all be before each other, named by the
-    lowest of them, with one cycle: each step is a message, and the process that has the next one
-    after it.  T1 compares no further process once it has `pairs_max` rows.
+    T1 `order` has one row per pair of processes that disagree. It names the lower process's first
+    out-of-order message. The witness is the first message that precedes it there, but follows it at
+    the other process. `detail` names that process and counts the out-of-order messages. T1 compares
+    no further process once it has `pairs_max` rows.
+
+    T2 `cycle` has one row per strongly connected component, named by its lowest message. It lists
+    one cycle. Each step is a message, and a process that delivered the next step's message after
+    it.
     """
     rows, message = columns.deliveries
     knots = knots_of(columns)
@@ -48,12 +51,12 @@ def total_order(run_id: str, columns: GroupColumns, pairs_max: float = inf) -> p
 
 
 def knots_of(columns: GroupColumns) -> I64:
-    """Return of each message the number of its strongly connected component; −1: it is alone."""
+    """Return each message's strongly connected component, or −1 if it is on no cycle."""
     earlier, later = _steps(columns)
     count = columns.names.count
     if len(earlier) == 0:
         return np.full(count, -1, np.int64)
-    # Not before it is needed: few runs have a total order.
+    # Imported lazily, because few runs have a total order.
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import connected_components
 
@@ -65,9 +68,9 @@ def knots_of(columns: GroupColumns) -> I64:
 
 
 def behind(columns: GroupColumns, start: Bools) -> Bools:
-    """Return which messages are among those of `start`, or after them in some log, step by step.
+    """Mark the messages in `start`, and those reachable from them in the delivery graph.
 
-    One cycle that a delivery of a message closes lies behind that message.
+    If a new delivery closes a cycle, the whole cycle is reachable from the delivered message.
     """
     count = columns.names.count
     earlier, later = _steps(columns)
@@ -95,7 +98,7 @@ def _steps(columns: GroupColumns) -> tuple[I64, I64]:
 def _disagreements(
     run_id: str, columns: GroupColumns, rows: I64, message: I64, pairs_max: float
 ) -> pa.Table:
-    """Compare each log with all that share messages in knots with it; the rest is in order."""
+    """Compare the logs on their common messages within components; no others can disagree."""
     from scipy.sparse import csr_matrix
 
     _, message = np.unique(message, return_inverse=True)
@@ -107,7 +110,7 @@ def _disagreements(
     found, count = [], 0
     for one, (start, stop) in enumerate(pairwise([*starts.tolist(), len(rows)])):
         if (pairs := compared.get(key := message[start:stop].tobytes())) is None:
-            # Column by column, the places of this log's messages in each other log. They ascend
+            # Each column has the positions of this log's messages in one other log. They ascend
             # from one column to the next, so one running maximum serves all.
             common = (deviant if conforms[one] else places)[message[start:stop]].tocsc()
             here, there = common.indices, common.data
@@ -141,7 +144,7 @@ def _disagreements(
 
 
 def _conforming(message: I64, log: I64) -> Bools:
-    """Return logs that fit one order, that of the frequent steps, and so agree with each other."""
+    """Mark the logs that follow the order of the frequent edges, and so agree with each other."""
     from scipy.sparse import coo_matrix, csr_matrix
     from scipy.sparse.csgraph import connected_components
 
@@ -150,7 +153,7 @@ def _conforming(message: I64, log: I64) -> Bools:
     steps = coo_matrix(csr_matrix((np.ones(len(same)), edges), shape))
     steps.data = 1.0 * (4 * steps.data > deliveries[steps.row])
     steps.eliminate_zeros()
-    # SciPy numbers components against the edges. Any other numbering would only cost time.
+    # SciPy numbers components in reverse topological order. Any other order would only cost time.
     _, rank = connected_components(steps, directed=True, connection="strong")
     conforms = np.ones(int(log[-1]) + 1, np.bool_)
     conforms[log[same][rank[edges[0]] <= rank[edges[1]]]] = False
@@ -158,13 +161,13 @@ def _conforming(message: I64, log: I64) -> Bools:
 
 
 def _cycles(run_id: str, columns: GroupColumns, rows: I64, message: I64, knots: I64) -> pa.Table:
-    """Return one cycle of each knot, through its lowest message, by as few steps as there are."""
+    """Return a shortest cycle through the lowest message of each strongly connected component."""
     process = columns.process[rows]
     messages, first = np.unique(message, return_index=True)
     same = np.flatnonzero(
         (process[1:] == process[:-1]) & (knots[message[1:]] == knots[message[:-1]])
     )
-    # Of equal steps the first counts; those from one message stay in the order of the logs.
+    # Keep the first of duplicate edges. The edges from one message stay in the order of the logs.
     same = np.sort(same[np.unique(message[same] * len(knots) + message[same + 1], True)[1]])
     same = same[np.argsort(message[same], kind="stable")]
     bounds = np.searchsorted(message[same], np.arange(len(knots) + 1))
@@ -204,9 +207,9 @@ def _cycles(run_id: str, columns: GroupColumns, rows: I64, message: I64, knots: 
 
 
 def _cycle(after: Callable[[int], Iterable[tuple[int, int]]], start: int) -> list[tuple[int, int]]:
-    """Return the steps of a cycle from `start` back to it: (message, by which log it goes on).
+    """Return a cycle through `start`, as (message, process whose log has the next edge).
 
-    Found breadth first by single deliveries, then joined where a log goes on by itself.
+    A breadth-first search finds it. Consecutive edges of the same log are then merged.
     """
     before: dict[int, tuple[int, int]] = {}
     todo = deque([start])

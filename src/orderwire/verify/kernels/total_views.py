@@ -1,8 +1,8 @@
-"""T3 and T4: all or none of a message's destinations hand it over, in one view.  [S003:sec.2]
+"""T3 and T4: all or none of a message's destinations deliver it, in the same view. [S003:sec.2]
 
-Who stays in a view owes what others hand over in it, if it is for it: it went on to another view,
-or was a member to the end.  All is looked up in tables by view and process, a block of messages at
-a time; what is found wrong is rare, and sorted out one by one.
+A member survives a view if it installs the next one, or remains a member until the end. It must
+then deliver each message addressed to it that another member delivered in that view. Messages are
+checked in blocks against tables by view and process. Violations are rare, and handled one by one.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,16 +16,18 @@ from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.kernels.violations import Witness, no_violations, violation_rows, violations
 
 CELLS = 8_000_000
-"""Messages are looked at in blocks of so many (message, member) pairs."""
+"""The most (message, member) pairs in one block, approximately."""
 
 
 def atomicity(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
-    """Return the violations of T3, and of T4 those that are about missing messages.
+    """Return the violations of T3, and those of T4 that concern missing messages.
 
-    T3, `missing`: the process stays in the view in which another one handed the message over, and
-    never hands it over.  `undelivered`: nobody does, though sender and destination stay to the end.
-    T4, `messages`: two processes went from one view to the same other one, and what the one handed
-    over in the first the other never does.
+    - T3 `missing`: the process survives the view in which another delivered the message, but never
+      delivers it.
+    - T3 `undelivered`: no process delivers it, although sender and destination remain until the
+      end.
+    - T4 `messages`: two processes made the same view change, and one never delivers a message that
+      the other delivered in the old view.
     """
     if not views.stays:
         return no_violations()
@@ -36,7 +38,7 @@ def atomicity(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
     order = np.argsort(message, kind="stable")
     told = _told_by(columns, rows, message)
     owed: dict[str, dict[tuple[int, int], int]] = {"missing": {}, "messages": {}}
-    """(message, process) → the delivery that says so, of the lowest process."""
+    """By kind: (message, process that lacks it) → row of the lowest process's witness delivery."""
     for block in _blocks(message[order], columns.members):
         mine = order[block]
         some = (rows[mine], message[mine], view[mine], passage[mine])
@@ -52,7 +54,7 @@ def atomicity(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
 
 
 def _told_by(columns: GroupColumns, rows: I64, message: I64) -> I64:
-    """Return the row that tells whom each message was for; −1 when none does."""
+    """Return the row that records each message's destinations, or −1 if none does."""
     told = np.full(columns.names.count, -1, np.int64)
     sent, sent_message = columns.sends
     told[sent_message] = sent
@@ -63,7 +65,7 @@ def _told_by(columns: GroupColumns, rows: I64, message: I64) -> I64:
 
 
 def lacking(columns: GroupColumns, among: Bools) -> Bools:
-    """Return which of the messages `among` some destination has not handed over."""
+    """Mark the messages in `among` that some destination has not delivered."""
     rows, message = columns.deliveries
     told = _told_by(columns, rows, message)
     names = np.flatnonzero(among & (told >= 0))
@@ -78,7 +80,7 @@ def lacking(columns: GroupColumns, among: Bools) -> Bools:
 
 
 def _blocks(message: I64, members: int) -> Iterator[slice]:
-    """Cut sorted messages into blocks that do not cut one message."""
+    """Divide rows sorted by message into blocks, keeping each message's rows together."""
     start, size = 0, max(1, CELLS // max(1, members))
     while start < len(message):
         stop = min(start + size, len(message))
@@ -96,14 +98,14 @@ def _owed(
     passage: I64,
     told: I64,
 ) -> Iterator[tuple[str, I64, I64, I64]]:
-    """Yield kind, messages, processes and proving deliveries of a block, sorted by message."""
+    """Yield a sorted block's missing deliveries, as kind, messages, processes and witness rows."""
     opens = np.ones(len(message), np.bool_)
     opens[1:] = message[1:] != message[:-1]
     names, at = message[opens], np.cumsum(opens) - 1
     known = told[names] >= 0
     asked = np.zeros((len(names), columns.members), np.bool_)
     asked[known] = _bits(columns, told[names[known]])
-    asked[at, columns.process[rows]] = False  # What has been handed over is owed no more.
+    asked[at, columns.process[rows]] = False  # Clear the destinations that delivered it.
     lacking = np.flatnonzero(np.any(asked, axis=1))
     open_ = np.flatnonzero(np.isin(at, lacking) & (view != NO_VIEW))
     if len(open_) == 0:
@@ -161,13 +163,13 @@ def _owed_table(
 
 
 def _undelivered(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
-    """Return what nobody handed over, though its sender and this destination are still there."""
+    """Report messages that no process delivered, although sender and destination survived."""
     sent, message = columns.sends
     handed = np.zeros(columns.names.count, np.bool_)
     handed[columns.deliveries[1]] = True
     sent = sent[~handed[message]]
     mark = views.mark_of(sent, columns)
-    # Sent before a view: it counts in the one that follows.
+    # A message sent outside any view belongs to the sender's next view.
     early = (mark < 0) | (views.view[mark] == NO_VIEW)
     following = np.searchsorted(views.marks, sent)
     safe = np.minimum(following, len(views.marks) - 1)
@@ -195,11 +197,13 @@ def _undelivered(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
 
 
 def view_agreement(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
-    """Return the other violations of T4.
+    """Return the violations of T4 that `atomicity` does not cover.
 
-    Of views: `members` (another process knows this view by other members), `backwards` (its number
-    does not grow), `skipped` (another process had a view between this one and the one before, and
-    was in both).  Of deliveries: `outside` (in no view), `view` (elsewhere it was in another one).
+    - `members`: another process installed this view with different members.
+    - `backwards`: the view number does not increase.
+    - `skipped`: another process installed this view and the previous one, with a third in between.
+    - `outside`: a message was delivered outside any view.
+    - `view`: another process delivered the message in a different view.
     """
     if not views.stays:
         return no_violations()

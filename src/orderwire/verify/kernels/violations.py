@@ -26,15 +26,15 @@ VIOLATIONS = pa.schema(
         pa.field("detail", pa.string(), nullable=False),
     ]
 )
-"""One row a violation.  −1 where a column says nothing; `detail` is one JSON object or empty."""
+"""One row per violation. An unset number is −1; `detail` is a JSON object or empty."""
 
 SORT = ("run_id", "check", "process", "position", "source", "number", "kind")
-"""Rows in this order are the same whatever engine and slices found them."""
+"""The sort order that makes results independent of the engine and the slicing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Witness:
-    """For each violation the delivery that proves it, at the same process."""
+    """For each violation, the event that proves it, usually a delivery at the same process."""
 
     source: I64
     number: I64
@@ -42,31 +42,31 @@ class Witness:
 
 
 class Placed(Protocol):
-    """Events in columns: where each stands, and which message it is about."""
+    """Columns that identify events and their messages."""
 
     @property
     def process(self) -> I64:
-        """Who noted it."""
+        """The process that recorded the event."""
         ...
 
     @property
     def position(self) -> I64:
-        """Its place there."""
+        """The event's position in that process's timeline."""
         ...
 
     @property
     def time_ns(self) -> I64:
-        """When."""
+        """The time of the event."""
         ...
 
     @property
     def source(self) -> I64:
-        """Who sent the message."""
+        """The sender of the message."""
         ...
 
     @property
     def number(self) -> I64:
-        """Which of its source's messages it is."""
+        """The message's sequence number at its sender."""
         ...
 
 
@@ -108,7 +108,7 @@ def violation_rows(
     witness: Witness | None = None,
     details: Sequence[Mapping[str, object]] | None = None,
 ) -> pa.Table:
-    """Return violations that need not stand at an event of the trace, such as a missing copy."""
+    """Return violations that need not correspond to an event, such as a missing delivery."""
     count = len(process)
     nothing = np.full(count, -1, np.int64)
     values = {

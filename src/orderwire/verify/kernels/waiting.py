@@ -1,11 +1,11 @@
-"""O3: how long each delivery waited, and how much of it causal order needed.
+"""O3: how long each delivery waited, and how much of that wait causal order required.
 
-A copy (m, q) is resolved at q when it is delivered, when it expires, or when a message that has it
-in its past is delivered at or after that one's own deadline, which it need not wait past.  Every
-message carries, for each process, the latest resolution among the messages of its past, itself
-included.  The earliest lawful instant of a delivery is its arrival, or the latest resolution in its
-past but at most its own deadline, whichever is later; all instants are readings of the delivering
-process's own clock.
+A message is *resolved* at a destination when it is delivered, when it expires, or when a causal
+successor is delivered at or after the successor's own deadline. In the replay, each message carries
+the latest resolution time of its causal past at each process.
+
+A message may be delivered once it has arrived, and either its past is resolved or its own deadline
+is reached. All times are on the delivering process's clock.
 """
 
 from dataclasses import dataclass
@@ -22,19 +22,19 @@ from orderwire.verify.kernels.replay import Steps, replay_order, steps_of
 from orderwire.verify.kernels.violations import violations
 
 NEVER = TIME_MAX
-"""Resolution of a copy that is never delivered and never expires."""
+"""The resolution time of a message that is never delivered and never expires."""
 LONG_AGO = -(2**62)
 
 
 @dataclass(frozen=True, slots=True)
 class Waits:
-    """First deliveries of copies with a known arrival, and their waits in nanoseconds."""
+    """First deliveries with a known arrival time, and their waits in nanoseconds."""
 
     rows: I64
     forced: I64
-    """Needed by causal order."""
+    """The wait that causal order requires."""
     avoidable: I64
-    """Beyond that; negative for a premature delivery."""
+    """The additional wait; negative for a premature delivery."""
 
 
 def waits(columns: Columns, matches: Matches, settings: RunSettings) -> Waits:
@@ -55,9 +55,9 @@ def waits(columns: Columns, matches: Matches, settings: RunSettings) -> Waits:
 def waiting(
     run_id: str, columns: Columns, matches: Matches, settings: RunSettings, slack_ns: int
 ) -> tuple[pa.Table, Waits]:
-    """Return the deliveries that waited longer than needed by more than `slack_ns`, or too short.
+    """Return the deliveries that are premature, or that waited needlessly for over `slack_ns`.
 
-    Kinds: `avoidable`, `premature` (before a message of its past was delivered or had expired).
+    Kinds: `avoidable`, `premature` (before a predecessor was delivered or had expired).
     """
     measured = waits(columns, matches, settings)
     tables = []
@@ -77,9 +77,9 @@ def waiting(
 
 
 def _resolutions(columns: Columns, matches: Matches, steps: Steps, deadline: I64) -> I64:
-    """Return for each send, by process, the latest resolution there in the send's past."""
+    """Return, by send and process, the latest resolution time in the send's causal past."""
     count, members = matches.intended.shape
-    # Late is strictly after the last instant in time, so waiting ends one nanosecond later.
+    # A message is still timely at its deadline, so the wait for it ends one nanosecond later.
     expiry = np.where(deadline == TIME_MAX, NEVER, deadline + 1)
     delivered = ~steps.is_send
     at = np.full((count, members), NEVER, np.int64)
@@ -105,10 +105,10 @@ def _resolutions(columns: Columns, matches: Matches, steps: Steps, deadline: I64
 
 
 def _passed_over(columns: Columns, matches: Matches, steps: Steps, deadline: I64) -> I64:
-    """Return when, at each process, a message was delivered that could no longer wait for a send.
+    """Return, by send and process, when a successor's deadline ended the wait for the message.
 
-    NEVER where none was.  With one lifetime for all there is none: what a message waits for expires
-    before the message itself does.
+    The time is NEVER if none did. This matters only with per-message lifetimes: otherwise a message
+    expires before its successors.
     """
     carried, _ = replay(columns, matches, steps)
     passed = np.full(matches.intended.shape, NEVER, np.int64)

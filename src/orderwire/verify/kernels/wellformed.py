@@ -1,4 +1,4 @@
-"""W1: the trace itself is sound.  Everything here is judged process by process, but `early`."""
+"""W1: the trace is well formed. All checks except `early` look at one process at a time."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ from orderwire.verify.kernels.violations import Witness, no_violations, violatio
 
 
 def drop_repeats(run_id: str, columns: Columns) -> tuple[Columns, pa.Table]:
-    """Drop rows that repeat an event, as delivery at least once may; report those that differ."""
+    """Drop the duplicate rows of at-least-once delivery, and report those that conflict."""
     same = np.zeros(len(columns), np.bool_)
     same[1:] = (columns.process[1:] == columns.process[:-1]) & (
         columns.position[1:] == columns.position[:-1]
@@ -62,22 +62,22 @@ class Head:
     """How far a process's timeline has been audited."""
 
     position: int = 0
-    """Expected of its next event."""
+    """The expected position of its next event."""
     number: int = 0
-    """Expected of its next send."""
+    """The expected number of its next send."""
     time_ns: int = TIME_MIN
-    """Of its last event."""
+    """The time of its last event."""
     ended: bool = False
 
 
 def timelines(
     run_id: str, columns: Columns, members: int, heads: Mapping[int, Head] | None = None
 ) -> pa.Table:
-    """Return what is wrong with any process's own timeline, from its `heads` on.
+    """Return the violations within each process's timeline, continuing from `heads`.
 
     Kinds: `hole` (events are missing before this one), `no-start`, `after-end`, `backwards` (its
-    time is before the previous event's), `numbering` (a send is not its sender's next), `stranger`
-    (no member of the run).
+    time is before the previous event's), `numbering` (a send is out of sequence), `stranger` (the
+    process is not a member of the run).
     """
     count = len(columns)
     if count == 0:
@@ -102,7 +102,7 @@ def timelines(
     expected = np.zeros(count, np.int64)
     expected[1:] = position[:-1] + 1
     expected[opens] = [head.position for head in begun]
-    # Who was killed has not told all: whatever is missing there, its next life begins a timeline.
+    # A killed process may lose its last events, so a new incarnation never counts as a hole.
     expected[again] = position[again]
     holes = np.flatnonzero(position != expected)
     report("hole", holes, expected_position=expected[holes])
@@ -137,9 +137,10 @@ def timelines(
 def early_effects(
     run_id: str, columns: Columns, matches: Matches, core: Bools, epsilon_ns: int
 ) -> pa.Table:
-    """Return deliveries and other effects that come before their send by more than ε.
+    """Return deliveries and other effects that precede their send by more than ε.
 
-    Only for a run with a shared clock.  The slice that holds the send tells: it sees both.
+    This requires a shared clock. The slice that holds the send reports them, since it sees both
+    events.
     """
     known = matches.send >= 0
     rows = matches.rows[known]
@@ -165,7 +166,7 @@ def early_effects(
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """What part of each life's timeline a slice holds: enough to join slices to a whole."""
+    """The part of each incarnation's timeline in one slice, for checking that slices join up."""
 
     process: I64
     first: I64
@@ -181,7 +182,7 @@ class Stretch:
 
 
 def stretches(columns: Columns, members: int) -> Stretch:
-    """Summarise each life's events.  The columns are those of the slice's own time only."""
+    """Summarise each incarnation's events. `columns` must exclude the slice's margins."""
     process, position, kind = columns.process, columns.position, columns.kind
     count = len(columns)
     life = life_in(position)

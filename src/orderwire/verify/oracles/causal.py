@@ -20,7 +20,7 @@ def check_causal_order(history: History) -> Check:
 
 
 def check_delta_causal_order(history: History) -> Check:
-    """The same for pairs with SendTime(m1) + Δ ≥ SendTime(m2) alone; weaker."""
+    """Check the weaker form, which covers only pairs with SendTime(m1) + Δ ≥ SendTime(m2)."""
     return _check(history, DELTA_CAUSAL_ORDER, within_lifetime=True)
 
 
@@ -117,10 +117,11 @@ def _ranks(history: History) -> list[int]:
 
 
 def needless_waits_by_vector_clock(history: History) -> dict[tuple[int, int], int]:
-    """Return needless waiting per delivery, computed from vector clocks alone, in ns.
+    """Return the needless wait of each delivery in ns, computed from vector clocks only.
 
-    Per (process, sender) the prefix maximum, over that sender's messages, of when each is settled;
-    the earliest possible delivery is the maximum of it at the vector clock's counts.
+    For each process and sender, take the prefix maximum of `settled_ns` over the sender's messages.
+    A message's vector clock indexes these arrays, and the largest entry is the time at which its
+    causal past is settled.
     """
     rank = _ranks(history)
     by_sender: dict[int, list[Message]] = {}

@@ -1,6 +1,6 @@
-"""The evidence behind a violation of causal order: how the later message came to know the earlier.
+"""Evidence for a causal order violation: the chain of events from one send to a later one.
 
-Found on demand, for the few violations that somebody looks at; linear in the events given.
+Chains are computed on demand, for the few violations that are shown, in time linear in the events.
 """
 
 import msgspec
@@ -29,8 +29,8 @@ def causal_chain(
 ) -> list[Link]:
     """Return the sends and deliveries that lead from the send of `earlier` to that of `later`.
 
-    Messages are (source, number).  `table` holds one run's events, or at least those between the
-    two sends.  Empty when the one did not happen before the other, as far as the events tell.
+    Messages are (source, number). `table` holds one run's events, or at least those between the two
+    sends. The result is empty unless these events show that `earlier` happened before `later`.
     """
     columns, _ = drop_repeats("", columns_of(table.select(list(NEEDED))))
     matches = match(columns, members)
@@ -41,7 +41,7 @@ def causal_chain(
     knows: dict[int, int] = {}
     """Process → row of its first event that has the earlier message in its past."""
     told: dict[int, int] = {}
-    """Message's index → row of its send, if the earlier message is in its past or is it."""
+    """Message index → row of its send, for `earlier` and each message that causally follows it."""
     for step in order.tolist():
         row, process, send = int(steps.rows[step]), int(steps.process[step]), int(steps.send[step])
         if steps.is_send[step]:

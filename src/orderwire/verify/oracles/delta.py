@@ -1,4 +1,4 @@
-"""Lifetimes: in time means delivered in time, late means discarded, and no needless waiting."""
+"""Oracles for message lifetimes, duplicate deliveries and needless waiting."""
 
 from collections.abc import Iterable, Iterator
 
@@ -14,7 +14,7 @@ NO_NEEDLESS_WAITING = "no-needless-waiting"
 """Delivered as soon as it had arrived and its causal past was settled."""
 
 EXCUSED_REASONS = frozenset({"future", "full"})
-"""A copy refused to protect the process counts as lost, not as late."""
+"""A message that a process refuses in order to protect itself counts as lost, not as late."""
 OVERTAKEN = "overtaken"
 """Discarded because a message that it should have preceded has been delivered already."""
 EXPIRED = "expired"
@@ -22,11 +22,11 @@ EXPIRED = "expired"
 
 
 def check_liveness(history: History, *, timer_slack_ns: int = 0, recovery: bool = False) -> Check:
-    """Judge every arrival by the clock of the process where it happened.
+    """Check each arrival against its deadline, on the receiver's clock.
 
-    A delivery may be `timer_slack_ns` behind its deadline, where timers are coarse.  Without
-    receive events, only what was delivered or discarded can be judged.  A message's own lifetime
-    must be positive and at most the run's. `recovery` allows the discards of outage recovery.
+    A delivery may exceed its deadline by `timer_slack_ns`, to allow for coarse timers. Without
+    receive events, only deliveries and discards can be checked. A message's own lifetime must be
+    positive and at most the run's. `recovery` allows the discards of outage recovery.
     """
     violations: list[Violation] = []
     examined = 0
@@ -59,7 +59,7 @@ def _is_abandoned(timeline: Timeline, event: Event) -> bool:
 def _liveness_of(
     history: History, timeline: Timeline, timer_slack_ns: int
 ) -> Iterator[tuple[Event, str]]:
-    """Yield what this process treated wrongly, and why."""
+    """Yield each event of this timeline that violates a lifetime rule, with the reason."""
     for event in timeline.events:
         own_ns = event.lifetime_ns if event.kind is EventKind.SEND else None
         if own_ns is not None and not 0 < own_ns <= (history.lifetime_ns or own_ns):
@@ -91,7 +91,7 @@ def _liveness_of(
 
 
 def _misjudged(history: History, timeline: Timeline, discard: Event, *, delivered: bool) -> str:
-    """Say why this discard's reason is none, or return an empty string."""
+    """Return why this discard is unjustified, or an empty string."""
     message = history.by_key.get((discard.source, discard.number))
     lifetime_ns = history.lifetime_ns
     if discard.reason in EXCUSED_REASONS:
@@ -100,7 +100,7 @@ def _misjudged(history: History, timeline: Timeline, discard: Event, *, delivere
         return "" if delivered else "discarded as a duplicate, never delivered"
     if discard.reason in (OVERTAKEN, EXPIRED):
         if message is None:
-            return ""  # Nobody sent it: there is nothing to judge it by.
+            return ""  # The discard cannot be checked without its send event.
         if discard.reason == OVERTAKEN:
             if _is_overtaken(timeline, discard, message):
                 return ""
@@ -116,7 +116,7 @@ def _misjudged(history: History, timeline: Timeline, discard: Event, *, delivere
 
 
 def _is_overtaken(timeline: Timeline, discard: Event, discarded: Message) -> bool:
-    """Whether a message that this one happened before had been delivered here."""
+    """Whether the process had already delivered a causal successor of the discarded message."""
     return any(
         message.past >> discarded.index & 1
         for event, message in timeline.deliveries
@@ -153,10 +153,10 @@ def check_no_duplicates(history: History) -> Check:
 
 
 def settled_ns(history: History, process: int) -> dict[int, float]:
-    """When each message addressed to this process is settled there, by its clock.
+    """Return when each message to this process stops blocking its successors, on its clock.
 
-    At its delivery, or one nanosecond after its deadline, or when a message that has it in its past
-    was delivered and could wait no longer, or never.
+    A message is settled at the earliest of: its delivery; one nanosecond after its deadline; and
+    the delivery of a successor that had reached its own deadline. Otherwise the time is infinite.
     """
     settled: dict[int, float] = {}
     for message in history.messages:
@@ -175,10 +175,10 @@ def settled_ns(history: History, process: int) -> dict[int, float]:
 
 
 def needless_waits(history: History) -> dict[tuple[int, int], int]:
-    """Return for each delivery, by (process, position), how long it waited for nothing, in ns.
+    """Return the needless wait of each delivery in ns, by (process, position).
 
-    No algorithm that cannot know the fate of messages in flight could deliver earlier than when
-    the message has arrived and every message to this process in its past is settled.
+    An algorithm cannot know whether a message in flight will arrive. It can therefore deliver a
+    message only once it has arrived and all its predecessors for this process are settled.
     """
     waits: dict[tuple[int, int], int] = {}
     for process, timeline in history.timelines.items():
@@ -193,7 +193,7 @@ def needless_waits(history: History) -> dict[tuple[int, int], int]:
 def earliest_ns(
     history: History, message: Message, event: Event, settled: Iterable[float]
 ) -> float:
-    """Return when this delivery could have been, its past being settled at these instants.
+    """Return the earliest permitted time of a delivery, given when its predecessors are settled.
 
     No message waits past its own deadline.
     """
@@ -205,7 +205,7 @@ def earliest_ns(
 
 
 def check_no_needless_waiting(history: History, *, timer_slack_ns: int = 0) -> Check:
-    """Find deliveries that waited longer than causality and lifetimes ask for."""
+    """Find deliveries that waited longer than causality and lifetimes require."""
     violations: list[Violation] = []
     waits = needless_waits(history)
     for process, timeline in history.timelines.items():

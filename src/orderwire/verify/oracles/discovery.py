@@ -1,7 +1,7 @@
-"""Discovery by its definitions: instant by instant, pair by pair, as slow as it is plain.
+"""The discovery oracle, which evaluates the definitions for each instant and pair of participants.
 
-The linear kernels (`kernels.discovery_*`) must find the same.  The terms are those of
-`kernels.discovery_facts`; nothing of it is used here.
+It is simple and slow. The linear kernels (`kernels.discovery_*`) must give the same results. It
+uses the terms defined in `kernels.discovery_facts`, but none of that code.
 """
 
 from collections import Counter
@@ -20,7 +20,7 @@ Incarnation = tuple[int, int]
 
 
 class Finding(NamedTuple):
-    """A promise of discovery that was not kept."""
+    """A violation of a discovery guarantee."""
 
     check: str
     kind: str
@@ -28,12 +28,12 @@ class Finding(NamedTuple):
     position: int
     time_ns: int
     of: int
-    """The participant concerned, −1 when nobody is."""
+    """The participant concerned, or −1 if there is none."""
     version: int
 
 
 class Pair(NamedTuple):
-    """When a participant's life first listed another's, with a MAP."""
+    """When one session first listed another with its announcement."""
 
     process: int
     boot_ns: int
@@ -43,41 +43,41 @@ class Pair(NamedTuple):
 
     @property
     def from_start_ns(self) -> int:
-        """Since the other one began."""
+        """The discovery latency from the boot of the discovered participant."""
         return self.learnt_ns - self.of_boot_ns
 
     @property
     def from_both_ns(self) -> int:
-        """Since both were there."""
+        """The discovery latency from the later of the two boots."""
         return self.learnt_ns - max(self.boot_ns, self.of_boot_ns)
 
 
 @dataclass(eq=False)
 class Life:
-    """A life of a participant."""
+    """A session: the period from a participant's boot until it leaves or crashes."""
 
     process: int
     position: int
     boot_ns: int
     end_ns: int
     over_ns: int
-    """When it had surely ended: later where its trace stops and nobody tells its end."""
+    """The latest possible end. It exceeds `end_ns` if the trace stops without recording an end."""
     adoptions: list[Event] = field(default_factory=list)
     told: list[tuple[Incarnation, int, int]] = field(default_factory=list)
-    """(incarnation, time, version of its MAP)."""
+    """The announcements that it published, as (incarnation, time, version)."""
     version: int = 0
-    """Largest that it told since it adopted the id it has."""
+    """The highest version that it has announced since it adopted its current id."""
 
     def lives(self, time_ns: int) -> bool:
-        """Whether the participant is there."""
+        """Whether the participant is alive at this time."""
         return self.boot_ns <= time_ns < self.end_ns
 
     def member(self, time_ns: int) -> bool:
-        """Whether it has an id."""
+        """Whether the participant is alive and has an id at this time."""
         return self.lives(time_ns) and any(e.time_ns <= time_ns for e in self.adoptions)
 
     def tenures(self) -> Iterator[tuple[Event, int, int]]:
-        """Yield each adoption of another id or incarnation, from when and until when it holds."""
+        """Yield each adoption of a new id or incarnation, with the start and end of its tenure."""
         for at, event in enumerate(self.adoptions):
             follow = [later.time_ns for later in self.adoptions[at + 1 :]]
             until = min([*follow, self.end_ns])
@@ -101,7 +101,7 @@ class Domain:
         self.regressions: list[Finding] = []
         self.lives = [life for life in self._lives() if life.boot_ns < life.end_ns]
         self._holders: dict[Incarnation, Life | None] = {}
-        """Those that were asked for."""
+        """The cache of `holder`."""
         self.views = {life: list(self._learnt(life)) for life in self.lives}
         later = (time_ns + self._settle_ns for time_ns in self.changes)
         self.instants = sorted(
@@ -115,12 +115,12 @@ class Domain:
         return self.promise.settle_ns + 2 * self.settings.epsilon_ns
 
     def quiet(self, time_ns: int) -> bool:
-        """Whether nobody has begun, left, died or changed for long enough."""
+        """Whether the run is stable: no participant has changed within the settling time."""
         before = [change for change in self.changes if change <= time_ns]
         return bool(before) and before[-1] + self._settle_ns <= time_ns < self.end_ns
 
     def holder(self, incarnation: Incarnation) -> Life | None:
-        """Return the life that had this incarnation first."""
+        """Return the session that first held this incarnation."""
         if incarnation in self._holders:
             return self._holders[incarnation]
         held = [
@@ -134,14 +134,14 @@ class Domain:
         return found
 
     def over(self, incarnation: Incarnation) -> int:
-        """Return when an incarnation that somebody had was surely over."""
+        """Return the latest possible end of an incarnation, which must have a holder."""
         life = self.holder(incarnation)
         assert life is not None
         untils = [until for event, _, until in life.tenures() if who(event) == incarnation]
         return max(life.over_ns if until == life.end_ns else until for until in untils)
 
     def span(self, incarnation: Incarnation) -> tuple[int, int] | None:
-        """Return from when and until when an incarnation lasts."""
+        """Return the start and end of an incarnation, or None if no session held it."""
         life = self.holder(incarnation)
         if life is None:
             return None
@@ -149,7 +149,7 @@ class Domain:
         return min(since for _, since, _ in mine), max(until for _, _, until in mine)
 
     def newest(self, incarnation: Incarnation, time_ns: int) -> int:
-        """Return the largest version of its MAP that was told by then; 0 without any."""
+        """Return the highest version that the incarnation had announced by this time, or 0."""
         return max(
             (
                 version
@@ -161,7 +161,7 @@ class Domain:
         )
 
     def listed(self, life: Life, time_ns: int) -> dict[int, Event]:
-        """Return what this life lists at this time: by id, the event by which it was learnt."""
+        """Return a session's peer list at this time, as the LEARN event of each id."""
         view: dict[int, Event] = {}
         for event in self.views[life]:
             if event.time_ns > time_ns:
@@ -174,7 +174,7 @@ class Domain:
         return view
 
     def rightly(self, life: Life, time_ns: int) -> Iterator[tuple[Event, Life]]:
-        """Yield what it lists with a MAP while it is there, and whose it is."""
+        """Yield the LEARN event and session of each live peer listed with an announcement."""
         for event in self.listed(life, time_ns).values():
             span, other = self.span(who(event)), self.holder(who(event))
             if event.number > 0 and span is not None and span[0] <= time_ns < span[1]:
@@ -182,10 +182,10 @@ class Domain:
                 yield event, other
 
     def wrong(self, event: Event, time_ns: int) -> str:
-        """Return what is wrong with listing this at this time, if anything is."""
+        """Return the kind of error that this peer entry has at this time, or an empty string."""
         span = self.span(who(event))
         if span is None and self.settings.is_open:
-            return ""  # Maybe a participant's without a trace.
+            return ""  # It may belong to an untraced participant.
         if span is None or time_ns >= self.over(who(event)):
             return "ghost"
         if not span[0] <= time_ns < span[1] or event.number <= 0:
@@ -195,7 +195,7 @@ class Domain:
             return ""
         return "outdated" if newest > event.number else "ahead"
 
-    # -- what was not kept ------------------------------------------------------------------
+    # -- violations -------------------------------------------------------------------------
 
     def findings(self) -> list[Finding]:
         """Return all violations of D1, D3 and D4, sorted."""
@@ -323,10 +323,10 @@ class Domain:
         process = event.process
         return Finding("D4", kind, process, event.position, time_ns, process, -1)
 
-    # -- what is measured -------------------------------------------------------------------
+    # -- measurements -----------------------------------------------------------------------
 
     def pairs(self) -> list[Pair]:
-        """Return when each life first listed each other one with a MAP, sorted."""
+        """Return when each session first listed each other one with an announcement, sorted."""
         first: dict[tuple[Life, Life], Pair] = {}
         for life in self.lives:
             for time_ns in self.instants:
@@ -338,13 +338,13 @@ class Domain:
         return sorted(first.values())
 
     def pairs_missing(self, time_ns: int) -> int:
-        """Return D2: how many pairs live at this time of which one does not list the other."""
+        """Return D2: the number of live ordered pairs whose first does not list the second."""
         living = [life for life in self.lives if life.lives(time_ns)]
         listed = sum(len(list(self.rightly(life, time_ns))) for life in living)
         return len(living) * (len(living) - 1) - listed
 
     def listed_as(self, kind: str, time_ns: int) -> int:
-        """Return how many listings are `outdated`, or `ghost`s, at this time."""
+        """Count the peer entries with this kind of error, such as `outdated` or `ghost`."""
         return sum(
             self.wrong(event, time_ns) == kind
             for life in self.lives
@@ -353,7 +353,7 @@ class Domain:
         )
 
     def pairs_together(self) -> int:
-        """Return how many pairs of lives overlap."""
+        """Count the ordered pairs of sessions that overlap in time."""
         return sum(
             one is not other and max(one.boot_ns, other.boot_ns) < min(one.end_ns, other.end_ns)
             for one in self.lives
@@ -369,10 +369,10 @@ class Domain:
                 counts[event.reason, event.number, event.kind, "bytes"] += event.payload_bytes
         return counts
 
-    # -- how it is read ---------------------------------------------------------------------
+    # -- reading the trace ------------------------------------------------------------------
 
     def _cuts(self) -> Iterator[tuple[int, int]]:
-        """Yield when timelines are over of which nobody tells the end: just after their last event.
+        """Yield (process, time just after the last event) of each timeline without END or GONE.
 
         A process begins a new timeline with each START.
         """
@@ -421,7 +421,7 @@ class Domain:
                 yield self._ended(life, self.end_ns)
 
     def _ended(self, life: Life, time_ns: int) -> Life:
-        """Note that this life is over by then."""
+        """End this session no later than `time_ns`."""
         life.over_ns = min(life.over_ns, time_ns)
         maybe = [t for cut, t in self.cuts if cut == life.process and t > life.boot_ns]
         life.end_ns = min([life.over_ns, *maybe])
@@ -433,7 +433,7 @@ class Domain:
             life.adoptions.append(event)
             life.version = 0
         elif held is None:
-            return  # It has no id yet: ADOPT will tell the version.
+            return  # It has no id yet; its ADOPT will carry the version.
         again = event.kind is EventKind.ADOPT and event.number == life.version
         if event.number <= life.version and not again:
             self.regressions.append(
@@ -446,7 +446,7 @@ class Domain:
         life.told.append((who(life.adoptions[-1]), event.time_ns, event.number))
 
     def _learnt(self, life: Life) -> Iterator[Event]:
-        """Yield what this life learnt of others and gave up, in its order."""
+        """Yield this session's LEARN and EXPIRE events about its peers, in order."""
         lives = [other for other in self.lives if other.process == life.process]
         follow = [other.position for other in lives if other.position > life.position]
         for event in self.events:
@@ -468,5 +468,5 @@ def who(event: Event) -> Incarnation:
 
 
 def version(event: Event) -> int:
-    """Return the version of the MAP that was learnt, 0 for none."""
+    """Return the version of the announcement that was learnt, or 0 if there was none."""
     return max(event.number, 0)

@@ -1,14 +1,15 @@
-"""What a totally ordered group with views promises, as definitions over its events.  [S003:sec.2]
+"""The oracle for a totally ordered group with membership views. [S003:sec.2]
 
-Quadratic, and sharing no code with the kernels: `kernels.total_order`, `kernels.total_views` and
-`kernels.channel_order` must find the same.  Rows are (check, kind, process, position, source,
-number, witness_source, witness_number, witness_position), −1 where nothing is told.
+It is quadratic and shares no code with `kernels.total_order`, `kernels.total_views` and
+`kernels.channel_order`, which must give the same results. Rows are (check, kind, process, position,
+source, number, witness_source, witness_number, witness_position), with −1 for an unset field.
 
-T1  two logs have what is in both in the same order
-T2  all logs fit into one order
-T3  a message is handed over by all of its destinations that stay in the view, or by none
-T4  members of two successive views hand over the same in the first, of what is for both of them
-T5  each log of what the channel brought is a part of the channel's order
+- T1: any two delivery logs have their common messages in the same order.
+- T2: all delivery logs are consistent with one total order.
+- T3: a message is delivered by all its destinations that survive the view, or by none.
+- T4: members that share two successive views deliver the same messages in the first, among those
+  addressed to both.
+- T5: each member receives a subsequence of the channel's order.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,12 +25,12 @@ Row = tuple[str, str, int, int, int, int, int, int, int]
 
 @dataclass
 class Stay:
-    """A process is a member, without a break."""
+    """One uninterrupted period of a process's membership."""
 
     process: int
     views: list[Event] = field(default_factory=list)
     handed: list[list[Event]] = field(default_factory=list)
-    """What it handed over in each of its views."""
+    """Its deliveries in each of its views."""
     sent: list[Event] = field(default_factory=list)
     excluded: bool = False
     ended: bool = False
@@ -49,7 +50,7 @@ class Group:
     """One run of a group."""
 
     def __init__(self, events: Iterable[Event]) -> None:
-        """`events` of each process in the order of its timeline."""
+        """Each process's `events` must be in the order of its timeline."""
         self.stays: list[Stay] = []
         self.logs: dict[int, list[Event]] = {}
         """First deliveries of each process."""
@@ -97,10 +98,10 @@ class Group:
                 case EventKind.END if stay is not None:
                     stay.ended = True
 
-    # ------------------------------------------------------------------ what is asked
+    # ------------------------------------------------------------------ queries
 
     def destinations(self, message: Message) -> int:
-        """Return whom a message was for: as told with its delivery, or else by its sender."""
+        """Return a message's destination mask, from a delivery event or else from its send."""
         for process in sorted(self.logs):
             for event in self.logs[process]:
                 if _name(event) == message and event.destinations:
@@ -109,26 +110,26 @@ class Group:
         return 0 if asked is None else _mask(asked)
 
     def went_on(self, number: int) -> bool:
-        """Whether somebody left this view for another one."""
+        """Whether any member of this view installed a later one."""
         return any(
             number in stay.numbers() and (stay.excluded or stay.after(number) is not None)
             for stay in self.stays
         )
 
     def stays_to_the_end(self, stay: Stay) -> bool:
-        """Whether it is a member of the last view, and its trace is whole."""
+        """Whether the process is a member of the last view and its trace is complete."""
         return stay.ended and not stay.excluded and not self.went_on(stay.numbers()[-1])
 
     def keeps(self, stay: Stay, number: int) -> bool:
-        """Whether who is in this view owes what others hand over in it."""
+        """Whether the member survives this view, and so must deliver the view's messages."""
         return stay.after(number) is not None or self.stays_to_the_end(stay)
 
     def has(self, process: int, message: Message) -> bool:
-        """Whether it ever handed this message over."""
+        """Whether the process ever delivered this message."""
         return any(_name(event) == message for event in self.logs.get(process, ()))
 
     def handed(self) -> Iterator[tuple[Stay, int, Event]]:
-        """Yield every delivery in a view: whose, in which, by process."""
+        """Yield (stay, view number, event) for each delivery within a view, ordered by process."""
         for stay in self.stays:
             for number, events in zip(stay.numbers(), stay.handed, strict=True):
                 for event in events:
@@ -137,9 +138,9 @@ class Group:
     # ------------------------------------------------------------------ T1
 
     def order(self) -> Iterator[Row]:
-        """Yield for every two logs that disagree the first message that is too late in the one.
+        """For each two logs that disagree, yield the lower process's first out-of-order delivery.
 
-        The witness was handed over before it here, and after it there.
+        That process delivered the witness before this message, and the other process after it.
         """
         for one, other in combinations(sorted(self.logs), 2):
             there = {_name(event): at for at, event in enumerate(self.logs[other])}
@@ -151,7 +152,7 @@ class Group:
                     break
 
     def late(self, one: int, other: int) -> int:
-        """Count the messages of one log that are behind one which the other has after them."""
+        """Count the messages that `one` delivered after a message that follows them at `other`."""
         there = {_name(event): at for at, event in enumerate(self.logs[other])}
         common = [there[_name(event)] for event in self.logs[one] if _name(event) in there]
         return sum(max(common[:at], default=-1) > place for at, place in enumerate(common))
@@ -159,7 +160,7 @@ class Group:
     # ------------------------------------------------------------------ T2
 
     def knots(self) -> list[set[Message]]:
-        """Return the largest sets of messages of which each must be before all others."""
+        """Return the strongly connected components of the delivery order that have a cycle."""
         after: dict[Message, set[Message]] = {}
         for log in self.logs.values():
             for earlier, later in pairwise(map(_name, log)):
@@ -175,7 +176,7 @@ class Group:
     # ------------------------------------------------------------------ T3
 
     def atomicity(self) -> Iterator[Row]:
-        """Yield every copy that its destination owes."""
+        """Yield a row for each delivery that atomicity requires and the trace lacks."""
         found: set[tuple[int, Message]] = set()
         for _, number, event in sorted(self.handed(), key=lambda each: each[0].process):
             message = _name(event)
@@ -214,7 +215,7 @@ class Group:
     # ------------------------------------------------------------------ T4
 
     def views(self) -> Iterator[Row]:
-        """Yield what is wrong with the views, and with what is handed over in them."""
+        """Yield the violations of T4, in the views and in their deliveries."""
         installs = [view for stay in self.stays for view in stay.views]
         for view in installs:
             first = min(
@@ -260,7 +261,7 @@ class Group:
     # ------------------------------------------------------------------ T5
 
     def channel(self) -> Iterator[Row]:
-        """Yield what came by the channel in another order than the channel's, or as another PDU."""
+        """Yield the receipts that are out of channel order, or that disagree about the PDU."""
         named: dict[tuple[int, int], Event] = {}
         for process in sorted(self.receipts):
             log = self.receipts[process]
@@ -298,7 +299,7 @@ def _at(kind: str, view: Event, witness: int) -> Row:
 
 
 def _way(numbers: Sequence[int], start: int, end: int) -> Sequence[int]:
-    """Return the views from one to another one, both included; none if it lacks one of them."""
+    """Return the views from `start` to `end` inclusive, or none if either is absent."""
     if start not in numbers or end not in numbers:
         return ()
     return numbers[numbers.index(start) : numbers.index(end) + 1]

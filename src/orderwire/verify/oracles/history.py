@@ -1,8 +1,8 @@
-"""One run, rebuilt from its trace: messages, what every process did, and who knew of what.
+"""One run, rebuilt from its trace: its messages, their causal pasts, and each process's events.
 
-The causal past of every message is an exact bit set: happened-before over send and deliver events,
-where a message sent to oneself is delivered at once and a discarded one carries nothing.
-[S000:def.1]  Quadratic on purpose: the linear kernels are checked against this.
+The causal past of every message is an exact bit set: happened-before over send and deliver events.
+A message sent to oneself is delivered at once, and a discarded one creates no dependency.
+[S000:def.1] The code is deliberately simple and quadratic, as the reference for the linear kernels.
 """
 
 from collections.abc import Iterable, Iterator
@@ -45,7 +45,7 @@ class Message:
 
 @dataclass
 class Timeline:
-    """What one process did, in its own order."""
+    """The events of one process, in local order."""
 
     deliveries: list[tuple[Event, Message]] = field(default_factory=list)
     discards: list[Event] = field(default_factory=list)
@@ -81,7 +81,7 @@ class History:
             yield self.messages[index]
 
     def incomplete(self) -> str:
-        """Say which processes' traces are not complete, or return an empty string."""
+        """Return a sentence naming the processes with incomplete traces, or an empty string."""
         expected = range(self.settings.members)
         missing = [
             process
@@ -97,8 +97,8 @@ class History:
 def rebuild(events: Iterable[Event], settings: RunSettings | None = None) -> History:
     """Return the history of one run; its settings come from a start event unless given.
 
-    Raises ValueError when the events are of several runs, when positions have holes or repeat, or
-    when nothing says what the settings are.
+    Raises ValueError if the events belong to several runs, if positions have gaps or repeat, or if
+    the settings are missing.
     """
     ordered = sorted(events, key=lambda event: (event.process, event.position))
     runs = {event.run_id for event in ordered}
@@ -128,7 +128,7 @@ def rebuild(events: Iterable[Event], settings: RunSettings | None = None) -> His
 
 
 def _walk(history: History) -> None:
-    """Step the processes, each as far as it can go, until none can: an order of happened-before."""
+    """Replay the events in happened-before order, by advancing each process until it blocks."""
     sent = {
         (event.process, event.number)
         for timeline in history.timelines.values()
@@ -150,7 +150,7 @@ def _walk(history: History) -> None:
                     key = (event.source, event.number)
                     message = history.by_key.get(key)
                     if message is None and key in sent:
-                        break  # Its sender has to be walked further first.
+                        break  # Its send must be replayed first.
                     if message is None:
                         timeline.unsent.append(event)
                     else:

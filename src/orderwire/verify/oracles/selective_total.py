@@ -1,4 +1,4 @@
-"""What ST promises, as definitions over logs.  [S003:sec.2]"""
+"""The guarantees of selective total order (ST), as definitions over logs. [S003:sec.2]"""
 
 from collections.abc import Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass
@@ -11,9 +11,9 @@ MessageT = TypeVar("MessageT", bound=Hashable)
 
 @dataclass(frozen=True)
 class Logs(Generic[MessageT]):
-    """Who sent and received what, in which order, and for whom it was.
+    """The ordered send and receive logs of each entity, and each message's destinations.
 
-    An entity's `received` log is what came by its channel, or what it delivered, as one asks.
+    `received` holds either the arrivals from the channel or the deliveries, as the caller chooses.
     """
 
     sent: Mapping[int, Sequence[MessageT]]
@@ -21,7 +21,7 @@ class Logs(Generic[MessageT]):
     destinations: Mapping[MessageT, Set[int]]
 
     def is_order_preserving(self, entity: int) -> bool:
-        """Whether messages of one source are in the order of its sending, and none twice."""
+        """Whether the entity has each source's messages in send order, without duplicates."""
         for log in self.sent.values():
             place = {message: index for index, message in enumerate(log)}
             found = [place[m] for m in self.received[entity] if m in place]
@@ -50,7 +50,7 @@ class Logs(Generic[MessageT]):
         )
 
     def are_order_equivalent(self, one: int, other: int) -> bool:
-        """Whether what both have is in the same order at both."""
+        """Whether both entities have their common messages in the same order."""
         common = set(self.received[one]) & set(self.received[other])
         return [m for m in self.received[one] if m in common] == [
             m for m in self.received[other] if m in common
@@ -73,7 +73,7 @@ class Logs(Generic[MessageT]):
         return True
 
     def service(self) -> str:
-        """Return the strongest service these logs are of: ST, SP, 1C, or none."""
+        """Return the strongest service that these logs satisfy: ST, SP, 1C, or none."""
         entities = sorted(self.received)
         same_order = all(
             self.are_order_equivalent(one, other)
