@@ -52,7 +52,7 @@ class Example(NamedTuple):
 
 
 class Integrity(NamedTuple):
-    """What matching sends and deliveries shows."""
+    """The result of matching sends with deliveries."""
 
     counts: dict[str, int]
     unmatched: Example | None

@@ -82,7 +82,7 @@ def read_part(file: LogFile, columns: Mapping[str, str]) -> Part:
 
 
 def pieces_of(file: LogFile, rows: int, text_bytes: int) -> list[tuple[int, int] | None]:
-    """Divide a file into ranges of Parquet row groups or of bytes; None stands for all of it.
+    """Divide a file into ranges of Parquet row groups or of bytes; None means the whole file.
 
     Compressed text, UTF-16 and a JSON array cannot be divided. Raises OSError.
     """

@@ -84,7 +84,7 @@ class Tally:
 
 
 def log_report(findings: Iterable[Finding], topics: list[str]) -> LogReport:
-    """Draw the verdicts."""
+    """Turn the findings into verdicts."""
     tally = Tally()
     for finding in findings:
         tally.add(finding)

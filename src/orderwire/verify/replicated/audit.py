@@ -41,7 +41,7 @@ TITLES: Mapping[str, str] = {
     "I10": "logs have no gaps",
 }
 BREACHES_MAX = 100_000
-"""Of one partition; more are not counted."""
+"""The most violations counted per partition."""
 
 
 class PartitionFindings(msgspec.Struct, frozen=True):
@@ -52,13 +52,13 @@ class PartitionFindings(msgspec.Struct, frozen=True):
     partition: int
     invariant: str
     examined: int
-    """How many events or messages could have broken it."""
+    """The number of events or messages that were checked."""
     promised: bool
-    """False: the history says that it is not promised."""
+    """False if the history shows that the guarantee does not apply."""
     sentences: list[str]
-    """One for each breach, in the order in which they were found."""
+    """One sentence per violation, in the order of detection."""
     missing: list[str]
-    """What the history lacks: without a breach the verdict is not known."""
+    """The gaps in the history. With any, the verdict is UNKNOWN unless there is a violation."""
 
 
 class HistoryCheck(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +76,7 @@ class HistoryCheck(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HistoryPartition(msgspec.Struct, frozen=True, kw_only=True):
-    """One partition, in short."""
+    """The summary of one partition."""
 
     run_id: str
     topic: str
@@ -84,7 +84,7 @@ class HistoryPartition(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict
     violations: dict[str, int]
     missing: list[str] = []
-    """What its history lacks."""
+    """The gaps in its history."""
 
 
 class HistoryReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,7 +96,7 @@ class HistoryReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def judge_partition(key: Key, events: Iterable[Event]) -> list[PartitionFindings]:
-    """Judge one partition's history."""
+    """Check one partition's history."""
     if key[2] == visibility.ALL_PARTITIONS:
         return _check_visibility(key, list(events))
     judge = Judge(breaches_max=BREACHES_MAX)
@@ -120,7 +120,7 @@ def judge_partition(key: Key, events: Iterable[Event]) -> list[PartitionFindings
 
 
 def _check_visibility(key: Key, events: list[Event]) -> list[PartitionFindings]:
-    """Without some of its events, such a history proves no violation either."""
+    """Check I11 to I14. If events are missing, the history proves no violation either."""
     holes = [event.what for event in events if isinstance(event, Missing)]
     found = visibility.Visibility(
         event for event in events if isinstance(event, visibility.VisibilityEvent)
@@ -140,7 +140,7 @@ def _check_visibility(key: Key, events: list[Event]) -> list[PartitionFindings]:
 
 
 def _count(event: Event, examined: dict[str, int], promised: bool) -> bool:
-    """Note what an event could have broken; returns whether acks=1 is still a promise."""
+    """Add an event to `examined`, and return whether the acks=1 guarantee still applies."""
     match event:
         case Requested():
             examined["I9"] += len(event.messages)
@@ -167,13 +167,13 @@ def _count(event: Event, examined: dict[str, int], promised: bool) -> bool:
 
 
 def judge_rows(table: pa.Table) -> list[PartitionFindings]:
-    """Judge the rows of one partition.  Raises TraceError."""
+    """Check the rows of one partition. Raises TraceError."""
     key = tuple(table.column(name)[0].as_py() for name in PARTITION_COLUMNS)
     return judge_partition((key[0], key[1], key[2]), events_from(table))
 
 
 def audit_table(table: pa.Table) -> HistoryReport:
-    """Judge all partitions of a table, in one process.  Raises TraceError."""
+    """Check all partitions of a table in this process. Raises TraceError."""
     findings = [
         each
         for key, events in histories_from(table).items()
@@ -197,7 +197,7 @@ def audit_table(table: pa.Table) -> HistoryReport:
 
 
 class Counted(msgspec.Struct, frozen=True):
-    """Findings with no more sentences than a report shows."""
+    """`PartitionFindings` reduced to a count and the examples that a report shows."""
 
     run_id: str
     topic: str
@@ -238,7 +238,7 @@ def conclude(findings: Sequence[Counted]) -> HistoryReport:
                 title=title,
                 verdict=verdict_of(violations, unsure=bool(reason)),
                 reason="" if violations else reason,
-                # Where nobody asked for acks=1 there is nothing to promise.
+                # I4 applies only if some producer used acks=1.
                 promised=any(
                     each.promised and (each.examined > 0 or invariant != "I4") for each in of
                 ),

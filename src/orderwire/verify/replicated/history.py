@@ -1,4 +1,4 @@
-"""Events of replication to Arrow rows and back, to files and records and back."""
+"""Converts replication events to and from Arrow rows and files."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -57,7 +57,7 @@ from orderwire.verify.replicated.visibility import (
 )
 
 PART_ITEMS_MAX = 4_096
-"""Batches or messages in one row; a longer event goes over several."""
+"""The number of batches and messages at which an event continues in another row."""
 _ROWS_MAX = 1_024
 """Rows that are built at a time."""
 _IPC_MAGIC = b"ARROW1"
@@ -108,7 +108,7 @@ _COLUMNS: Mapping[type, Mapping[str, str]] = {
     Read: {"reader": "who", "partition": "log", "start": "start", "end": "end", "final": "flag"},
     Stored: {"broker": "broker", "partition": "log", "end": "end"},
 }
-"""Which column each field of an event fills; batches, records and message sets are apart."""
+"""The column of each event field. Batches, records and message sets are handled separately."""
 _KINDS: Mapping[str, type] = {kind.__name__: kind for kind in _COLUMNS}
 _BATCH_COLUMNS = ("firsts", "lasts", "epochs", "digests", "seals", "counts")
 Key = tuple[str, str, int]
@@ -116,7 +116,7 @@ Key = tuple[str, str, int]
 
 
 def rows_of(event: Event) -> Iterator[dict[str, Any]]:
-    """The rows of an event, but for whose it is and where."""
+    """Yield an event's rows, without the columns for its partition, writer, position and time."""
     kind = type(event)
     row: dict[str, Any] = {"kind": kind.__name__}
     for field, column in _COLUMNS[kind].items():
@@ -179,7 +179,7 @@ def noted_batches(
     writer: str | None,
     noted: Iterable[tuple[int, int | None, Event]],
 ) -> Iterator[pa.RecordBatch]:
-    """What one writer noted of a partition (position, time in ns, event) as Arrow batches."""
+    """Convert one writer's (position, time in ns, event) tuples to Arrow batches."""
     names = history_schema().names
     whose = {"run_id": run_id, "topic": topic, "partition": partition, "writer": writer}
     rows: list[dict[str, Any]] = []
@@ -206,20 +206,20 @@ def table_of(histories: Mapping[Key, Iterable[Event]]) -> pa.Table:
 
 
 class Parts(msgspec.Struct, frozen=True):
-    """One partition's events, before they are one history."""
+    """One partition's events, before they are merged into one history."""
 
     own: list[Event]
-    """Of those who have no writer's name: they are in order."""
+    """The events without a writer name, which are already in order."""
     written: dict[str, list[Noted]]
-    """By writer."""
+    """The other events, by writer."""
     holes: list[Missing]
-    """What of these was lost."""
+    """The gaps in the writers' rows."""
 
 
 def events_from(table: pa.Table) -> Iterable[Event]:
-    """The events of one partition's rows, which need not be sorted.
+    """Return the events of one partition's rows, which need not be sorted.
 
-    What several writers noted is put in one order.  Raises TraceError.
+    The events of several writers are merged into one sequence. Raises TraceError.
     """
     if table.column("writer").null_count == table.num_rows:
         return (event for _, _, event in _noted(table, whole=True))
@@ -228,7 +228,7 @@ def events_from(table: pa.Table) -> Iterable[Event]:
 
 
 def parts_from(table: pa.Table) -> Parts:
-    """What each wrote in one partition's rows.  Raises TraceError."""
+    """Group one partition's events by writer. Raises TraceError."""
     column = table.column("writer")
     own = [event for _, _, event in _noted(table.filter(pc.is_null(column)), whole=True)]
     written: dict[str, list[Noted]] = {}
@@ -246,8 +246,10 @@ def parts_from(table: pa.Table) -> Parts:
 
 
 def _noted(table: pa.Table, *, whole: bool) -> Iterator[tuple[int, int, Event]]:
-    """Position, time and event of one writer's rows, by position; rows may come twice unless they
-    have to be `whole`.  Raises TraceError."""
+    """Yield the position, time and event of one writer's rows, sorted by position.
+
+    Duplicate rows and missing positions are allowed unless `whole` is set. Raises TraceError.
+    """
     table = table.sort_by([("position", "ascending"), ("part", "ascending")])
     columns = _columns(table)
     total = table.num_rows
@@ -274,7 +276,7 @@ def _noted(table: pa.Table, *, whole: bool) -> Iterator[tuple[int, int, Event]]:
 
 
 class _Lists:
-    """A column of lists: what they hold is converted once, and cut where it is asked for."""
+    """A list column whose values are converted to Python once, and sliced on access."""
 
     def __init__(self, column: pa.ChunkedArray) -> None:
         array = column.combine_chunks()
@@ -294,7 +296,7 @@ class _Column(Protocol):
 
 
 def _columns(table: pa.Table) -> dict[str, _Column]:
-    """The columns as Python's values, those that are empty at little cost."""
+    """Convert the columns to Python values, with a fast path for all-null columns."""
     total = table.num_rows
     found: dict[str, _Column] = {}
     for name in history_schema().names:
@@ -392,7 +394,7 @@ def write_history(path: Path | str, histories: Mapping[Key, Iterable[Event]]) ->
                 rows += batch.num_rows
                 writer.write_batch(batch)
     elif path.suffix == ".parquet":
-        import pyarrow.parquet as pq  # not before it is needed: it is slow to import
+        import pyarrow.parquet as pq  # Imported lazily, because it loads slowly.
 
         with pq.ParquetWriter(
             path, history_schema(), compression="zstd", store_schema=True
@@ -406,9 +408,9 @@ def write_history(path: Path | str, histories: Mapping[Key, Iterable[Event]]) ->
 
 
 def history_files(path: Location | str) -> list[Location]:
-    """The files of replication histories here; empty when what is here is something else.
+    """Return the replication history files at this path; none if it holds other data.
 
-    Raises TraceError when a folder holds both histories and traces.
+    Raises TraceError if a folder holds both histories and traces.
     """
     path = locate(path)
     files = [path]
@@ -424,7 +426,7 @@ def history_files(path: Location | str) -> list[Location]:
 
 
 def read_history_file(path: Location) -> pa.Table:
-    """Return a file's rows; where its writer was killed, those of whole batches.
+    """Return a file's rows. If its writer was killed, return those of the complete batches.
 
     Raises TraceError.
     """

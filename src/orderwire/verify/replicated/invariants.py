@@ -1,19 +1,19 @@
-"""The ten invariants of a replicated partition, over plain histories.  [S004:4.5]
+"""The ten invariants of a replicated partition, checked on its history. [S004:4.5]
 
-A history is what happened at one partition, in order.  A trace of real brokers needs these kinds:
+A history is the ordered events of one partition. A history of real brokers needs these kinds:
 
 - `Requested` and `Acknowledged`, from the producers;
-- `Delivered`, from the consumers, with the high watermark that came with the data;
+- `Delivered`, from the consumers, with the high watermark of the response;
 - `Committed`, from a broker, at every advance of its high watermark, with the batches in between;
-- `Held`, from a broker's files, with its in-sync membership: at least once at the end, and whenever
-  somebody looks;
-- `OnDisk`, from all brokers' files at one moment: journals, lanes and orphans too;
-- `Elected`, `RoundEnd`, `TookLower`, `Republished` and `LogStart`, from the brokers' notes;
-- `Settled`, once, when the faults have stopped and the partition has had its time;
-- `Missing`, before all else, where something of this is not there.
+- `Held`, from a broker's files, with its ISR membership, at any time and at least once at the end;
+- `OnDisk`, from all brokers' files at one moment, including journals, replication lanes and
+  orphans;
+- `Elected`, `RoundEnd`, `TookLower`, `Republished` and `LogStart`, as the brokers record them;
+- `Settled`, once, when the faults have stopped and the partition has had time to recover;
+- `Missing`, before all other events, if any of the above is absent.
 
-A message is named by its producer; one that a producer without idempotence sends again has another
-name each time, as nothing tells the copies apart.
+The producer names each message. A non-idempotent producer gives each retry a new name, because the
+duplicates could not otherwise be distinguished.
 """
 
 from collections import defaultdict
@@ -32,24 +32,24 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
     last: int
     epoch: int
     digest: int
-    """The checksum of what producers and brokers never change."""
+    """The checksum of the batch's immutable part."""
     messages: tuple[str, ...] = ()
-    """What the records are, in order; empty in a seal."""
+    """The names of its records, in order; empty in a seal."""
     seal: bool = False
-    """A control batch that stands where nothing is."""
+    """Whether it is a control batch, which fills offsets without data records."""
 
 
 class Requested(msgspec.Struct, frozen=True, tag=True, gc=False):
     """A producer sends messages for the first time, or again under the same names."""
 
     session: str
-    """A producer id, or a connection: whose order has to be kept."""
+    """The producer id or connection within which order must be preserved."""
     messages: tuple[str, ...]
     acks: int
 
 
 class Acknowledged(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A producer is told where its messages are."""
+    """A producer receives the acknowledgement and offsets of its messages."""
 
     messages: tuple[str, ...]
     acks: int
@@ -57,58 +57,58 @@ class Acknowledged(msgspec.Struct, frozen=True, tag=True, gc=False):
 
 
 class Delivered(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A consumer moves from a position to another, with these messages."""
+    """A consumer fetches these records, and advances from `position` to `next_position`."""
 
     consumer: str
     broker: int
     position: int
     next_position: int
     high_watermark: int
-    """Of the broker that answered."""
+    """The high watermark of the responding broker."""
     records: tuple[tuple[int, str], ...]
 
 
 class Committed(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A replica's high watermark moves; what lies in between is committed."""
+    """A replica's high watermark advances from `start`, which commits the batches in between."""
 
     broker: int
     life: int
-    """Which start of the broker: a high watermark is noted lazily, so that it may be lower after
-    a start."""
+    """The broker's incarnation. The high watermark is checkpointed lazily, so it may be lower after
+    a restart."""
     start: int
     high_watermark: int
     batches: tuple[Batch, ...]
 
 
 class Held(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """What a replica's main log holds, all of it."""
+    """The complete content of a replica's main log."""
 
     broker: int
     in_sync: bool
-    """Whether the in-sync set has it, as ZooKeeper says."""
+    """Whether the replica is in the ISR, according to ZooKeeper."""
     high_watermark: int | None
     """None when the broker is down."""
     batches: tuple[Batch, ...]
 
 
 class OnDisk(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """Which messages are on any replica's disk, wherever."""
+    """The messages that are in any file of any replica."""
 
     messages: frozenset[str]
     acks_one_lost: bool = False
-    """Whether acks=1 promises nothing: a disk has lost what was not synced, orphans are dropped, or
-    an active-standby original was deposed."""
+    """Whether the acks=1 guarantee is void: a disk lost unsynced data, orphans are dropped, or an
+    active-standby leader was deposed."""
 
 
 class Elected(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A replica says that it is original."""
+    """A replica reports that it is the leader of an epoch."""
 
     epoch: int
     broker: int
 
 
 class RoundEnd(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """syncStart S and syncEnd E, as offsets behind the last one, as an original wrote them."""
+    """The syncStart S and syncEnd E that a leader wrote, each as the offset after the last."""
 
     epoch: int
     start: int
@@ -116,7 +116,7 @@ class RoundEnd(msgspec.Struct, frozen=True, tag=True, gc=False):
 
 
 class TookLower(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A replica wrote to its files for a request of an epoch below the one it knew."""
+    """A replica wrote to its files for a request from an epoch older than the one it knew."""
 
     broker: int
     epoch: int
@@ -124,65 +124,67 @@ class TookLower(msgspec.Struct, frozen=True, tag=True, gc=False):
 
 
 class Republished(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """An orphan has offsets from here on: behind what its producer sent later, as it must.
+    """An orphan was appended again at `new_offset`, and may follow its producer's later batches.
 
-    Its owner hears of it late, perhaps when it is committed."""
+    The replica that held it learns this late, possibly only after the commit.
+    """
 
     new_offset: int
 
 
 class LogStart(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """Retention, or DeleteRecords: nothing is promised below this offset any more."""
+    """Retention or DeleteRecords advanced the log start. No guarantee applies below `offset`."""
 
     offset: int
 
 
 class Lost(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """An original has it written down that nobody in sync has what is committed from `start` on.
+    """A leader recorded that no in-sync replica has the committed records from `start` on.
 
-    The one way in which S may go back: power failures of all, where nobody waits for a disk, and an
-    original that is put in the place of those that had it."""
+    Only then may syncStart move back. The causes are a power failure of all replicas when commits
+    do not wait for the disk, and an unclean leader election.
+    """
 
     epoch: int
     broker: int
     start: int
     end: int
-    """S as far as anybody knew."""
+    """The highest known syncStart."""
     held: tuple[Batch, ...] = ()
-    """What in-sync replicas hold from there on."""
+    """The batches that in-sync replicas hold from `start` on."""
     unclean: bool = False
-    """Somebody wanted it: who was in sync is gone for ever, and the original cannot know whether
-    what it has from there on was ever committed."""
+    """Whether an unclean election was requested because the ISR is permanently lost. The leader
+    cannot know whether its records from `start` on were ever committed."""
 
 
 class WentBack(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A replica's high watermark is lower than before, in the same life."""
+    """A replica's high watermark moved back within one incarnation."""
 
     broker: int
     life: int
     high_watermark: int
     empty: bool = False
-    """Whether it has begun anew."""
+    """Whether the replica started again with an empty log."""
 
 
 class Settled(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """Faults stopped a while ago."""
+    """The faults have stopped, and the partition has had time to recover."""
 
     in_sync: tuple[int, ...]
     replicas: tuple[int, ...]
     acks_one_lost: bool = False
-    """Whether what acks=1 acknowledged may be gone: a power failure, or `OrphanPolicy.DROP`."""
+    """Whether acks=1 records may be lost, through a power failure or `OrphanPolicy.DROP`."""
 
 
 class Missing(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """Rows of the history are not there: what it lacks proves nothing, and nothing is proved by it.
+    """The history lacks rows, so it cannot be VALID, and an absent event proves no violation.
 
-    A contradiction among what is there stays one.
+    A contradiction among the remaining events is still a violation.
     """
 
     what: str
     rows: int
-    """How many; 0: not known."""
+    """The number of missing rows, or 0 if it is unknown."""
 
 
 Event: TypeAlias = (
@@ -206,14 +208,14 @@ Event: TypeAlias = (
 
 
 class Breach(msgspec.Struct, frozen=True, gc=False):
-    """An invariant that does not hold, and where."""
+    """A violation of an invariant."""
 
     invariant: str
     sentence: str
 
 
 def _due(event: Delivered, committed: list[str | None]) -> list[tuple[int, str]]:
-    """What a delivery has to bring, of what is committed by offset."""
+    """Return the records that a fetch must contain, given the committed messages by offset."""
     return [
         (offset, message)
         for offset in range(event.position, event.next_position)
@@ -222,17 +224,17 @@ def _due(event: Delivered, committed: list[str | None]) -> list[tuple[int, str]]
 
 
 class Judge:
-    """Takes a history event by event and keeps every breach."""
+    """Checks a history event by event, and collects up to `breaches_max` violations."""
 
     def __init__(self, *, breaches_max: int = 100) -> None:
         self.breaches: list[Breach] = []
         self.lacks = False
-        """Whether parts of the history are missing: nothing holds for certain."""
+        """Whether parts of the history are missing, so that no invariant can be confirmed."""
         self._breaches_max = breaches_max
         self.truth: dict[int, Batch] = {}
-        """Batch by its first offset: what was committed there first."""
+        """The batch that was first committed at each base offset."""
         self.end = 0
-        """One behind the last committed offset."""
+        """The offset after the last committed one."""
         self._message_at: list[str | None] = []
         """By offset; None in a seal."""
         self._committed: dict[str, int] = {}
@@ -247,18 +249,18 @@ class Judge:
         """Epoch and syncStart."""
         self._log_start = 0
         self._lost_from: int | None = None
-        """The least offset that was ever told to be lost."""
+        """The lowest offset that was ever reported lost."""
         self._republished: set[int] = set()
         self._late: dict[int, str] = {}
-        """First offset of a batch that stands behind a later one of its session, and the sentence
-        that says so, should it not turn out to be an orphan."""
+        """The I9 violation of each out-of-order batch, by base offset. It is withdrawn if the batch
+        proves to be a republished orphan."""
         self._unaware: dict[int, list[str | None]] = {}
-        """Broker that has not heard of a loss yet → what was committed before, by offset."""
+        """Broker that is not yet aware of a loss → the messages committed before it, by offset."""
         self._passed: list[Delivered] = []
-        """Deliveries of what nobody had committed yet when they came."""
+        """Fetches that passed the committed offset when they occurred."""
 
     def take(self, event: Event) -> None:
-        """Look at the next event."""
+        """Check the next event."""
         match event:
             case Requested():
                 self._requested(event)
@@ -294,7 +296,7 @@ class Judge:
             case WentBack(broker, life, high_watermark, empty):
                 self._unaware.pop(broker, None)
                 lost = self._lost_from
-                # A life that has told of nothing yet takes nothing back.
+                # An incarnation that has reported no high watermark yet cannot lower it.
                 before = self._high.get((broker, life))
                 if lost is None or (before is not None and before < lost and not empty):
                     self._say(
@@ -309,14 +311,14 @@ class Judge:
                 self.lacks = True
 
     def _say(self, invariant: str, sentence: str, *, absent: bool = False) -> None:
-        """Note a breach; `absent`: something is not there, which may be the history's fault."""
+        """Record a violation. One that rests on an `absent` event needs a complete history."""
         if absent and self.lacks:
             return
         if len(self.breaches) < self._breaches_max:
             self.breaches.append(Breach(invariant, sentence))
 
     def _lost(self, event: Lost) -> None:
-        """[I6] What nobody in sync has is not committed any more, nor acknowledged."""
+        """[I6] Withdraw the commits and acknowledgements of records that the whole ISR lost."""
         start = max(event.start, 0)
         for batch in event.held:
             if event.unclean:
@@ -356,7 +358,7 @@ class Judge:
                 self._session[message] = (event.session, number)
 
     def _told(self, event: Acknowledged) -> None:
-        """[I1] acks=all says that it is committed, there."""
+        """[I1] An acks=all acknowledgement requires a commit at the acknowledged offset."""
         for place, message in enumerate(event.messages, event.base_offset):
             said = self._acknowledged.get(message)
             if said is not None and said[0] != place:
@@ -369,7 +371,7 @@ class Judge:
                 self._say("I1", said_of, absent=at is None)
 
     def _delivered(self, event: Delivered) -> None:
-        """[I3] Each message below the new position, in order, and nothing else."""
+        """[I3] A fetch returns exactly the committed messages of its range, in order."""
         if event.next_position > event.high_watermark:
             self._say(
                 "I3",
@@ -382,7 +384,7 @@ class Judge:
             and event.next_position <= len(before)
             and list(event.records) == _due(event, before)
         ):
-            return  # as it might have been read a moment before the loss
+            return  # The same read would have been valid just before the loss.
         if event.next_position > self.end:
             self._passed.append(event)
             said = f"{event.consumer} passed {self.end}, which is not committed"
@@ -403,7 +405,7 @@ class Judge:
     def _advanced(self, event: Committed) -> None:
         """[I2, I6, I10]"""
         high = self._high.get((event.broker, event.life))
-        if high is None:  # a new life begins with what ZooKeeper says
+        if high is None:  # A new incarnation starts from the state in ZooKeeper.
             self._unaware.pop(event.broker, None)
             high = 0
         if event.high_watermark < high:
@@ -472,7 +474,7 @@ class Judge:
         end: int | None = None
         below: dict[int, Batch] = {}
         for batch in event.batches:
-            # What lies below the log's start may be half gone.
+            # Batches below the log start may be partly deleted.
             if end is not None and batch.first != end and batch.first > self._log_start:
                 self._say("I10", f"{event.broker} has {batch.first} after {end - 1}")
             end = batch.last + 1
@@ -518,9 +520,9 @@ class Judge:
                 self._say("I8", said, absent=True)
 
     def uncommitted(self) -> list[str]:
-        """Messages that were acknowledged and are not committed.
+        """Return the messages that were acknowledged but are not committed.
 
-        Not counted is what acks=1 acknowledged at an offset that is deleted by now.
+        Messages with acks=1 whose offsets are now below the log start are excluded.
         """
         return [
             message
@@ -529,16 +531,16 @@ class Judge:
         ]
 
     def acks_of(self, message: str) -> int:
-        """With which acks it was acknowledged; 0: it was not."""
+        """Return the `acks` with which a message was acknowledged, or 0 if it was not."""
         return self._acknowledged.get(message, (0, 0))[1]
 
     @property
     def acknowledged(self) -> int:
-        """How many messages were."""
+        """The number of acknowledged messages."""
         return len(self._acknowledged)
 
     def facts(self) -> tuple[object, ...]:
-        """What, beside what is committed, decides later verdicts."""
+        """Return the state that affects later verdicts, apart from the committed batches."""
         return (
             self._acknowledged,
             self._session,
@@ -549,7 +551,7 @@ class Judge:
         )
 
     def forget_heights(self) -> None:
-        """Do not compare high watermarks with earlier ones, as who tells them has no past."""
+        """Forget the earlier high watermarks, so that later ones are not compared with them."""
         self._high.clear()
 
     def committed_messages(self) -> dict[str, int]:
@@ -558,7 +560,7 @@ class Judge:
 
 
 def judge(events: Iterable[Event]) -> list[Breach]:
-    """Every breach of a history."""
+    """Return the violations in a history, up to the default limit of `Judge`."""
     judging = Judge()
     for event in events:
         judging.take(event)
@@ -566,7 +568,7 @@ def judge(events: Iterable[Event]) -> list[Breach]:
 
 
 def by_invariant(breaches: Iterable[Breach]) -> dict[str, int]:
-    """How often each invariant is broken."""
+    """Count the violations of each invariant."""
     counted: dict[str, int] = defaultdict(int)
     for breach in breaches:
         counted[breach.invariant] += 1

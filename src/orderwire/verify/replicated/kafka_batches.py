@@ -1,7 +1,7 @@
-"""Kafka's batches as the judge of replication sees them, read without the broker's code.
+"""Parses Kafka record batches for the replication checker, independently of the broker's code.
 
-A message is called what stands between < and > in its record.  Compressed records are unpacked for
-that; those that cannot be, or that unpack to more than the limit, name no message.
+A message's name is the text between < and > in its record. Compressed records are decompressed
+first. If that fails or exceeds the size limit, the batch yields no names.
 """
 
 import re
@@ -16,7 +16,7 @@ from orderwire.verify.replicated.invariants import Batch
 
 HEADER = Struct(">qiibIhiqqqhii")
 UNPACKED_BYTES_MAX = 128 << 20
-"""Records of one batch that unpack to more are not looked into."""
+"""The records of a batch are ignored if they decompress to more than this."""
 
 _CRC_FROM = 21
 _CONTROL = 0x20
@@ -34,9 +34,9 @@ _MESSAGE = re.compile(rb"<([a-z0-9.\-]+)>")
 
 
 def batches_of(data: bytes, prefix: str = "") -> Iterator[tuple[int, int, Batch, bool]]:
-    """Every batch from the start on: where it begins and ends, itself, whether its CRC matches.
+    """Yield (start, end, batch, whether its CRC matches) for each batch in `data`.
 
-    Only names that begin with `prefix` are messages.
+    Only names that begin with `prefix` count as messages.
     """
     at = 0
     while at + HEADER.size <= len(data):
@@ -83,13 +83,13 @@ def _field(body: BytesIO) -> bytes | None:
 
 
 def names_in(data: bytes, prefix: str = "") -> list[str]:
-    """Names that begin with `prefix`, wherever they stand."""
+    """Return the names anywhere in `data` that begin with `prefix`."""
     found = [name.decode() for name in _MESSAGE.findall(data)]
     return [name for name in found if name.startswith(prefix)] if prefix else found
 
 
 def _names_of(records: bytes, attributes: int, prefix: str) -> tuple[str, ...]:
-    """Names in the records of a batch with these attributes; none if they cannot be unpacked."""
+    """Return the names in a batch's records, or none if they cannot be decompressed."""
     try:
         return tuple(names_in(_unpacked(records, attributes & _CODEC), prefix))
     except cramjam.DecompressionError:
@@ -97,7 +97,10 @@ def _names_of(records: bytes, attributes: int, prefix: str) -> tuple[str, ...]:
 
 
 def _unpacked(records: bytes, codec: int) -> bytes:
-    """Records as their producer wrote them, empty for an unknown codec or beyond the limit."""
+    """Decompress records. The result is empty for an unknown codec or oversized Snappy data.
+
+    Raises cramjam.DecompressionError for corrupt data, and for oversized data of the other codecs.
+    """
     if codec == 0:
         return records
     if codec == _SNAPPY:
@@ -108,7 +111,7 @@ def _unpacked(records: bytes, codec: int) -> bytes:
         output = bytearray(room)
         try:
             return bytes(output[: unpack(records, output)])
-        except cramjam.DecompressionError:  # Full, or damaged: more room tells which.
+        except cramjam.DecompressionError:  # The buffer is too small or the data is corrupt.
             if room == UNPACKED_BYTES_MAX:
                 raise
             room = min(room * 16, UNPACKED_BYTES_MAX)
@@ -116,7 +119,7 @@ def _unpacked(records: bytes, codec: int) -> bytes:
 
 
 def _unpacked_snappy(records: bytes) -> bytes:
-    """One bare block, or blocks behind their lengths as snappy-java writes them."""
+    """Decompress one raw block, or the length-prefixed blocks that snappy-java writes."""
     blocks = [records]
     if records.startswith(_XERIAL_MAGIC):
         blocks = []

@@ -1,11 +1,11 @@
-"""One history of a partition from what clients, files and several brokers told, each for itself.
+"""Merges the separate histories of clients, files and brokers into one history of a partition.
 
-No order holds over all of them but what causes what: messages are requested before they are
-committed, and committed before anybody is told.  So the events go by phases, as what is committed
-is known at the end only; in a phase each writer's stay in their order.
+Only causality orders events across these sources: a message is requested, then committed, and then
+acknowledged or fetched. The committed log is known only at the end, so the events are sorted into
+phases. Within a phase, each writer's events keep their order.
 
-Where S went back, two histories follow each other behind that offset, and nobody tells which writer
-was in which.  What lies behind is left out, and missing.
+If syncStart moved back, the offsets from there on were used twice, and an event does not show which
+use it refers to. Those offsets are omitted and reported as `Missing`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,18 +42,18 @@ _PHASES: Mapping[type, int] = {
             (Committed,),
             (Acknowledged,),
             (Delivered,),
-            (LogStart,),  # nothing is promised below any more: what was told before stays judged
+            (LogStart,),  # It voids guarantees below its offset, so check the above first.
             (Held, OnDisk, Settled),
         )
     )
     for kind in kinds
 }
 _TOGETHER = -1
-"""The life of what a broker has committed in all of its lives."""
+"""The pseudo-incarnation for a broker's commits, merged over all its incarnations."""
 
 
 class Noted(msgspec.Struct, frozen=True):
-    """What a writer noted, and when by its clock."""
+    """An event, and its time on the clock of the writer that recorded it."""
 
     time_ns: int
     event: Event
@@ -72,10 +72,10 @@ class _Run(msgspec.Struct):
 def merged(
     own: Sequence[Event], written: Mapping[str, Sequence[Noted]], holes: Sequence[Missing] = ()
 ) -> list[Event]:
-    """Put `own`, the history of those who have no writer's name, and what writers noted together.
+    """Merge `own`, the events without a writer name, with the events of the named writers.
 
-    Where something is missing, a `Missing` says so: batches that nobody told of, elections, what
-    clients did, what lies behind a loss.
+    A `Missing` event reports each gap: unrecorded commits, elections or client requests, and the
+    offsets after a loss.
     """
     told = [(each.time_ns, each.event) for noted in written.values() for each in noted]
     losses = [event for _, event in told if isinstance(event, Lost)]
@@ -103,7 +103,7 @@ def merged(
 
 
 def _before(event: Event, start: int) -> Event | None:
-    """What an event tells of before this offset; None: nothing."""
+    """Return the part of an event that concerns offsets below `start`, or None."""
     match event:
         case Lost():
             return None
@@ -130,9 +130,9 @@ def _before(event: Event, start: int) -> Event | None:
 
 
 def _runs(commits: Sequence[Committed]) -> list[_Run]:
-    """What each broker has committed, whatever its lives, by where it begins.
+    """Return each broker's contiguous ranges of commits over all incarnations, sorted by start.
 
-    Batches that are not what was told before of the same offsets are runs of their own.
+    A batch that conflicts with another at the same offsets gets its own range.
     """
     of: dict[int, dict[Batch, None]] = {}
     for commit in commits:
@@ -155,7 +155,7 @@ def _runs(commits: Sequence[Committed]) -> list[_Run]:
 
 
 def _lacking(events: Sequence[Event], runs: Sequence[_Run]) -> Iterator[Missing]:
-    """What there must have been, and nobody tells of."""
+    """Yield the events that must have occurred but that no writer recorded."""
     if not any(isinstance(event, Requested) for event in events):
         yield Missing("what clients did", 0)
     start = max((event.offset for event in events if isinstance(event, LogStart)), default=0)
