@@ -1,4 +1,4 @@
-"""Verdicts: what a run promised, what was found, what can be said."""
+"""Audit reports: each run's guarantees, the violations found, and the resulting verdicts."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -47,7 +47,7 @@ _ORDER_PROMISES: Mapping[str, frozenset[str]] = {
         frozenset({"O2", "T1", "T2", "T3", "T4", "T5"}),
     ),
     "source-sp": frozenset({"O2", "T3", "T4", "T5"}),
-    # What a member delivers that crashes then, these promise nothing about.
+    # These algorithms are not uniform: they guarantee nothing about a member that later crashes.
     **dict.fromkeys(
         ("sequencer-pb", "sequencer-bb", "skeen", "totem-agreed"), frozenset({"O2", "T5"})
     ),
@@ -65,21 +65,21 @@ DISCOVERY_PROMISES: Mapping[str, frozenset[str]] = {
     "fdp-literal": frozenset(),
     "bifdp-literal": frozenset(),
 }
-"""What protocols of discovery promise; one that is not here is held to all."""
+"""The checks that each discovery protocol guarantees. An unlisted protocol must pass all."""
 
 
 class Durations(msgspec.Struct, frozen=True, kw_only=True):
-    """How long something took, in nanoseconds; None where there was nothing."""
+    """A summary of durations, in nanoseconds. The values are None if `count` is 0."""
 
     count: int
     p50_ns: int | None
     p99_ns: int | None
-    """Quantiles are at most 0.1 % too long."""
+    """Quantiles overestimate by at most 0.1 %."""
     max_ns: int | None
 
 
 class MessageReport(msgspec.Struct, frozen=True, kw_only=True):
-    """Messages of discovery of one type."""
+    """The discovery messages of one type that were sent (`posted`) and received (`heard`)."""
 
     message: str
     posted: int
@@ -87,47 +87,50 @@ class MessageReport(msgspec.Struct, frozen=True, kw_only=True):
     heard: int
     heard_bytes: int
     hops: dict[int, int]
-    """How many were heard after so many hops of a broadcast."""
+    """The number of broadcast messages received, by hop count."""
 
 
 class Instant(msgspec.Struct, frozen=True, kw_only=True):
-    """D2 and more at one instant: what is wrong in all views together."""
+    """The errors in all participants' peer lists at one instant. `missing` is the measure D2."""
 
     time_ns: int
     pairs: int
-    """Of participants that live."""
+    """Ordered pairs of live participants."""
     missing: int
-    """Pairs of which one does not list the other with a MAP."""
+    """Pairs in which the first participant lacks the announcement of the second."""
     outdated: int
-    """Listings with a MAP that is not the newest."""
+    """Peer entries whose announcement is not the latest."""
     ghosts: int
-    """Listings of somebody who is not there."""
+    """Peer entries for a participant that has ended or never existed."""
 
 
 class DiscoveryReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run's discovery took and cost."""
+    """The latency and traffic of a run's discovery.
+
+    `lives` counts sessions: periods from a participant's boot until it leaves or crashes.
+    """
 
     protocol: str
     participants: int
     lives: int
     events: int
     quiet: int
-    """Stretches of time in which D1 could be judged."""
+    """The number of stable periods, in which D1 could be checked."""
     conflicts: int
-    """Ids that somebody took while another participant had them."""
+    """How often a participant adopted an id that another one still held."""
     pairs: int
-    """Of lives that overlap, each both ways."""
+    """Ordered pairs of sessions that overlap in time."""
     learnt: int
-    """Of them, those of which one learnt the other's MAP."""
+    """The pairs in which the first participant learnt the announcement of the second."""
     from_start: Durations
-    """From the start of the participant that was learnt."""
+    """Discovery latency, measured from the boot of the discovered participant."""
     from_both: Durations
-    """From when both were there."""
+    """Discovery latency, measured from the later of the two boots."""
     evidence: Durations
-    """Age of the evidence when somebody was learnt or a newer MAP of it."""
+    """The age of the liveness evidence when a peer or its newer announcement was learnt."""
     messages: list[MessageReport]
     series: list[Instant]
-    """At up to 1,025 equally spaced instants, those left out at which nothing is new."""
+    """Samples at up to 1,025 equally spaced instants, except those equal to both neighbours."""
 
 
 class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,7 +140,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     verdict: Verdict
     promised: bool
-    """False: the run's algorithm does not promise this; the check informs, it decides nothing."""
+    """Whether the run's algorithm guarantees this. If not, it does not affect the run's verdict."""
     violations: int
     examples: list[dict[str, Any]]
     reason: str = ""
@@ -152,7 +155,7 @@ class RunReport(msgspec.Struct, frozen=True, kw_only=True):
     settings: RunSettings | None
     events: int
     incomplete: list[int]
-    """Members without a whole trace: without START, or without END."""
+    """Members whose trace lacks START or END."""
     accounting: dict[str, int]
     checks: list[CheckReport]
     discovery: DiscoveryReport | None = None
@@ -167,9 +170,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def promised(settings: RunSettings | None, expect: str | None = None) -> frozenset[str]:
-    """Return the checks that a run's algorithm promises to pass, or one that you `expect`.
+    """Return the checks that the run's algorithm guarantees, or those of the algorithm `expect`.
 
-    An algorithm that this table does not know is taken to promise causal order.
+    An unknown algorithm is assumed to guarantee causal order.
     """
     if expect in DISCOVERY_PROMISES:
         expect = None
@@ -197,7 +200,7 @@ def tally_found(violations: pa.Table) -> dict[str, Found]:
 
 
 def examples_of(violations: pa.Table) -> pa.Table:
-    """Return the first rows of each check, each with how many the check has."""
+    """Return the first rows of each check, each with that check's total number of violations."""
     checks = violations.column("check")
     tables = [EXAMPLES.empty_table()]
     for entry in pa.compute.value_counts(checks).to_pylist() if len(checks) else []:
@@ -208,7 +211,7 @@ def examples_of(violations: pa.Table) -> pa.Table:
 
 
 def example_rows(violations: pa.Table) -> list[dict[str, Any]]:
-    """Return violations as JSON objects: only what they say, `detail` taken apart."""
+    """Return violations as JSON objects, with `detail` decoded and unset fields omitted."""
     examples = []
     for row in violations.to_pylist():
         detail = row.pop("detail")
@@ -229,11 +232,11 @@ def conclude(
     uncertain: bool = False,
     departed: Sequence[int] = (),
 ) -> RunReport:
-    """Turn findings into verdicts.
+    """Turn findings into verdicts. For a run without an order, only W1 is reported.
 
-    `extra_checked`: how much optional checks had to check.  `uncertain`: some of the trace could
-    not be judged, so that nothing is VALID.  A run without an order has only its trace to judge.
-    `departed` are members that the views of others have left behind: they need no END.
+    `extra_checked` is the number of items that each optional check examined. `uncertain` means that
+    part of the trace could not be checked, so that no verdict is VALID. `departed` lists the
+    members that a view change removed; their traces need no END.
     """
     promises = promised(settings, expect)
     incomplete = [process for process in settled.incomplete if process not in departed]
@@ -286,7 +289,7 @@ def conclude(
 
 
 def combine(runs: Sequence[RunReport]) -> Report:
-    """Join the reports of all runs: a check counts the runs that promise it, if any does."""
+    """Combine the reports of all runs. If any run guarantees a check, only such runs count."""
     checks = []
     ids = dict.fromkeys(check.id for run in runs for check in run.checks)
     for check_id in ids:

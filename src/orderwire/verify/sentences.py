@@ -62,7 +62,7 @@ def member_names(source: Location) -> dict[str, Names]:
 
 
 def describe(example: Mapping[str, Any], names: Names) -> str:
-    """Return one of `example_rows` as a sentence, followed by its place and other evidence."""
+    """Return one of `example_rows` as a sentence, followed by its position and other evidence."""
     row = {**example, **example.get("detail", {})}
 
     def name(field: str, counter: str = "") -> str:

@@ -1,4 +1,7 @@
-"""Join the findings of a run's slices: what no slice could settle by itself is settled here."""
+"""Combines the findings of a run's slices, and resolves the cases that span several slices.
+
+A *copy* is a per-destination message: a message paired with one of its destinations.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -32,29 +35,36 @@ run's timer slack: one second for participants, by default."""
 
 @dataclass(frozen=True, slots=True)
 class Settled:
-    """What a run's slices say together."""
+    """The combined result of a run's slices."""
 
     violations: pa.Table
-    """Those that only the whole shows: missing, made up and undelivered copies."""
+    """Violations that only the whole run reveals: missing, spurious and undelivered messages."""
     accounting: dict[str, int]
-    """Copies: `written` = `delivered` + `late` + `expired` + `overtaken` + `refused` + `lost`; of
-    the lost, `reported_lost` were told by the links, `crashed` were sent before their destination
-    last started anew or was gone for good, or in a group with views, `unfinished` might still have
-    come when it ended, and `unaccounted` are violations.
+    """Counts of per-destination messages.
 
-    `delivered` = `in_time` + `overdue`. An overdue copy left the ordering layer after its deadline,
-    so a reader drops it instead of returning it to the application."""
+    `written` = `delivered` + `late` + `expired` + `overtaken` + `refused` + `lost`. Of the lost:
+
+    - `reported_lost` were reported by the transport;
+    - `crashed` were sent before their destination last restarted, to a destination that is
+      permanently gone, or in a group with membership views;
+    - `unfinished` may still have been in flight when their destination ended;
+    - `unaccounted` are violations.
+
+    `delivered` = `in_time` + `overdue`. An overdue message left the ordering layer after its
+    deadline, so a reader drops it instead of returning it to the application.
+    """
     pairs: pa.Table
-    """The same by source and destination (`process`)."""
+    """The counts `TALLIES`, by source and destination (`process`)."""
     incomplete: list[int]
-    """Members whose trace has no START, or no END although nobody says that they are gone.
+    """Members whose trace has no START, or has no END although no GONE event names them.
 
-    In an open run only those that appear: as a process, a sender or a destination."""
+    In an open run, only members that appear as a process, a sender or a destination count.
+    """
     events: int
     deliveries: int
     outcomes: int
     slices_suffice: bool
-    """False: something is so wrong with the trace that it must be audited in one piece."""
+    """False if the trace is so malformed that it must be audited as a single slice."""
 
 
 def join_parts(parts: Sequence[Mapping[str, pa.Table]]) -> dict[str, pa.Table]:
@@ -74,11 +84,11 @@ def settle(
     whole: bool,
     spent: Mapping[tuple[int, int], int] | None = None,
 ) -> Settled:
-    """Settle the residue of a run's slices.
+    """Resolve the unmatched sends and outcomes that a run's slices left.
 
-    `parts` joins the tables of all slices; `whole` tells that there was one slice only, the run.
-    `spent` is how many of each (source, destination) pair's reported losses have been accounted
-    for already, so that their copies are not in `parts`.
+    `parts` holds the joined tables of all slices. `whole` means that one slice covered the run.
+    `spent` counts, by (source, destination), the reported losses that are already matched with
+    copies; those copies are not in `parts`.
     """
     members = settings.members
     order = [("low", "ascending"), ("process", "ascending"), ("first", "ascending")]
@@ -103,7 +113,7 @@ def settle(
             life = source, number >> LIFE_BITS
             beyond = number >= sends.get(life, life[1] << LIFE_BITS)
             if 0 <= source < members and life not in whole_lives and beyond:
-                continue  # its sender's trace was cut off: it may well have sent it
+                continue  # The sender's trace is truncated, so the send may have happened.
             if whole or beyond or not 0 <= source < members:
                 made_up.append((process, position, time_ns, source, number))
             else:
@@ -113,7 +123,7 @@ def settle(
     for pair, count in (spent or {}).items():
         reported[pair] -= count
     again = restarts(parts["edges"]) | dict.fromkeys(gone, TIME_MAX)
-    # Of a group with views T3 tells who owes what.
+    # In a group with membership views, T3 checks for missing deliveries instead.
     viewed = bool(pc.any(pc.equal(parts["edges"].column("kind"), INSTALL)).as_py())
     crashed = missing.forget(
         lambda process, time_ns: viewed or time_ns < again.get(process, TIME_MIN)
@@ -158,7 +168,7 @@ _Copy = tuple[int, int, int]
 
 
 class _Residue:
-    """Copies without an outcome, which a later slice may still have seen."""
+    """Copies without an outcome in their own slice. A later slice may hold the outcome."""
 
     def __init__(self, copies: dict[_Copy, tuple[int, int, int, int]]) -> None:
         self._copies = copies
@@ -171,11 +181,11 @@ class _Residue:
         return cls(dict(zip(zip(*key, strict=True), zip(*value, strict=True), strict=True)))
 
     def take(self, source: int, number: int, process: int) -> bool:
-        """Remove this copy; false when it is not there."""
+        """Remove this copy, and return whether it was present."""
         return self._copies.pop((source, number, process), None) is not None
 
     def forget(self, excused: Callable[[int, int], bool]) -> int:
-        """Remove the copies that this says of their (destination, send time); return how many."""
+        """Remove the copies for which `excused(destination, send time)` holds, and count them."""
         gone = [copy for copy, value in self._copies.items() if excused(copy[2], value[2])]
         for copy in gone:
             del self._copies[copy]
@@ -192,12 +202,14 @@ class _Residue:
 def _judge_missing(
     missing: _Residue, settings: RunSettings, ends: Mapping[int, tuple[int, int]], reported: I64
 ) -> tuple[list[_Copy], list[_Copy], int, int]:
-    """Return the missing copies that are violations: (unaccounted, undelivered), and counts.
+    """Return the unreported losses, the undelivered copies, and two counts.
 
-    A copy that arrived in time must be delivered; one that did not arrive must have been reported
-    lost.  Links report in the order of sending, so the reports stand for the earliest ones.  Where
-    the destination ended before the copy's deadline, or has no END at all, nobody can say.  A link
-    that hears nothing goes by the run's lifetime, so that a report may come after the copy's own
+    The counts are `unfinished` and `unaccounted` of `Settled.accounting`.
+
+    A copy that arrived in time must be delivered, and any other must be reported lost. The
+    transport reports losses in send order, so reports are matched with the earliest copies. A copy
+    is unfinished if its destination ended before the deadline or has no END. When nothing arrives,
+    the transport times out by the run's lifetime, so a report may come after the copy's own
     deadline.
     """
     lost: list[_Copy] = []
@@ -227,7 +239,7 @@ def _judge_missing(
 
 
 def appearing(parts: Mapping[str, pa.Table]) -> list[int]:
-    """Return who appears in a run: has events, sends to somebody, or is sent to."""
+    """Return the processes that have events, or that are a message's source or destination."""
     seen: set[int] = set(parts["edges"].column("process").to_pylist())
     seen.update(parts["timelines"].column("process").to_pylist())
     for name in ("tallies", "missing", "stray"):
@@ -237,9 +249,9 @@ def appearing(parts: Mapping[str, pa.Table]) -> list[int]:
 
 
 def _joined(timelines: pa.Table) -> tuple[bool, dict[tuple[int, int], int]]:
-    """Tell whether the stretches make whole timelines, and how many sends each life made.
+    """Return whether the slices' timelines join up, and each incarnation's next message number.
 
-    A life is (process, which of its); what it sent counts from its first number.
+    An incarnation is (process, index). Its message numbers start at `index << LIFE_BITS`.
     """
     expected: dict[tuple[int, int], tuple[int, int]] = {}
     ended: set[tuple[int, int]] = set()
@@ -261,7 +273,7 @@ def _joined(timelines: pa.Table) -> tuple[bool, dict[tuple[int, int], int]]:
 
 
 def _ends(edges: pa.Table, members: int) -> dict[int, tuple[int, int]]:
-    """Return the (time, clock) of the END of each member's last life, where it has one."""
+    """Return the (time, clock) of the END of each member's last incarnation, if it has one."""
     names = ("position", "process", "kind", "time_ns", "clock_ns")
     rows = sorted(zip(*(edges.column(name).to_pylist() for name in names), strict=True))
     ends: dict[int, tuple[int, int]] = {}
@@ -274,14 +286,14 @@ def _ends(edges: pa.Table, members: int) -> dict[int, tuple[int, int]]:
 
 
 def _ended_lives(edges: pa.Table) -> set[tuple[int, int]]:
-    """Return the lives, as (process, which of its), that have an END."""
+    """Return the incarnations that have an END, as (process, index)."""
     ends = edges.filter(pc.field("kind") == END)
     lives = life_in(ends.column("position").to_numpy()).tolist()
     return set(zip(ends.column("process").to_pylist(), lives, strict=True))
 
 
 def _gone(edges: pa.Table) -> set[int]:
-    """Return who others say is gone for good: it has not started since, and has no END."""
+    """Return the processes that were reported GONE and have no later START or END."""
     names = ("time_ns", "process", "kind", "source")
     gone: set[int] = set()
     for _, process, kind, source in sorted(
@@ -295,7 +307,7 @@ def _gone(edges: pa.Table) -> set[int]:
 
 
 def restarts(edges: pa.Table) -> dict[int, int]:
-    """Return when each process that crashed last started anew, in the run's time."""
+    """Return the `time_ns` of the last restart of each process that restarted."""
     again = edges.filter((pc.field("kind") == START) & (pc.field("position") > 0))
     times: dict[int, int] = {}
     for process, time_ns in zip(

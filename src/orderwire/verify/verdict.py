@@ -1,4 +1,4 @@
-"""What a check says: valid, invalid with evidence, or nothing to say."""
+"""The result of a check: valid, invalid with evidence, or unknown."""
 
 from collections.abc import Iterable
 from enum import Enum
@@ -12,16 +12,16 @@ class Verdict(Enum):
     VALID = "VALID"
     INVALID = "INVALID"
     UNKNOWN = "UNKNOWN"
-    """Nothing to check, or the trace is not complete enough to tell."""
+    """There is nothing to check, or the trace is too incomplete for a verdict."""
 
 
 class Violation(msgspec.Struct, frozen=True, kw_only=True):
-    """A promise that was not kept: which message, where, and the evidence."""
+    """A violation of a guarantee: the message, the process and the evidence."""
 
     check: str
     process: int
     position: int
-    """Of the event that broke the promise, in the process's own timeline."""
+    """The position of the violating event in the process's timeline."""
     source: int
     number: int
     """The message that was treated wrongly."""
@@ -50,7 +50,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     verdict: Verdict
     examined: int
-    """How many events or pairs could have broken it."""
+    """The number of events or pairs that were checked."""
     violations: list[Violation]
     note: str = ""
     """Why the verdict is UNKNOWN, or what was left out."""

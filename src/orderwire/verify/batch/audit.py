@@ -1,4 +1,4 @@
-"""The audit in one process: no engine but numpy and Arrow, the same findings as on Spark."""
+"""The single-process audit. It needs only NumPy and Arrow, and agrees with the Spark audit."""
 
 from collections.abc import Sequence
 
@@ -29,7 +29,7 @@ from orderwire.verify.truncation import allow_for_truncation
 
 
 class AuditOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What to check beyond the usual, and how."""
+    """The optional checks of an audit, and its limits."""
 
     waiting: bool = False
     """Measure waiting (O3); reads each run in one piece."""
@@ -38,14 +38,14 @@ class AuditOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     clocks: bool = False
     """Check recorded vector clocks (S1); reads each run in one piece."""
     slice_events: int = 0
-    """Events a slice of time or a share of participants should hold; 0 chooses."""
+    """The target number of events per time slice or range of participants; 0 is automatic."""
     silence_ns: int = 10_000_000_000
-    """While a run goes on: a member holds the audit up by so much of the others' time at most."""
+    """Streaming audit: how long to wait for an unresponsive member, in the others' trace time."""
     newcomer_ns: int = 5_000_000_000
-    """While a run of members that find each other goes on: so much later at most than the others'
-    the first events of a newcomer come."""
+    """Streaming audit of a run with discovery: how far a new member's first events may lag behind
+    the events of the others."""
     expect: str | None = None
-    """Hold every run to the promises of this algorithm, whatever its own are."""
+    """Check every run against the guarantees of this algorithm instead of its own."""
 
 
 def audit(source: TraceSource, options: AuditOptions | None = None) -> tuple[Report, pa.Table]:
@@ -107,7 +107,7 @@ def plan_run(surveyed: Survey, settings: RunSettings | None, slice_events: int =
 
 
 def contradictions(run_id: str, odd: pa.Table) -> pa.Table:
-    """Return a violation for each START event whose settings are not the run's, or no settings."""
+    """Return a violation for each START event with conflicting or unreadable settings."""
     process = odd.column("process").to_numpy().astype(np.int64)
     nobody = np.full(len(process), -1, np.int64)
     return violation_rows(
@@ -141,7 +141,7 @@ def extra_checks(
     options: AuditOptions,
     lives: Lives,
 ) -> tuple[pa.Table, dict[str, int]]:
-    """Run the checks that need a run in one piece; tell how much each had to check."""
+    """Run O3 and S1, which need the whole run. Return their violations and the counts examined."""
     if not (options.waiting or options.clocks):
         return no_violations(), {}
     table = lined_up(source.read(run_id, columns=(*NEEDED, EVIDENCE)), lives)

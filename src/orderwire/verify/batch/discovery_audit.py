@@ -1,7 +1,7 @@
-"""The audit of a run's discovery: what its shares found, added up and reported.
+"""The audit of a run's discovery: checks its shares, and combines their findings in a report.
 
-`audit_discovery` runs the shares here, one after the other; whoever runs them elsewhere takes
-`Domain` to say what to run and `conclude_discovery` to say what came of it.
+`audit_discovery` checks the shares sequentially in this process. A distributed engine takes its
+tasks from `Domain`, and passes their results to `conclude_discovery`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -64,60 +64,60 @@ from orderwire.verify.report import (
 
 @dataclass(frozen=True)
 class Domain:
-    """A run's discovery that is to be audited."""
+    """The input of the audit of one run's discovery."""
 
     run_id: str
     settings: RunSettings | None
     assumed: RunSettings
-    """The settings, or what to assume without any."""
+    """`settings`, or fallback settings if the trace has none."""
     truth: pa.Table
-    """The run's events of the kinds `TOLD_KINDS`, with the columns `DISCOVERY_NEEDED`, of which
-    `lives` have been lined up."""
+    """The run's events of the kinds `TOLD_KINDS`, with the columns `DISCOVERY_NEEDED`, renumbered
+    by `lined_up`."""
     first_ns: int
     last_ns: int
     events: int
-    """Of the run."""
+    """The number of events in the run."""
     discovery: int
-    """Of them, those of discovery."""
+    """The number of discovery events among them."""
     participant: int
     """Highest process."""
     share_events: int = 0
-    """Events a share should hold; 0 chooses."""
+    """The target number of events per share; 0 selects the default."""
     lives: Lives = NO_LIVES
     cuts: tuple[tuple[int, int], ...] = ()
-    """(process, time) of the last events of lives of which the end is not told."""
+    """The (process, time) of the last event of each timeline without a recorded end."""
 
     @property
     def alone(self) -> bool:
-        """The run is about discovery only."""
+        """Whether the run has only discovery, and no order."""
         return is_alone(self.settings)
 
     @cached_property
     def facts(self) -> Facts:
-        """What is true of it."""
+        """The run's ground truth."""
         return facts_of(
             self.run_id, self.truth, self.assumed, self.first_ns, self.last_ns, self.cuts
         )
 
     @property
     def cut_off(self) -> list[int]:
-        """Processes whose last life has no end that anybody tells."""
+        """The processes whose last timeline has no recorded end."""
         begun = self.lives.starts_ns
         return [p for p, time_ns in self.cuts if time_ns >= begun.get(p, (time_ns,))[-1]]
 
     @cached_property
     def shares(self) -> list[Share]:
-        """The parts that can be judged by themselves."""
+        """The ranges of processes that can be checked independently."""
         events = self.events if self.alone else self.discovery
         return plan_shares(self.run_id, events, self.participant + 1, self.share_events)
 
     def audit(self, share: Share, table: pa.Table) -> dict[str, pa.Table]:
-        """Judge one share by its events."""
+        """Check one share, given its events."""
         return audit_share(table, share, self.facts, self.assumed)
 
 
 def is_alone(settings: RunSettings | None) -> bool:
-    """Whether a run is about discovery only."""
+    """Whether a run has only discovery, and no order."""
     return settings is not None and settings.algorithm == NO_ORDER
 
 
@@ -130,10 +130,10 @@ def domain_of(
     lives: Lives,
     times_of: Callable[[int], I64],
 ) -> Domain | None:
-    """Return what there is to audit of a run's discovery; None where it has none.
+    """Return the input of a run's discovery audit, or None if the run has no discovery.
 
-    `truth` may hold those events of other runs too.  `times_of` tells the times of all events of a
-    process of the run: it is asked where the end of one is not told.
+    `truth` may also hold events of other runs. `times_of` returns the times of all of a process's
+    events in this run. It is called only for timelines without a recorded end.
     """
     if not (surveyed.discovery or is_alone(settings)):
         return None
@@ -162,7 +162,7 @@ def open_domain(
     *,
     lives: Lives = NO_LIVES,
 ) -> Domain | None:
-    """Read what participants tell of themselves; None where the run has no discovery."""
+    """Read the input of a run's discovery audit; return None if the run has no discovery."""
     if not (surveyed.discovery or is_alone(settings)):
         return None
     truth = source.of_kinds(TOLD_KINDS, DISCOVERY_NEEDED, surveyed.run_id)
@@ -171,7 +171,7 @@ def open_domain(
 
 
 def times_in(source: TraceSource, run_id: str) -> Callable[[int], I64]:
-    """Return what reads the times of all events of a process of this run."""
+    """Return a function that reads the times of all of a process's events in this run."""
 
     def times_of(process: int) -> I64:
         table = source.of_kinds(KINDS, ("time_ns",), run_id, (process, process + 1))
@@ -181,7 +181,7 @@ def times_in(source: TraceSource, run_id: str) -> Callable[[int], I64]:
 
 
 def read_share(source: TraceSource, share: Share, settings: RunSettings, lives: Lives) -> pa.Table:
-    """Read the events of one share, lined up."""
+    """Read the events of one share, renumbered by `lined_up`."""
     kinds, columns = share_kinds(settings), share_columns(settings)
     table = source.of_kinds(kinds, columns, share.run_id, (share.low, share.high))
     return lined_up(table, lives)
@@ -195,10 +195,10 @@ def audit_discovery(
     base: RunReport | None = None,
     more: pa.Table,
 ) -> tuple[RunReport, pa.Table]:
-    """Audit a run's discovery here; return its report and every violation as a row.
+    """Audit a run's discovery in this process; return its report and every violation as a row.
 
-    `base` is the report of the run's order, which this one adds to; `more` are violations that
-    were found before.
+    `base` is the report of the ordering checks, which this one extends. `more` holds the violations
+    found so far.
     """
     parts = [
         domain.audit(share, read_share(source, share, domain.assumed, domain.lives))
@@ -227,9 +227,9 @@ def conclude_discovery(
     expect: str | None = None,
     base: RunReport | None = None,
 ) -> RunReport:
-    """Turn what the shares found into verdicts.
+    """Turn the findings of the shares into verdicts.
 
-    `joined` adds up their tables, `found` counts the violations of the run.
+    `joined` is the result of `join_shares`, and `found` counts the run's violations.
     """
     settings, facts = domain.settings, domain.facts
     sums = dict(zip(*joined["sums"].to_pydict().values(), strict=True))
@@ -283,13 +283,14 @@ def conclude_discovery(
 
 
 def _incomplete(domain: Domain, members: pa.Table) -> list[int]:
-    """Return who has no whole trace: without START, or without END and not known to be gone.
+    """Return the processes that lack START, or that lack END and are not reported gone.
 
-    In an open run, of those that appear: others may list an id of which there is no trace at all.
+    In an open run, only the processes that appear count. These include listed ids without any
+    trace.
     """
     settings = domain.settings
     processes = members.column("process").to_numpy()
-    # A stranger may have had the id of one whose trace is whole, so each row is looked at.
+    # An untraced participant may have had the id of a traced one, so test each row separately.
     whole = members.column("started").to_numpy(zero_copy_only=False) & (
         members.column("ended").to_numpy(zero_copy_only=False)
         | (np.isin(processes, domain.facts.gone) & ~np.isin(processes, domain.cut_off))
@@ -353,7 +354,7 @@ def series(facts: Facts, summed: pa.Table) -> list[Instant]:
 
 
 def _thinned(instants: list[Instant]) -> Iterator[Instant]:
-    """Leave out what does not differ from what was before and what comes after."""
+    """Omit the samples that equal both their neighbours."""
 
     def level(at: int) -> tuple[int, int, int, int]:
         one = instants[at]

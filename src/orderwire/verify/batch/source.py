@@ -1,4 +1,4 @@
-"""Where an audit reads a trace from: a table in memory, or Parquet files, piece by piece."""
+"""The trace sources of an audit: a table in memory, or Parquet files read incrementally."""
 
 import copy
 from collections.abc import Iterator, Sequence
@@ -22,7 +22,7 @@ from orderwire.verify.kernels.columns import NEEDED, TIME_MAX, TIME_MIN
 
 EVIDENCE = "vector_clock"
 STARTS = ("run_id", "process", "position", "time_ns", "detail")
-"""Columns of START events that tell a run's settings, and when its members' lives began."""
+"""The columns of START events that give a run's settings and the start of each incarnation."""
 
 
 class TraceSource(Protocol):
@@ -91,7 +91,7 @@ class TableSource:
         processes: tuple[int, int] | None = None,
     ) -> pa.Table:
         """Filter the table."""
-        # The columns first: a filter copies all that it is given.
+        # Select the columns first, because a filter copies every column.
         table = self._table if run_id is None else self._of(run_id)
         table = table.select(list(dict.fromkeys((*columns, "process", "kind"))))
         return table.filter(_wanted(kinds, processes)).select(list(columns))
@@ -113,17 +113,17 @@ class RowGroup(NamedTuple):
     """A piece of a Parquet file that can be read by itself."""
 
     file: int
-    """Which of the source's files."""
+    """The index of the file in the source."""
     number: int
-    """Which of the file's row groups."""
+    """The index of the row group in the file."""
     events: int
 
 
 class ParquetSource:
     """A trace in Parquet files; row groups outside the time range are not read.
 
-    Files of a lake's table carry no version of the trace's schema: the table's own schema vouches
-    for them, with `versioned=False`.
+    Pass `versioned=False` for the files of a lake's table. They carry no trace schema version,
+    because the table's own schema defines them.
     """
 
     def __init__(self, files: Sequence[str], *, versioned: bool = True) -> None:
@@ -132,7 +132,7 @@ class ParquetSource:
         self.files = list(files)
         self.versioned = versioned
         try:
-            # Named, since files of an older version lack columns: those read as null.
+            # With an explicit schema, the columns that older files lack are read as null.
             self._data = parquet_dataset(self.files, _COLUMNS)
             if versioned:
                 for fragment in self._data.get_fragments():
@@ -210,12 +210,12 @@ class ParquetSource:
         return self._data.to_table(columns=list(columns), filter=rows, use_threads=False)
 
     def starts(self) -> pa.Table:
-        """Scan the kinds."""
+        """Scan the files for START events."""
         return self.of_kinds([EventKind.START.value], STARTS)
 
 
 def _wanted(kinds: Sequence[str], processes: tuple[int, int] | None) -> pc.Expression:
-    # Typed, since there may be none.
+    # The type is explicit because `kinds` may be empty.
     wanted = pc.field("kind").isin(pa.array(kinds, pa.string()))
     if processes is not None:
         low, high = processes

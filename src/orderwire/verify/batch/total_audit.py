@@ -1,7 +1,7 @@
-"""The audit of a group with a total order: its three parts, which can be judged apart.
+"""The audit of a totally ordered group, in three independent parts.
 
-`order` is T1 and T2 and looks at deliveries only, `views` is T3 and T4, `channel` is T5.  Each
-needs its kinds of events of the whole run.
+`order` checks T1 and T2 from the deliveries only, `views` checks T3 and T4, and `channel` checks
+T5. Each part needs the whole run's events of its kinds.
 """
 
 from collections.abc import Mapping
@@ -36,29 +36,29 @@ GROUP_PARTS: Mapping[str, tuple[str, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class GroupFindings:
-    """What a part found."""
+    """The findings of one or more parts."""
 
     violations: pa.Table
     checked: dict[str, int]
-    """How much each check had to check."""
+    """The number of items that each check examined."""
     departed: list[int]
-    """Members that the views of others have left behind."""
+    """The processes that are not in the last membership view."""
 
 
 def has_total_order(settings: RunSettings | None, views: int, expect: str | None) -> bool:
-    """Whether a run is to be judged so: it installs views, or promises a total order."""
+    """Whether T1 to T5 apply: the run installs views, or guarantees a total order."""
     return views > 0 or "T1" in promised(settings, expect)
 
 
 def read_part(source: TraceSource, part: str, run_id: str) -> pa.Table:
-    """Read what a part needs of a run."""
+    """Read the events of a run that one part needs."""
     return source.of_kinds(GROUP_PARTS[part], GROUP_NEEDED, run_id)
 
 
 def audit_part(
     run_id: str, part: str, table: pa.Table, settings: RunSettings, lives: Lives
 ) -> GroupFindings:
-    """Judge one part of a run, whose events of its kinds `table` holds, in any order."""
+    """Check one part of a run. `table` holds the part's events, in any order."""
     columns = group_columns_of(lined_up(table, lives), settings.members)
     if part == "order":
         count = len(columns.deliveries[0])
@@ -81,7 +81,7 @@ def _audit_views(run_id: str, columns: GroupColumns) -> GroupFindings:
 def audit_group(
     source: TraceSource, run_id: str, settings: RunSettings, lives: Lives
 ) -> GroupFindings:
-    """Judge all parts, one after the other."""
+    """Check all parts sequentially."""
     parts = [
         audit_part(run_id, part, read_part(source, part, run_id), settings, lives)
         for part in GROUP_PARTS
@@ -90,7 +90,7 @@ def audit_group(
 
 
 def join_parts(parts: list[GroupFindings]) -> GroupFindings:
-    """Put together what the parts found, in the order of `GROUP_PARTS`."""
+    """Combine the findings of the parts, given in the order of `GROUP_PARTS`."""
     checked = {check: count for part in parts for check, count in part.checked.items()}
     departed = [process for part in parts for process in part.departed]
     return GroupFindings(merge([part.violations for part in parts]), checked, departed)

@@ -1,8 +1,8 @@
-"""Traces of discovery made up in bulk, for those who audit the auditor.
+"""Large synthetic discovery traces, for testing and benchmarking the audit.
 
-Participants begin within a stretch of time, learn each other and each other's newer MAPs after a
-drawn latency, and forget who leaves or crashes; all that as it should be.  Then some of it does not
-happen, or happens too late, as `DomainFaults` says.
+Participants boot within a time window. After a random latency, they learn each other's
+announcements and updates, and remove the peers that leave or crash. The trace is correct except for
+the omissions and delays that `DomainFaults` injects.
 """
 
 from collections.abc import Iterator, Mapping
@@ -41,36 +41,36 @@ _HEARTBEAT_BYTES = 60
 
 
 class DomainFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How much goes wrong, as ratios of what could."""
+    """The probability of each injected fault."""
 
     unheard: float = 0.0
-    """Pairs of which one never learns the other."""
+    """A participant never discovers a peer."""
     outdated: float = 0.0
-    """Newer MAPs that somebody never learns."""
+    """A participant misses a peer's updated announcement."""
     immortal: float = 0.0
-    """Ends that somebody never notices."""
+    """A participant never removes a peer that has ended."""
     risen: float = 0.0
-    """Ends after which somebody learns the dead one again, much too late."""
+    """A participant learns a removed peer again, long after its end."""
     stale: float = 0.0
-    """Pairs learnt from evidence much older than T_fail."""
+    """A participant learns a peer from evidence much older than T_fail."""
 
 
 class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What domain to make up."""
+    """The settings of a synthetic discovery trace."""
 
     participants: int
-    """That begin at the start; those that come back are more lives of the same."""
+    """The number of initial participants. One that restarts keeps its process number."""
     window_ns: int = 500 * _NS_PER_MS
-    """They begin within so long."""
+    """The period within which they boot."""
     latency_ns: int = 20 * _NS_PER_MS
-    """Mean time from when both are there until one learns the other."""
+    """The mean discovery latency, from the time when both participants have an id."""
     updates: int = 1
-    """Newer MAPs of each participant."""
+    """Announcement updates per participant."""
     crash_ratio: float = 0.1
     leave_ratio: float = 0.1
-    """Of the participants; half of those that go come back."""
+    """The fraction of participants that leave. Half of those that leave or crash restart."""
     heartbeats: int = 0
-    """Broadcasts of each participant that only tell that it lives."""
+    """Heartbeat broadcasts per participant."""
     map_bytes: int = 368
     seed: int = 1
     run_id: str = "domain"
@@ -78,7 +78,7 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     faults: DomainFaults = DomainFaults()
 
     def run_settings(self) -> RunSettings:
-        """Return the settings that every process's START event tells."""
+        """Return the settings that each START event records."""
         return RunSettings(
             algorithm=NO_ORDER,
             members=self.participants,
@@ -92,7 +92,7 @@ class _Lives:
     boot: I64
     adopt: I64
     end: I64
-    """TIME of its end; after the run's for those that stay."""
+    """When the session ends; the end of the run if it neither leaves nor crashes."""
     crash: I64
     id: I64
     incarnation: I64
@@ -108,7 +108,7 @@ def synthetic_domain(settings: DomainSettings) -> pa.Table:
 
 
 def synthetic_domain_batches(settings: DomainSettings) -> Iterator[pa.RecordBatch]:
-    """Yield the trace in the order of time, `CHUNK_EVENTS` a batch."""
+    """Yield the trace in time order, in batches of `CHUNK_EVENTS`."""
     rows = _ordered(list(_all_rows(settings)))
     reasons = pa.array(_REASONS, pa.string())
     for start in range(0, len(rows["time"]), CHUNK_EVENTS):
@@ -219,7 +219,7 @@ def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
 def _draw_lives(
     settings: DomainSettings, chance: np.random.Generator, last_begin: int, run_end: int
 ) -> _Lives:
-    """Draw who begins when and who goes; half of those that go come back, with a new id."""
+    """Generate random sessions. Half of the participants that end restart with a new id."""
     count = settings.participants
     process = np.arange(count)
     boot = 1 + chance.integers(0, settings.window_ns, count)
@@ -251,7 +251,7 @@ def _changes(
     at: I64,
     version: int,
 ) -> Iterator[_Rows]:
-    """Yield one newer MAP of each life that is there, and who learns it."""
+    """Yield one announcement update per live session, and the events of the peers that learn it."""
     observer, owner, learnt, latency = pairs
     changes = (lives.adopt < at) & (at < lives.end)
     which = np.flatnonzero(changes)
@@ -259,7 +259,7 @@ def _changes(
     hears = at[owner] + latency
     heard = changes[owner] & (learnt < hears)
     heard &= hears < np.minimum(lives.end[observer], lives.end[owner])
-    # Who is learnt after the change is learnt with the MAP of the start: catch up at once.
+    # A peer discovered after the update is first learnt at version 1, and updated immediately.
     late = changes[owner] & (learnt >= at[owner])
     hears = np.where(late, learnt + 1, hears)
     heard |= late & (hears < np.minimum(lives.end[observer], lives.end[owner]))
@@ -287,7 +287,7 @@ def _carried(
     hop: I64,
     size_bytes: int,
 ) -> Iterator[_Rows]:
-    """Yield the message that brought something, from the owner to the observer."""
+    """Yield the send and receive events of the messages from `owner` to `observer`."""
     size = np.full(len(owner), size_bytes)
     to, sender = lives.id[observer], lives.id[owner]
     told = {"reason": message, "number": hop, "bytes": size}
@@ -306,7 +306,7 @@ def _rows(process: I64, kind: int, time: I64, **more: I64) -> _Rows:
 def _ordered(parts: list[_Rows]) -> _Rows:
     """Return all rows by time, each with its position in its process's timeline."""
     rows = {name: np.concatenate([part[name] for part in parts]) for name in _COLUMNS}
-    # At equal times a timeline begins with START, hears before it learns, and ends with END.
+    # At equal times, START comes first, HEAR precedes LEARN, and END comes last.
     rank = np.zeros(len(KINDS), np.int64)
     for at, kind in enumerate((START, BOOT, ADOPT, UPDATE, HEAR, LEARN, EXPIRE, POST)):
         rank[kind] = at

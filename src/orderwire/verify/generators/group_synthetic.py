@@ -1,7 +1,7 @@
-"""Made traces of totally ordered groups, of any length, right but for planted faults.
+"""Synthetic traces of totally ordered groups, of any length, correct except for injected faults.
 
-Every message is on the channel once, comes to all members, and is handed over by its destinations
-in the channel's order; every so many messages a new view of the same members is installed.
+The channel carries each message once, to all members. Its destinations deliver it in the channel's
+order. After every `view_every` messages, the same members install a new view.
 """
 
 from collections.abc import Iterator
@@ -29,18 +29,18 @@ CHUNK_EVENTS = 131_072
 
 
 class GroupTraceSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What to make.  Raises ValueError."""
+    """The settings of a synthetic group trace. Raises ValueError."""
 
     messages: int
     members: int = 8
     destinations: int = 4
-    """Of each message."""
+    """Destinations per message."""
     view_every: int = 50_000
-    """Messages of one view."""
+    """Messages per view."""
     swapped: int = 0
-    """Deliveries at one process that change places with the process's next one."""
+    """The number of deliveries that are swapped with the same process's next one."""
     dropped: int = 0
-    """Deliveries that are left out."""
+    """The number of deliveries that are omitted."""
     seed: int = 1
     run_id: str = "group"
 
@@ -52,7 +52,7 @@ class GroupTraceSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
             )
 
     def run_settings(self) -> RunSettings:
-        """Return what the START events say."""
+        """Return the settings that each START event records."""
         return RunSettings(algorithm="tachikawa-st", members=self.members)
 
 
@@ -62,7 +62,7 @@ def synthetic_group(settings: GroupTraceSettings) -> pa.Table:
 
 
 def synthetic_group_batches(settings: GroupTraceSettings) -> Iterator[pa.RecordBatch]:
-    """Yield the trace in the order of time, `CHUNK_EVENTS` a batch."""
+    """Yield the trace in time order, in batches of `CHUNK_EVENTS`."""
     rows = _rows(settings)
     width = (settings.members + 7) // 8
     for start in range(0, len(rows["time"]), CHUNK_EVENTS):
@@ -146,7 +146,7 @@ def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
 def _faulty(
     rows: dict[str, I64], settings: GroupTraceSettings, chance: np.random.Generator
 ) -> dict[str, I64]:
-    """Plant the faults that are asked for, at different deliveries."""
+    """Inject the requested faults, each at a different delivery."""
     handed = np.flatnonzero(rows["kind"] == DELIVER)
     handed = handed[np.lexsort((rows["time"][handed], rows["process"][handed]))]
     wanted = settings.swapped + settings.dropped

@@ -1,7 +1,7 @@
-"""Traces made up in bulk, for those who audit the auditor: millions of events in a second.
+"""Large synthetic causal traces for testing the audit, generated at millions of events per second.
 
-Every copy is delivered exactly `latency_ns` after its send, which is causal order; then some are
-delivered later, twice, not at all or to strangers, as `Faults` says.
+Each message is delivered exactly `latency_ns` after its send, which preserves causal order.
+`Faults` then delays, duplicates, discards or loses some of the deliveries.
 """
 
 from collections.abc import Iterator
@@ -32,14 +32,14 @@ CHUNK_EVENTS = 131_072
 
 
 class Faults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How many copies are treated otherwise, as ratios of all copies."""
+    """The injected faults, as fractions of all per-destination messages."""
 
     delayed: float = 0.0
-    """Delivered up to twice as late as the others: most are overtaken."""
+    """Delivered after up to twice the usual latency, so that most are overtaken."""
     lost: float = 0.0
-    """Never come; the link reports them."""
+    """Lost, and reported by the transport."""
     vanished: float = 0.0
-    """Never come, and nobody says so."""
+    """Lost without a report."""
     late: float = 0.0
     """Discarded as late."""
     doubled: float = 0.0
@@ -47,17 +47,17 @@ class Faults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     expired: float = 0.0
     """Discarded as expired."""
     overtaken: float = 0.0
-    """Discarded as overtaken, up to twice as late as others are delivered: mostly with reason."""
+    """Discarded as overtaken after up to twice the usual latency, in most cases correctly."""
 
 
 class SyntheticSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What trace to make up."""
+    """The settings of a synthetic causal trace."""
 
     events: int
-    """About so many events in all."""
+    """The approximate total number of events."""
     members: int = 20
     fan_out: int = 4
-    """Destinations of each message, all of them others than the sender."""
+    """Destinations per message. The sender is never one of them."""
     interval_ns: int = 100_000
     """Mean time between two sends of the whole group."""
     latency_ns: int = 20_000_000
@@ -65,11 +65,11 @@ class SyntheticSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     run_id: str = "synthetic"
     algorithm: str = "jang-delta"
     short_every: int = 0
-    """Every so manieth message has a lifetime of its own, two thirds of the others'; 0: none."""
+    """Every Nth message has its own lifetime, two thirds of the run's; 0 disables this."""
     faults: Faults = Faults()
 
     def run_settings(self) -> RunSettings:
-        """Return the settings that every process's START event tells."""
+        """Return the settings that each START event records."""
         return RunSettings(
             algorithm=self.algorithm, members=self.members, lifetime_ns=3 * self.latency_ns
         )
@@ -81,7 +81,7 @@ def synthetic_table(settings: SyntheticSettings) -> pa.Table:
 
 
 def synthetic_batches(settings: SyntheticSettings) -> Iterator[pa.RecordBatch]:
-    """Yield the trace in the order of time, `CHUNK_EVENTS` a batch."""
+    """Yield the trace in time order, in batches of `CHUNK_EVENTS`."""
     events = _events(settings)
     count = len(events["time"])
     reasons = pa.array([*REASONS, ""], pa.string())
@@ -121,7 +121,7 @@ def _events(settings: SyntheticSettings) -> dict[str, npt.NDArray[np.generic]]:
     sent = 1_000 + np.cumsum(gaps)
     source = chance.integers(0, members, sends)
     number = _counts(source)
-    # Others than the sender: offsets from it, distinct because they are a stretch of the circle.
+    # Consecutive non-zero offsets from the sender give distinct destinations that exclude it.
     base = chance.integers(1, members, sends)
     offset = (base[:, None] - 1 + np.arange(fan_out)) % (members - 1) + 1
     destination = ((source[:, None] + offset) % members).reshape(-1)

@@ -1,21 +1,21 @@
-"""The audit of a run that still goes on: its state is bounded by Δ, not by the run's length.
+"""The streaming audit of one run. Its state is bounded by Δ, not by the run's length.
 
-Events come in any portions, each process's in its own order.  What lies below the horizon, the
-least time up to which every process is known, is closed: audited as a slice, and forgotten but for
-one window, which the next slice must see.  When all members have ended, the run is settled.
+Events arrive in arbitrary batches, in order for each process. The *horizon* is the time up to which
+the events of all processes have arrived. The time before it is *closed*: its events are audited as
+a slice and then evicted, except for one window that the next slice needs. The run is finished when
+all members have ended.
 
-In a run of members that find each other only those who appear are waited for; the horizon keeps
-`AuditOptions.newcomer_ns` behind the first, for a newcomer's first words.  Discovery is judged by
-`discovery`: previewed in reports, found for good when the run is finished.
+A run with discovery waits only for the members that have appeared. Its horizon stays at least
+`AuditOptions.newcomer_ns` behind the most advanced member, so that a new member's first events can
+arrive. `discovery` checks discovery itself, with provisional results until the run is finished. If
+the run guarantees a total order, `total` checks that, one window behind.
 
-A run that promises a total order is judged for that too, a window behind (`total`).
-
-A member of which nothing comes while the others' time goes on is waited for up to
-`AuditOptions.silence_ns`.  Then the others are audited on without it, and its own trace counts as
-incomplete until its END.  If it speaks again, what it did above the horizon is audited like
-everything else; what lies below is late: its timeline is judged, but no copy to or from it is
-counted as a violation, and the run is never VALID.  When only silent members are left nothing tells
-how long ago the others ended: `conclude` says that no more is waited for.
+The audit waits for an unresponsive (`silent`) member for up to `AuditOptions.silence_ns` of the
+others' trace time, and then continues without it. The member's trace counts as incomplete until its
+END. If it resumes, its events after the horizon are audited normally, and earlier ones are *late*.
+With late events, its timeline is still checked, but no unmatched message to or from it counts as a
+violation, and the run is never VALID. When only unresponsive members remain, trace time no longer
+advances, so the caller must end the wait with `conclude`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -74,15 +74,16 @@ from orderwire.verify.streaming.total import LiveTotal, TotalState
 from orderwire.verify.truncation import mixes_incarnations, proven, truncated_report
 
 WINDOW_NS = 10_000_000_000
-"""Window of a run whose messages live for ever: slower deliveries are not judged for order."""
+"""The window of a run without a message lifetime. Slower deliveries are not checked for order."""
 HELD_EVENTS_MAX = 2_000_000
-"""With more events waiting for a silent process, the run is closed without it at once."""
+"""If more events wait for an unresponsive process, they are audited at once without it."""
 EXCUSED_MAX = 20_000
-"""Copies remembered as reported lost, the newest: one may still turn up, late."""
+"""How many of the newest messages reported lost are kept, since one may still arrive late."""
 OPEN_MAX = 20_000
-"""Copies to silent members, and from them, that are remembered, the newest."""
+"""The most unmatched messages kept to unresponsive members, and likewise from them. The oldest are
+evicted."""
 STEP_WINDOWS = 2
-"""A slice is at least so many windows long while the run goes on: events are read 1.5 times."""
+"""The minimum slice length in windows until the run ends. Events are then read 1.5 times."""
 _NAMES = (*NEEDED, "incarnation", "channel_number")
 _HELD = pa.schema([arrow_schema().field(name) for name in _NAMES])
 _NOTHING = arrow_schema().empty_table()
@@ -108,21 +109,21 @@ _ACCUMULATED = {
 
 
 class LiveState(msgspec.Struct, kw_only=True):
-    """What is remembered of a run between two portions of its events, besides tables."""
+    """A run's state between two batches of events, apart from its tables."""
 
     settings: RunSettings | None = None
     first_ns: int = TIME_MIN
-    """Of the first event, from which on a member that has not started yet is waited for."""
+    """The time of the first event. The wait for a member that has not started begins then."""
     closed_ns: int = TIME_MIN
     begun: list[tuple[int, int]] = []
     """(process, time) of STARTs at position 0."""
     seen: list[int] = []
-    """Of an open run: who has appeared."""
+    """The processes that have appeared, if the run is open."""
     heads: dict[int, Head] = {}
     past: dict[str, Head] = {}
-    """Of lives before the present ones, by "process,life"."""
+    """The heads of earlier incarnations, by "process,incarnation"."""
     spent: dict[str, int] = {}
-    """Reported losses that stand for copies already forgotten, by "source,process"."""
+    """The reported losses already matched with missing messages, by "source,process"."""
     counts: dict[str, int] = {}
     """Violations so far, by check."""
     examples: dict[str, list[dict[str, Any]]] = {}
@@ -130,11 +131,11 @@ class LiveState(msgspec.Struct, kw_only=True):
     open: list[int] = []
     """Members that have not ended."""
     silent: list[int] = []
-    """Those of them that the last portion found too far behind the others."""
+    """The members in `open` that lagged too far behind the others at the last batch."""
     late: dict[int, int] = {}
-    """Events that came when their time was closed already, by process."""
+    """The number of events that arrived after their time was closed, by process."""
     forgotten: int = 0
-    """Copies to silent members that are not remembered any more."""
+    """The number of unmatched messages to unresponsive members that were evicted."""
     dropped: int = 0
     """Events that were discarded because no START has specified the run's settings."""
     uncertain: bool = False
@@ -146,7 +147,7 @@ class LiveState(msgspec.Struct, kw_only=True):
 
 
 class LiveRun:
-    """Audits one run while its events come."""
+    """Audits one run as its events arrive."""
 
     def __init__(self, run_id: str, options: AuditOptions | None = None) -> None:
         self.run_id = run_id
@@ -159,7 +160,7 @@ class LiveRun:
 
     @property
     def held(self) -> int:
-        """Events kept, in number."""
+        """The number of buffered events."""
         return int(self._held.num_rows) + self._total.held + self._views.held
 
     @property
@@ -176,33 +177,34 @@ class LiveRun:
 
     @property
     def finished(self) -> bool:
-        """All members have ended and everything is judged."""
+        """Whether the run has ended or was concluded, and all checks have run."""
         return self.state.finished
 
     @property
     def left_behind(self) -> bool:
-        """Only silent members have not ended: it takes `conclude` to finish."""
+        """Whether only unresponsive members have not ended, so that finishing needs `conclude`."""
         return not self.finished and bool(self.state.open) and self.state.open == self.state.silent
 
     @property
     def certain(self) -> bool:
-        """So far everything could be judged: nothing was slower than the window, or disordered."""
+        """Whether all events so far could be checked: none exceeded the window or came late."""
         settings = self.state.settings
         return not self.state.uncertain and (
             settings is None or self._settle(settings).slices_suffice
         )
 
     def feed(self, table: pa.Table) -> pa.Table:
-        """Take more events of the run, close what can be closed, return its violations.
+        """Add events, audit up to the new horizon, and return the new violations.
 
-        Events that were closed before, as delivery at least once may repeat them, are ignored.
+        Events that were already audited are ignored, since at-least-once delivery may repeat them.
         """
         found = self._learn(table)
         if not self.finished:
             self._find_truncated(table)
         settings = self.state.settings
         if not self._discovers:
-            self._views = LiveDiscovery(self.run_id)  # forgets what came before this was known
+            # Drop the events buffered before the settings were known.
+            self._views = LiveDiscovery(self.run_id)
         elif not self.finished:
             wrong = self._views.feed(table, settings)
             found = merge([found, self._count(wrong)])
@@ -245,7 +247,7 @@ class LiveRun:
         return self._count(self._close(max(high, self.state.closed_ns), settings))
 
     def conclude(self) -> pa.Table:
-        """Wait for nobody any more: finish the run, return the violations of what was left."""
+        """Stop waiting for members, finish the run, and return the remaining violations."""
         settings = self.state.settings
         if settings is None or self.finished:
             return no_violations()
@@ -253,13 +255,13 @@ class LiveRun:
 
     @property
     def _discovers(self) -> bool:
-        """Whether the run may have a discovery to judge."""
+        """Whether the run may have discovery events to check."""
         settings = self.state.settings
         return settings is None or self._alone or settings.discovery is not msgspec.UNSET
 
     @property
     def _alone(self) -> bool:
-        """Whether the run is about discovery only."""
+        """Whether the run has only discovery, and no order."""
         settings = self.state.settings
         return settings is not None and settings.algorithm == NO_ORDER
 
@@ -268,7 +270,7 @@ class LiveRun:
         return lives_from(self.state.begun)
 
     def _feed_alone(self, table: pa.Table) -> pa.Table:
-        """Note who is still to come in a run without an order; finish it when nobody is."""
+        """Track the members of a discovery-only run, and finish it when all have ended."""
         settings = self.state.settings
         assert settings is not None
         self._held = _HELD.empty_table()
@@ -282,7 +284,7 @@ class LiveRun:
         return self._count(self._finish(settings))
 
     def _note_open(self, reached: Mapping[int, int], lead: int, settings: RunSettings) -> int:
-        """Note who has not ended, and who of them is silent; return how far behind is too far."""
+        """Update `open` and `silent`; return the time that responsive members have reached."""
         least = lead - self._options.silence_ns - self.window_ns - settings.epsilon_ns
         self.state.open = list(reached)
         self.state.silent = [process for process, time_ns in reached.items() if time_ns < least]
@@ -302,9 +304,10 @@ class LiveRun:
         return merge(tables)
 
     def report(self) -> RunReport:
-        """Conclude from what is closed; changes nothing.
+        """Return the report of the events audited so far, without changing any state.
 
-        What lies beyond the horizon is not judged: the sends of its deliveries may be to come.
+        Events beyond the horizon are not checked, because the sends of their messages may still
+        arrive.
         """
         found = {
             check: Found(count, self.state.examples[check])
@@ -355,13 +358,13 @@ class LiveRun:
 
     @property
     def _promised_total(self) -> frozenset[str]:
-        """The checks of a total order that the run is held to."""
+        """The total order checks that the run must pass."""
         promises = promised(self.state.settings, self._options.expect)
         return promises & frozenset(TOTAL_ORDER_CHECKS)
 
     @property
     def window_ns(self) -> int:
-        """W: a delivery in time took no longer, stamps ahead of the clock by a quarter of Δ."""
+        """W: the longest latency of a timely delivery, if timestamps lead by at most Δ/4 + ε."""
         settings = self.state.settings
         if self._alone:
             return 0
@@ -371,14 +374,14 @@ class LiveRun:
         return settings.lifetime_ns + settings.timer_slack_ns + lead
 
     def dump(self) -> bytes:
-        """Return the whole state as bytes: the same for the same events, whatever the machine."""
+        """Serialise the whole state. The same events give the same bytes on any machine."""
         tables = {"held": self._held, **self._parts, **self._views.tables()}
         packed = {name: pack(table) for name, table in (tables | self._total.tables()).items()}
         return msgspec.msgpack.encode((self.state, self._views.state, self._total.state, packed))
 
     @classmethod
     def load(cls, run_id: str, data: bytes, options: AuditOptions | None = None) -> "LiveRun":
-        """Undo `dump`."""
+        """Restore a run from the result of `dump`."""
         run = cls(run_id, options)
         run.state, views, total, packed = msgspec.msgpack.decode(
             data, type=tuple[LiveState, ViewsState, TotalState, dict[str, bytes]], strict=False
@@ -429,9 +432,9 @@ class LiveRun:
         self.state.mixed |= any(process in begun for process in self.state.truncated)
 
     def _horizon(self, columns: Columns, settings: RunSettings) -> int:
-        """Return the least time up to which every member's events have come, or it is silent.
+        """Return the time up to which all events have arrived, except from unresponsive members.
 
-        Notes who has not ended, and who of them is further behind the first than it may be.
+        Also updates which members have not ended, and which of them are unresponsive.
         """
         reached: dict[int, int] = {}
         lead = self.state.first_ns
@@ -457,7 +460,7 @@ class LiveRun:
         return min(horizon, lead - self._options.newcomer_ns) if settings.is_open else horizon
 
     def _expected(self, columns: Columns, settings: RunSettings) -> Sequence[int]:
-        """Return whose events are waited for."""
+        """Return the processes whose events the audit waits for."""
         if not settings.is_open:
             return range(settings.members)
         seen = {*self.state.seen, *np.unique(columns.process).tolist()}
@@ -468,7 +471,7 @@ class LiveRun:
         return self.state.seen
 
     def _close(self, high: int, settings: RunSettings) -> pa.Table:
-        """Audit what lies below `high`, add it to the accounts, forget what is not needed."""
+        """Audit the events before `high`, update the counts, and evict those no longer needed."""
         state = self.state
         piece = Slice(
             run_id=self.run_id,
@@ -500,7 +503,7 @@ class LiveRun:
         return merge([found.violations, *wrong])
 
     def _past(self, high: int, settings: RunSettings) -> int:
-        """Return before which stamp nothing is under way when the run is closed up to `high`."""
+        """Return the timestamp before which no message is in flight at time `high`."""
         return TIME_MAX if high == TIME_MAX else high - self.window_ns - settings.epsilon_ns
 
     def _closing(self, high: int, settings: RunSettings) -> Closing:
@@ -516,7 +519,7 @@ class LiveRun:
         )
 
     def _note_late(self, columns: Columns) -> None:
-        """Note the events that come when what they tell of is closed."""
+        """Count the new events whose time is already closed."""
         fresh = columns.position >= self._of_heads(columns, "position")
         if self.finished:  # a restarted member counts from 0 again
             fresh |= columns.time_ns > self._of_heads(columns, "time_ns")
@@ -533,7 +536,7 @@ class LiveRun:
         return np.array(heads, np.int64)[of] if len(heads) else np.zeros(0, np.int64)
 
     def _compact(self) -> None:
-        """Add up the tallies, and forget the copies that are accounted for."""
+        """Sum the tallies, and evict the messages that are accounted for."""
         parts, spent = self._parts, self.state.spent
         missing, excused = _by_copy(parts["missing"]), _by_copy(parts["excused"])
         kept = []
@@ -544,7 +547,7 @@ class LiveRun:
                 kept.append(stray)
             elif stray["reason"] in DROP_OF and (copy in missing or copy in excused):
                 if missing.pop(copy, None) is None:
-                    del excused[copy]  # it was not this copy that was reported lost
+                    del excused[copy]  # It arrived, so the loss report was for another message.
                     spent[_pair(copy)] -= 1
                 name = DROP_OF[stray["reason"]]
                 moved.append({"source": copy[0], "process": copy[2], name: 1, "missing": -1})
@@ -558,7 +561,7 @@ class LiveRun:
         for copy, row in sorted(missing.items()):
             pair = _pair(copy)
             if row["time_ns"] < again.get(copy[2], TIME_MIN):
-                continue  # its destination crashed: no report stands for it
+                continue  # Its destination restarted, so it uses up no loss report.
             if row["received_ns"] < 0 and reports.get(pair, 0) > spent.get(pair, 0):
                 spent[pair] = spent.get(pair, 0) + 1
                 excused[copy] = missing.pop(copy)
@@ -578,7 +581,7 @@ class LiveRun:
     def _bound_open(
         self, missing: dict[_Copy, dict[str, int]], stray: list[dict[str, int]]
     ) -> list[dict[str, int]]:
-        """Forget the oldest copies to silent members; return the strays without theirs."""
+        """Apply `OPEN_MAX` to `missing` in place, and return `stray` limited likewise."""
         silent = frozenset(self.state.silent)
         to_them = [copy for copy in missing if copy[2] in silent]
         for copy in sorted(to_them, key=lambda copy: missing[copy]["time_ns"])[:-OPEN_MAX]:

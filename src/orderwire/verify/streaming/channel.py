@@ -1,7 +1,7 @@
-"""T5 of a run that still goes on.
+"""The streaming check of T5.
 
-Of each member the highest place is kept that it has received, of each place of the last window who
-came in it.  A place that is forgotten and still comes to somebody is too late to be judged.
+It keeps each member's highest received channel position, and the PDU at each position of the last
+window. A receipt at an evicted position is too late to be checked.
 """
 
 import msgspec
@@ -16,30 +16,30 @@ from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.streaming.parts import KEPT, Closing
 
 Place = tuple[int, int]
-"""Incarnation of the channel, and number there."""
+"""A channel position: the channel's incarnation, and its sequence number."""
 
 
 class ChannelState(msgspec.Struct, kw_only=True):
-    """What is remembered between two closings, besides receipts."""
+    """The state between two slices, apart from the retained receipts."""
 
     received: int = 0
     forgotten: Place | None = None
-    """The highest place that was forgotten."""
+    """The highest channel position that was evicted."""
     told: list[Place] = []
-    """Places, as far as they are kept, of which it was reported that two PDUs came in them."""
+    """The retained positions for which `other-pdu` was already reported."""
     slow: bool = False
-    """Something came in a place that may have been forgotten."""
+    """Whether a PDU was received at a position that may have been evicted."""
 
 
 class LiveChannel:
-    """Compares what one run's members received with the channel's order."""
+    """Compares the receipts of one run's members with the channel's order."""
 
     def __init__(self) -> None:
         self.state = ChannelState()
         self.kept = KEPT.empty_table()
 
     def close(self, new: pa.Table, closing: Closing) -> pa.Table:
-        """Judge new receipts too; return what was not reported so far."""
+        """Check the new receipts, and return the violations not yet reported."""
         numbered = pc.field("channel_number").is_valid()
         new = new.filter((pc.field("kind") == EventKind.RECEIVE.value) & numbered)
         table, columns = closing.arranged(pa.concat_tables([self.kept, new]))
@@ -95,7 +95,7 @@ class LiveChannel:
         opens = np.ones(len(rows), np.bool_)
         opens[1:] = process[order][1:] != process[order][:-1]
         kept = np.zeros(len(rows), np.bool_)
-        kept[order[opens]] = True  # the highest of each member, where it came first
+        kept[order[opens]] = True  # each member's first receipt of its highest position
         first = firsts(place) == np.arange(len(rows))
         recent = columns.time_ns[rows] >= closing.settled_ns
         kept |= first & recent
@@ -107,7 +107,7 @@ class LiveChannel:
             self.state.told = [told for told in self.state.told if told in there]
 
     def _note(self, columns: GroupColumns, rows: I64) -> None:
-        """Note the highest of the places that are forgotten."""
+        """Record the highest evicted channel position."""
         if len(rows):
             highest = max(_places_of(columns, rows))
             self.state.forgotten = max(self.state.forgotten or highest, highest)

@@ -1,11 +1,12 @@
-"""The discovery of a run that still goes on: kept as news, judged as far as all have come.
+"""The streaming audit of discovery.
 
-What participants learn and tell is kept, for a view may stand on the first word of a run; messages,
-the bulk of it, are counted and forgotten.  So memory grows with what is new, not with time.
+All changes to participants and their peer lists are retained, because an entry may date from the
+start of the run. Message events, which are the bulk of the trace, are only counted. Memory
+therefore grows with the number of changes, not with time.
 
-Every finding about an instant rests on what happened by then, so what lies below the horizon is
-judged as in a whole trace.  One who was not heard of until now may still change that: a report
-before the end is a preview, and the findings are handed over when the run is finished.
+A finding about an instant depends only on earlier events, so the time before the horizon is checked
+as in a complete trace. A participant that has not appeared yet can still change the result. Reports
+are therefore provisional, and violations are emitted only when the run is finished.
 """
 
 from collections.abc import Iterator, Mapping
@@ -57,7 +58,7 @@ from orderwire.verify.report import (
 )
 
 NEWS_MAX = 1_000_000
-"""Events kept of one run; with more, nothing is VALID."""
+"""The most state changes retained per run. With more, no verdict is VALID."""
 WAITING_MAX = 1_000_000
 """Events that wait for a gap in their timelines to fill; with more, the gap is final."""
 _NEWS_KINDS = (*TOLD_KINDS, KINDS[LEARN], KINDS[EXPIRE])
@@ -66,18 +67,18 @@ _NEWS = pa.schema([arrow_schema().field(name) for name in DISCOVERY_NEEDED])
 
 
 class ViewsState(msgspec.Struct, kw_only=True):
-    """What is remembered between two portions, besides tables."""
+    """The state between two batches of events, apart from the tables."""
 
     heads: dict[int, Head] = {}
     begun: list[tuple[int, int]] = []
     """(process, time) of STARTs at position 0, each once."""
     last_ns: dict[str, int] = {}
-    """Time of the last event of each life, by "process,life"."""
+    """The time of each timeline's last event, by "process,incarnation"."""
     seen: list[int] = []
     """Ids that were adopted or listed."""
     first_ns: int = TIME_MAX
     until_ns: int = TIME_MIN
-    """Of the last event."""
+    """The time of the last event."""
     events: int = 0
     discovery: int = 0
     overfull: bool = False
@@ -85,7 +86,7 @@ class ViewsState(msgspec.Struct, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """A run's discovery, judged up to some instant."""
+    """The findings of a run's discovery audit up to some instant."""
 
     domain: Domain
     joined: Mapping[str, pa.Table]
@@ -93,32 +94,32 @@ class Judged:
 
 
 class LiveDiscovery:
-    """Takes the events of one run while they come, in any portions, each process's in order."""
+    """Checks one run's discovery as events arrive, in any batches but in order per process."""
 
     def __init__(self, run_id: str) -> None:
         self.run_id = run_id
         self.state = ViewsState()
         self._held = _HELD.empty_table()
-        """What cannot be taken yet, as it came."""
+        """The events that cannot be processed yet, not renumbered."""
         self._news = _NEWS.empty_table()
         self._traffic = TRAFFIC.empty_table()
 
     @property
     def held(self) -> int:
-        """Events that wait for others before them."""
+        """The number of events that wait for earlier ones."""
         return int(self._held.num_rows)
 
     @property
     def lives(self) -> Lives:
-        """When the lives of processes began that have several."""
+        """The start times of the incarnations of restarted processes."""
         return lives_from(self.state.begun)
 
     def tables(self) -> dict[str, pa.Table]:
-        """Return what is remembered besides the state."""
+        """Return the tables to checkpoint with `state`."""
         return {"views": self._held, "news": self._news, "traffic": self._traffic}
 
     def restore(self, state: ViewsState, tables: dict[str, pa.Table]) -> None:
-        """Undo `tables`, which are taken out of these."""
+        """Restore a checkpoint, and remove this object's entries from `tables`."""
         self.state = state
         self._held, self._news = tables.pop("views"), tables.pop("news")
         self._traffic = tables.pop("traffic")
@@ -126,9 +127,9 @@ class LiveDiscovery:
     def feed(
         self, table: pa.Table, settings: RunSettings | None, *, last: bool = False
     ) -> pa.Table:
-        """Take what follows what was taken, or all that is left with `last`; keep the rest.
+        """Process the events that continue their timelines, or all with `last`; buffer the rest.
 
-        Returns what is wrong with the timelines, where the run has no order to judge.
+        Returns the W1 violations if the run has no order.
         """
         self._held = pa.concat_tables(
             [self._held, table.select(list(ALL_NEEDED)).cast(_HELD)]
@@ -148,7 +149,7 @@ class LiveDiscovery:
         return self._take(taken, settings)
 
     def waited_for(self, settings: RunSettings) -> dict[int, int]:
-        """Return who has not ended, and up to which time each is known."""
+        """Return the processes that have not ended, each with the time that its events reach."""
         state = self.state
         expected: set[int] = set(state.heads)
         expected.update(state.seen if settings.is_open else range(settings.members))
@@ -161,7 +162,7 @@ class LiveDiscovery:
         }
 
     def judged(self, settings: RunSettings, horizon: int) -> Judged:
-        """Judge what happened before `horizon`; TIME_MAX says that the run is over."""
+        """Check the events before `horizon`. TIME_MAX means that the run has ended."""
         state, lives = self.state, self.lives
         news, until_ns = self._news, state.until_ns
         if horizon < TIME_MAX:
@@ -170,7 +171,7 @@ class LiveDiscovery:
         kinds = pa.array(TOLD_KINDS, pa.string())
         told = news.filter(pc.is_in(news.column("kind"), value_set=kinds))
         cuts = cuts_of(told, self._times_of)
-        if horizon < TIME_MAX:  # Who goes on has not been cut off.
+        if horizon < TIME_MAX:  # A process's current timeline may continue, so it is not truncated.
             begun = lives.starts_ns
             cuts = tuple(cut for cut in cuts if cut[1] < begun.get(cut[0], (TIME_MIN,))[-1])
         domain = Domain(
@@ -187,7 +188,8 @@ class LiveDiscovery:
             cuts=cuts,
         )
         everyone = Share(run_id=self.run_id, low=0, high=domain.participant + 1)
-        # Timelines were judged as they came, and messages are counted already.
+        # Setting an algorithm skips W1, which was checked on arrival. Traffic is also already
+        # counted.
         beside = msgspec.structs.replace(settings, algorithm="")
         part = audit_share(news, everyone, domain.facts, beside)
         joined = join_shares([{**part, "traffic": self._traffic}])
@@ -204,7 +206,7 @@ class LiveDiscovery:
         finished: bool,
         sure: bool,
     ) -> RunReport:
-        """Conclude; before the end of the run, and with too much of it, nothing is VALID."""
+        """Return the report. No verdict is VALID before the run ends, or after an overflow."""
         told = dict(found)
         if not finished:
             told |= tally_found(judged.violations)
@@ -215,7 +217,7 @@ class LiveDiscovery:
         verdict = worst([check.verdict for check in checks if check.promised])
         return msgspec.structs.replace(report, checks=checks, verdict=verdict)
 
-    # -- taking ------------------------------------------------------------------------------
+    # -- processing events -------------------------------------------------------------------
 
     def _note_starts(self) -> None:
         kind, position = self._held.column("kind"), self._held.column("position")
@@ -228,7 +230,7 @@ class LiveDiscovery:
         self.state.begun = sorted({*self.state.begun, *pairs})
 
     def _following(self, process: I64, position: I64, *, last: bool) -> tuple[Bools, Bools]:
-        """Tell which rows are next in their timelines, and which were taken before."""
+        """Mark the rows that continue their timelines, and those already processed."""
         order = np.lexsort((position, process))
         process, position = process[order], position[order]
         opens = np.ones(len(order), np.bool_)

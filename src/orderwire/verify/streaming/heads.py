@@ -1,4 +1,4 @@
-"""How far the timelines of a run that goes on have been audited, life by life."""
+"""The streaming audit's progress in the timeline of each incarnation."""
 
 import numpy as np
 import pyarrow as pa
@@ -10,9 +10,9 @@ from orderwire.verify.kernels.wellformed import Head
 
 
 def move_heads(heads: dict[int, Head], past: dict[str, Head], new: Columns) -> None:
-    """Move each process's head behind its new events; keep those of lives that are over in `past`.
+    """Advance each process's head past its new events.
 
-    `past` is by "process,life".
+    The heads of earlier incarnations move to `past`, which is keyed by "process,incarnation".
     """
     life = life_in(new.position)
     opens = np.ones(len(new), np.bool_)
@@ -21,7 +21,7 @@ def move_heads(heads: dict[int, Head], past: dict[str, Head], new: Columns) -> N
     for at, stop in zip(start, [*start[1:], len(new)], strict=False):
         process, begin = int(new.process[at]), int(life[at]) << LIFE_BITS
         head = heads.get(process, Head())
-        if head.position < begin:  # another life, which counts anew
+        if head.position < begin:  # a new incarnation, with its own counters
             if head.position:
                 past[f"{process},{head.position >> LIFE_BITS}"] = head
             head = Head(position=begin, number=begin)
@@ -35,7 +35,7 @@ def move_heads(heads: dict[int, Head], past: dict[str, Head], new: Columns) -> N
 
 
 def stretches_of(heads: dict[int, Head], past: dict[str, Head]) -> pa.Table:
-    """Return a row of `STRETCHES` for each life, from its beginning on."""
+    """Return one row of `STRETCHES` per incarnation, from its start to its head."""
     every = [(int(life.split(",")[0]), head) for life, head in past.items()]
     rows = []
     for process, head in (*every, *sorted(heads.items())):

@@ -1,8 +1,8 @@
-"""T1 and T2 of a run that still goes on.
+"""The streaming check of T1 and T2.
 
-A delivery adds to the graph of messages (`kernels.total_order`) an edge to its message, which has
-not been settled then.  So every cycle that is still to come lies behind messages that are not
-settled, and deliveries of others are forgotten.
+Each delivery adds an edge to the message graph of `kernels.total_order`. The edge leads to the
+delivered message, which is not yet settled. Every future cycle is therefore reachable from an
+unsettled message, and the deliveries of unreachable messages are evicted.
 """
 
 import msgspec
@@ -17,32 +17,32 @@ from orderwire.verify.kernels.violations import no_violations
 from orderwire.verify.streaming.parts import KEPT, Closing
 
 DELIVERIES_MAX = 500_000
-"""Deliveries kept behind messages that are not settled; with more, nothing is VALID."""
+"""The most deliveries retained. With more, no verdict is VALID."""
 Message = tuple[int, int]
 
 
 class OrderState(msgspec.Struct, kw_only=True):
-    """What is remembered between two closings, besides deliveries."""
+    """The state between two slices, apart from the retained deliveries."""
 
     disagreeing: list[tuple[int, int]] = []
-    """Pairs of members that were reported."""
+    """The pairs of members whose disagreement was already reported."""
     knotted: list[Message] = []
-    """Messages in cycles that were reported, as far as their deliveries are kept."""
+    """The retained messages whose cycles were already reported."""
     overfull: bool = False
 
 
 class LiveOrder:
-    """Compares the logs of one run's members, as far as all have come."""
+    """Compares the delivery logs of one run's members up to the horizon."""
 
     def __init__(self) -> None:
         self.state = OrderState()
         self.kept = KEPT.empty_table()
 
     def close(self, new: pa.Table, closing: Closing) -> pa.Table:
-        """Judge new deliveries too.
+        """Check the new deliveries.
 
-        Return a row for every two members that disagree and did not so far (T1), and for every
-        knot in which nothing was reported yet (T2).
+        Return one row per pair of members that disagree for the first time (T1), and one per
+        strongly connected component that has no reported message yet (T2).
         """
         table, columns = closing.arranged(pa.concat_tables([self.kept, new]))
         found = total_order(closing.run_id, columns)
@@ -89,7 +89,7 @@ class LiveOrder:
         return _taken(found, rows)
 
     def _forget(self, table: pa.Table, columns: GroupColumns, closing: Closing) -> None:
-        """Keep what lies behind messages that are not settled: the end of each log."""
+        """Keep only the deliveries reachable from unsettled messages: a suffix of each log."""
         rows, message = columns.deliveries
         newest = closing.stamped(table, rows, message, columns.names.count)
         kept = behind(columns, newest >= closing.settled_ns)[message]

@@ -1,4 +1,4 @@
-"""What the parts of the audit of a run that still goes on share."""
+"""Types and serialisation that the parts of the streaming audit share."""
 
 from dataclasses import dataclass
 
@@ -11,34 +11,34 @@ from orderwire.verify.kernels.lives import Lives, lined_up
 from orderwire.verify.kernels.total_columns import GROUP_NEEDED, GroupColumns, group_columns_of
 
 KEPT = pa.schema([arrow_schema().field(name) for name in GROUP_NEEDED])
-"""Events as they came: their lives may still be told apart anew."""
+"""Retained events are not renumbered, because a later START may change their incarnation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Closing:
-    """How far a run is closed now, and what is known of it."""
+    """The time range that the streaming audit is closing, and the run's parameters."""
 
     run_id: str
     low: int
-    """Events from here on are new, in nanoseconds."""
+    """Events at or after this time are new, in nanoseconds."""
     high: int
-    """Events from here on are not looked at yet."""
+    """Events at or after this time are not checked yet."""
     window_ns: int
-    """How long a message may be under way, and be stamped ahead."""
+    """The limit on a message's time in flight, and on its timestamp's lead over the clock."""
     settled_ns: int
-    """Messages stamped before are settled: nobody sends or hands them over any more."""
+    """Messages with earlier timestamps are settled: no member sends or delivers them any more."""
     members: int
     lives: Lives
     late: frozenset[int]
-    """Members of which something came too late to be looked at."""
+    """The members with events that arrived too late to be checked."""
 
     @property
     def last(self) -> bool:
-        """Nothing is to come."""
+        """Whether this is the run's final slice."""
         return self.settled_ns == TIME_MAX
 
     def arranged(self, table: pa.Table) -> tuple[pa.Table, GroupColumns]:
-        """Return events sorted by process and position, each once, and as columns of these rows."""
+        """Sort and deduplicate events by process and position; return the table and its columns."""
         lined = lined_up(table, self.lives)
         process, position = integers(lined, "process"), integers(lined, "position")
         order = np.lexsort((position, process))
@@ -51,9 +51,9 @@ class Closing:
         return table.take(rows).combine_chunks(), columns
 
     def stamped(self, table: pa.Table, rows: I64, message: I64, count: int) -> I64:
-        """Return the newest stamp of each of `count` messages that these rows are about.
+        """Return the latest timestamp in these rows for each of `count` messages.
 
-        One too far ahead of its event's time counts as no more than a window ahead.
+        A timestamp is capped at one window after its event's time.
         """
         newest = np.full(count, TIME_MIN, np.int64)
         ahead = integers(table, "time_ns") + self.window_ns
@@ -63,7 +63,7 @@ class Closing:
 
 
 def pack(table: pa.Table) -> bytes:
-    """Return a table as bytes: the same for the same rows."""
+    """Serialise a table. The same rows give the same bytes."""
     sink = pa.BufferOutputStream()
     options = pa.ipc.IpcWriteOptions(compression="zstd")
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
@@ -73,6 +73,6 @@ def pack(table: pa.Table) -> bytes:
 
 
 def unpack(content: bytes) -> pa.Table:
-    """Undo `pack`."""
+    """Deserialise the result of `pack`."""
     with pa.ipc.open_stream(content) as reader:
         return reader.read_all()

@@ -1,8 +1,8 @@
-"""T1 … T5 of a run that still goes on, as far as all its members have come.
+"""The streaming checks of T1 to T5, up to the horizon.
 
-A message is settled when it was stamped a window ago: a run with a slower delivery is never VALID.
-So what is kept is bounded by the window, but for views, which are few, and what members that
-crashed had not handed over: these have limits of their own.
+A message is *settled* when its timestamp is one window old. A run with a slower delivery is never
+VALID. The window therefore bounds the state, except for the views, which are few, and the messages
+that crashed members never delivered. Both have their own limits.
 """
 
 import msgspec
@@ -23,18 +23,18 @@ _MESSAGES = (EventKind.SEND.value, EventKind.DELIVER.value)
 
 
 class TotalState(msgspec.Struct, kw_only=True):
-    """What is remembered between two closings, besides events."""
+    """The state between two slices, apart from the retained events."""
 
     order: OrderState = msgspec.field(default_factory=OrderState)
     views: ViewsState = msgspec.field(default_factory=ViewsState)
     channel: ChannelState = msgspec.field(default_factory=ChannelState)
     settled_ns: int = TIME_MIN
     slow: bool = False
-    """Something was sent or handed over whose message was settled, or stamped far ahead."""
+    """Whether a message was sent or delivered when settled, or with a timestamp too far ahead."""
 
 
 class LiveTotal:
-    """Judges one run with a total order."""
+    """Checks one totally ordered run."""
 
     def __init__(self) -> None:
         self._order = LiveOrder()
@@ -45,18 +45,18 @@ class LiveTotal:
 
     @property
     def held(self) -> int:
-        """Events kept, in number, but for beginnings, ends and views."""
+        """The number of retained events, excluding START, END and INSTALL."""
         tables = (self._order.kept, self._views.open, self._channel.kept)
         return sum(table.num_rows for table in tables)
 
     @property
     def uncertain(self) -> bool:
-        """Something could not be judged."""
+        """Whether some events could not be checked."""
         overfull = self._order.state.overfull or self._views.state.overfull
         return self._slow or overfull or self._channel.state.slow
 
     def close(self, held: pa.Table, closing: Closing) -> pa.Table:
-        """Judge those of these events that are new, too; return what was not told so far."""
+        """Check the events in the range of `closing`; return the violations not yet reported."""
         wanted = pc.field("kind").isin(GROUP_KINDS)
         new = held.filter(
             wanted & (pc.field("time_ns") >= closing.low) & (pc.field("time_ns") < closing.high)
@@ -77,7 +77,10 @@ class LiveTotal:
         )
 
     def checked(self, deliveries: int, *, promised: bool) -> dict[str, int]:
-        """Return how much each check had to check; `promised` is T1, which needs no views."""
+        """Return the number of items that each check examined.
+
+        `promised` means that the run guarantees T1, which is then reported even without views.
+        """
         installs, received = self._views.state.installs, self._channel.state.received
         if not (installs or promised):
             return {}
@@ -85,12 +88,12 @@ class LiveTotal:
         return counts | {"T4": installs} | ({"T5": received} if received else {})
 
     def departed(self, members: int, lives: Lives) -> list[int]:
-        """Return the members that the views of others have left behind."""
+        """Return the processes that are not in the last membership view."""
         return self._views.views(members, lives).departed
 
     @property
     def state(self) -> TotalState:
-        """What `restore` needs beside `tables`."""
+        """The state to checkpoint with `tables`."""
         return TotalState(
             order=self._order.state,
             views=self._views.state,
@@ -109,7 +112,7 @@ class LiveTotal:
         }
 
     def restore(self, state: TotalState, tables: dict[str, pa.Table]) -> None:
-        """Undo `state` and `tables`, which are taken out of these."""
+        """Restore a checkpoint, and remove this object's entries from `tables`."""
         self._order.state, self._order.kept = state.order, tables.pop("total_order")
         self._views.state, self._views.marks = state.views, tables.pop("total_marks")
         self._views.open = tables.pop("total_open")

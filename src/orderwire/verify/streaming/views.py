@@ -1,9 +1,9 @@
-"""T3 and T4 of a run that still goes on.
+"""The streaming check of T3 and T4.
 
-Views are few, and all are kept.  A message is judged when it is settled, and forgotten when all its
-destinations have handed it over; one that lacks in one of them is judged again whenever more is
-known of who went on to which view.  What only the end can tell is judged then: whether somebody who
-never went on from its view was a member to the end, and owes what it lacks, or had crashed.
+Views are few, so all are retained. A message is checked when it is settled, and evicted once all
+its destinations have delivered it. Until then it is rechecked as further view changes become known.
+A member that installs no further view may have crashed, or may remain until the end and so must
+deliver the message. That case is decided when the run ends.
 """
 
 from collections.abc import Sequence
@@ -22,9 +22,10 @@ from orderwire.verify.kernels.total_views import atomicity, lacking, view_agreem
 from orderwire.verify.streaming.parts import KEPT, Closing
 
 MARKS_MAX = 50_000
-"""Beginnings, ends and views kept of one run; with more, nothing is VALID."""
+"""The most START, END and INSTALL events retained per run. With more, no verdict is VALID."""
 LACKING_MAX = 20_000
-"""Settled messages kept that some destination lacks, the newest; with more, nothing is VALID."""
+"""The most settled messages retained that a destination has not delivered. With more, the oldest
+are evicted and no verdict is VALID."""
 _MARKS = (EventKind.START, EventKind.INSTALL, EventKind.END)
 _ABOUT = (EventKind.SEND, EventKind.DELIVER)
 Key = tuple[str, int, int, int, int]
@@ -32,27 +33,27 @@ Key = tuple[str, int, int, int, int]
 
 
 class ViewsState(msgspec.Struct, kw_only=True):
-    """What is remembered between two closings, besides events."""
+    """The state between two slices, apart from the retained events."""
 
     installs: int = 0
     told: list[Key] = []
-    """Violations that were reported, of what is kept."""
+    """The violations already reported for retained events."""
     blind: bool = False
-    """Messages were forgotten when nobody had a view yet."""
+    """Whether messages were settled before any member had installed a view."""
     overfull: bool = False
 
 
 class LiveViews:
-    """Judges the views of one run's members, and what they handed over in them."""
+    """Checks the membership views of one run, and the deliveries in each."""
 
     def __init__(self) -> None:
         self.state = ViewsState()
         self.marks = KEPT.empty_table()
         self.open = KEPT.empty_table()
-        """Sends and deliveries of messages that are not settled, or that somebody lacks."""
+        """Sends and deliveries of messages that are unsettled, or that a destination lacks."""
 
     def close(self, new: pa.Table, closing: Closing) -> pa.Table:
-        """Judge what is settled by now; return what was not reported so far."""
+        """Check the messages settled so far; return the violations not yet reported."""
         marks = new.filter(_of(_MARKS))
         self.state.installs += marks.filter(_of([EventKind.INSTALL])).num_rows
         self.marks = pa.concat_tables([self.marks, marks]).combine_chunks()
@@ -75,7 +76,7 @@ class LiveViews:
     def _judged(self, settled: pa.Table, closing: Closing) -> pa.Table:
         known = pa.concat_tables([self.marks, settled])
         if not closing.last or closing.late:
-            # An end tells nothing before it is known that nobody went on.
+            # An END proves survival only once it is known that no member installed a later view.
             known = known.filter(pc.field("kind") != EventKind.END.value)
         if closing.late:
             known = known.filter(~pc.field("process").isin(sorted(closing.late)))
@@ -98,7 +99,10 @@ class LiveViews:
         return found.take(pa.array(fresh, pa.int64()))
 
     def _see(self, stays: bool, forgets: bool) -> None:
-        """Note that messages are forgotten which, before any view, were outside of all."""
+        """Make the result uncertain if the first view appears after messages were settled.
+
+        Those messages were outside any view, but were evicted without that check.
+        """
         if stays:
             self.state.overfull |= self.state.blind
             self.state.blind = False
