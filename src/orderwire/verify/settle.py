@@ -92,17 +92,17 @@ def settle(
     """
     members = settings.members
     order = [("low", "ascending"), ("process", "ascending"), ("first", "ascending")]
-    sound, sends = _joined(parts["timelines"].sort_by(order))
+    sound, sends = _join_timelines(parts["timelines"].sort_by(order))
     ends = _ends(parts["edges"], members)
     gone = _gone(parts["edges"])
-    whole_lives = _ended_lives(parts["edges"])
-    started = _having(parts["edges"], START)
+    ended_incarnations = _ended_incarnations(parts["edges"])
+    started = _processes_with(parts["edges"], START)
     expected = appearing(parts) if settings.is_open else range(members)
     incomplete = [p for p in expected if p not in started or not (p in ends or p in gone)]
-    missing, stray = _Residue.read(parts["missing"]), parts["stray"]
+    missing, stray = _UnmatchedCopies.read(parts["missing"]), parts["stray"]
     tallies = _sum(parts["tallies"], members)
     suffice = whole or sound
-    made_up = []
+    spurious = []
     outcomes = zip(*(stray.column(name).to_pylist() for name in _STRAY_ROW), strict=True)
     for source, number, process, position, time_ns, kind, reason in outcomes:
         if kind == DISCARD:
@@ -110,25 +110,27 @@ def settle(
                 tallies[DROP_OF[reason]][source, process] += 1
                 tallies["missing"][source, process] -= 1
         elif kind == DELIVER:
-            life = source, number >> LIFE_BITS
-            beyond = number >= sends.get(life, life[1] << LIFE_BITS)
-            if 0 <= source < members and life not in whole_lives and beyond:
+            incarnation = source, number >> LIFE_BITS
+            beyond = number >= sends.get(incarnation, incarnation[1] << LIFE_BITS)
+            if 0 <= source < members and incarnation not in ended_incarnations and beyond:
                 continue  # The sender's trace is truncated, so the send may have happened.
             if whole or beyond or not 0 <= source < members:
-                made_up.append((process, position, time_ns, source, number))
+                spurious.append((process, position, time_ns, source, number))
             else:
                 suffice = False
-    tables = [_rows(run_id, "C1", "spurious", made_up)]
+    tables = [_rows(run_id, "C1", "spurious", spurious)]
     reported = tallies["reported_lost"].copy()
     for pair, count in (spent or {}).items():
         reported[pair] -= count
-    again = restarts(parts["edges"]) | dict.fromkeys(gone, TIME_MAX)
+    restarted_ns = restarts(parts["edges"]) | dict.fromkeys(gone, TIME_MAX)
     # In a group with membership views, T3 checks for missing deliveries instead.
-    viewed = bool(pc.any(pc.equal(parts["edges"].column("kind"), INSTALL)).as_py())
+    has_views = bool(pc.any(pc.equal(parts["edges"].column("kind"), INSTALL)).as_py())
     crashed = missing.forget(
-        lambda process, time_ns: viewed or time_ns < again.get(process, TIME_MIN)
+        lambda process, time_ns: has_views or time_ns < restarted_ns.get(process, TIME_MIN)
     )
-    lost, undelivered, unfinished, unaccounted = _judge_missing(missing, settings, ends, reported)
+    lost, undelivered, unfinished, unaccounted = _classify_missing(
+        missing, settings, ends, reported
+    )
     tables.append(_rows(run_id, "C1", "missing", [(p, -1, -1, s, n) for s, n, p in lost]))
     tables.append(
         _rows(run_id, "C2", "undelivered", [(p, -1, -1, s, n) for s, n, p in undelivered])
@@ -167,14 +169,14 @@ _Copy = tuple[int, int, int]
 """(source, number, destination)."""
 
 
-class _Residue:
+class _UnmatchedCopies:
     """Copies without an outcome in their own slice. A later slice may hold the outcome."""
 
     def __init__(self, copies: dict[_Copy, tuple[int, int, int, int]]) -> None:
         self._copies = copies
 
     @classmethod
-    def read(cls, table: pa.Table) -> "_Residue":
+    def read(cls, table: pa.Table) -> "_UnmatchedCopies":
         """Read a table of `copies.MISSING`."""
         key = [table.column(name).to_pylist() for name in ("source", "number", "process")]
         value = [table.column(name).to_pylist() for name in _MISSING_VALUES]
@@ -199,8 +201,11 @@ class _Residue:
         return pairs
 
 
-def _judge_missing(
-    missing: _Residue, settings: RunSettings, ends: Mapping[int, tuple[int, int]], reported: I64
+def _classify_missing(
+    missing: _UnmatchedCopies,
+    settings: RunSettings,
+    ends: Mapping[int, tuple[int, int]],
+    reported: I64,
 ) -> tuple[list[_Copy], list[_Copy], int, int]:
     """Return the unreported losses, the undelivered copies, and two counts.
 
@@ -218,7 +223,7 @@ def _judge_missing(
     in_flight_ns = IN_FLIGHT_SLACKS * settings.timer_slack_ns
     for (source, process), copies in sorted(missing.by_pair().items()):
         end = ends.get(process)
-        told = int(reported[source, process])
+        reports_left = int(reported[source, process])
         for number, stamp_ns, deadline_ns, time_ns, received_ns in copies:
             if settings.lifetime_ns is None:
                 over = end is not None and time_ns + in_flight_ns < end[0]
@@ -229,8 +234,8 @@ def _judge_missing(
                     undelivered.append((source, number, process))
                 else:
                     unfinished += 1
-            elif told > 0:
-                told -= 1
+            elif reports_left > 0:
+                reports_left -= 1
             elif over:
                 lost.append((source, number, process))
             else:
@@ -248,7 +253,7 @@ def appearing(parts: Mapping[str, pa.Table]) -> list[int]:
     return sorted(process for process in seen if process >= 0)
 
 
-def _joined(timelines: pa.Table) -> tuple[bool, dict[tuple[int, int], int]]:
+def _join_timelines(timelines: pa.Table) -> tuple[bool, dict[tuple[int, int], int]]:
     """Return whether the slices' timelines join up, and each incarnation's next message number.
 
     An incarnation is (process, index). Its message numbers start at `index << LIFE_BITS`.
@@ -259,17 +264,17 @@ def _joined(timelines: pa.Table) -> tuple[bool, dict[tuple[int, int], int]]:
     names = ("process", "first", "last", "first_number", "last_number", "ends", "sound")
     for row in zip(*(timelines.column(name).to_pylist() for name in names), strict=True):
         process, first, last, first_number, last_number, ends, clean = row
-        life = process, first >> LIFE_BITS
-        begin = life[1] << LIFE_BITS
-        position, number = expected.get(life, (begin, begin))
-        sound = sound and clean and life not in ended and first == position
+        incarnation = process, first >> LIFE_BITS
+        begin = incarnation[1] << LIFE_BITS
+        position, number = expected.get(incarnation, (begin, begin))
+        sound = sound and clean and incarnation not in ended and first == position
         if first_number >= 0:
             sound = sound and first_number == number
             number = last_number + 1
-        expected[life] = (last + 1, number)
+        expected[incarnation] = (last + 1, number)
         if ends:
-            ended.add(life)
-    return sound, {life: number for life, (_, number) in expected.items()}
+            ended.add(incarnation)
+    return sound, {incarnation: number for incarnation, (_, number) in expected.items()}
 
 
 def _ends(edges: pa.Table, members: int) -> dict[int, tuple[int, int]]:
@@ -285,7 +290,7 @@ def _ends(edges: pa.Table, members: int) -> dict[int, tuple[int, int]]:
     return ends
 
 
-def _ended_lives(edges: pa.Table) -> set[tuple[int, int]]:
+def _ended_incarnations(edges: pa.Table) -> set[tuple[int, int]]:
     """Return the incarnations that have an END, as (process, index)."""
     ends = edges.filter(pc.field("kind") == END)
     lives = life_in(ends.column("position").to_numpy()).tolist()
@@ -317,7 +322,7 @@ def restarts(edges: pa.Table) -> dict[int, int]:
     return times
 
 
-def _having(edges: pa.Table, wanted: int) -> set[int]:
+def _processes_with(edges: pa.Table, wanted: int) -> set[int]:
     pairs = zip(edges.column("process").to_pylist(), edges.column("kind").to_pylist(), strict=True)
     return {process for process, kind in pairs if kind == wanted}
 

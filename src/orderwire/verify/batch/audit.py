@@ -71,19 +71,19 @@ def _audit_run(
     source: TraceSource, surveyed: Survey, starts: pa.Table, options: AuditOptions
 ) -> tuple[RunReport, pa.Table]:
     run_id = surveyed.run_id
-    settings, odd = settings_of(starts, run_id)
+    settings, conflicting = settings_of(starts, run_id)
     lives = lives_of(starts, run_id)
     domain = open_domain(source, surveyed, settings, options.slice_events, lives=lives)
-    odd_rows = contradictions(run_id, odd)
+    conflicts = contradictions(run_id, conflicting)
     if domain is not None and domain.alone:
-        return audit_discovery(source, domain, options.expect, more=odd_rows)
+        return audit_discovery(source, domain, options.expect, more=conflicts)
     assumed = settings or surveyed.assumed()
     slices = plan_run(surveyed, settings, options.slice_events)
     rows, settled = _audit_slices(source, slices, assumed, lives)
     if not settled.slices_suffice:
         rows, settled = _audit_slices(source, [Slice(run_id=run_id)], assumed, lives)
     extra, checked = extra_checks(source, run_id, assumed, options, lives)
-    found = [rows, settled.violations, odd_rows, extra]
+    found = [rows, settled.violations, conflicts, extra]
     departed: list[int] = []
     if has_total_order(settings, surveyed.views, options.expect):
         group = audit_group(source, run_id, assumed, lives)
@@ -109,15 +109,15 @@ def plan_run(surveyed: Survey, settings: RunSettings | None, slice_events: int =
 def contradictions(run_id: str, odd: pa.Table) -> pa.Table:
     """Return a violation for each START event with conflicting or unreadable settings."""
     process = odd.column("process").to_numpy().astype(np.int64)
-    nobody = np.full(len(process), -1, np.int64)
+    unset = np.full(len(process), -1, np.int64)
     return violation_rows(
         run_id,
         "W1",
         "settings",
         process=process,
         position=odd.column("position").to_numpy(),
-        source=nobody,
-        number=nobody,
+        source=unset,
+        number=unset,
         details=[{"settings": detail[:200]} for detail in odd.column("detail").to_pylist()],
     )
 

@@ -137,12 +137,14 @@ def domain_of(
     """
     if not (surveyed.discovery or is_alone(settings)):
         return None
-    told = lined_up(truth.filter(pa.compute.equal(truth.column("run_id"), surveyed.run_id)), lives)
+    run_truth = lined_up(
+        truth.filter(pa.compute.equal(truth.column("run_id"), surveyed.run_id)), lives
+    )
     return Domain(
         run_id=surveyed.run_id,
         settings=settings,
         assumed=settings or surveyed.assumed(),
-        truth=told,
+        truth=run_truth,
         first_ns=surveyed.first_ns,
         last_ns=surveyed.last_ns,
         events=surveyed.events,
@@ -150,7 +152,7 @@ def domain_of(
         participant=surveyed.participant,
         share_events=share_events,
         lives=lives,
-        cuts=cuts_of(told, times_of),
+        cuts=cuts_of(run_truth, times_of),
     )
 
 
@@ -234,7 +236,7 @@ def conclude_discovery(
     settings, facts = domain.settings, domain.facts
     sums = dict(zip(*joined["sums"].to_pydict().values(), strict=True))
     incomplete = _incomplete(domain, joined["members"])
-    told = settings is not None and settings.discovery is not msgspec.UNSET
+    has_settings = settings is not None and settings.discovery is not msgspec.UNSET
     amounts = {
         "D1": sums["pairs_judged"],
         "D3": sums["listings"],
@@ -252,7 +254,7 @@ def conclude_discovery(
         reason = "" if amount else NOTHING_TO_CHECK
         if incomplete:
             reason = INCOMPLETE
-        elif not told:
+        elif not has_settings:
             reason = "the trace lacks the discovery settings"
         elif reason and check == "D1" and not len(facts.stretches):
             reason = (

@@ -236,18 +236,18 @@ def open_source(path: Location | str) -> TraceSource:
 
 def settings_of(starts: pa.Table, run_id: str) -> tuple[RunSettings | None, pa.Table]:
     """Return a run's settings and the START events that contradict them or cannot be read."""
-    mine = starts.filter(pc.equal(starts.column("run_id"), run_id))
-    mine = mine.sort_by([("process", "ascending"), ("position", "ascending")])
+    run_starts = starts.filter(pc.equal(starts.column("run_id"), run_id))
+    run_starts = run_starts.sort_by([("process", "ascending"), ("position", "ascending")])
     settings: RunSettings | None = None
-    odd = []
-    for at, detail in enumerate(mine.column("detail").to_pylist()):
+    conflicting = []
+    for at, detail in enumerate(run_starts.column("detail").to_pylist()):
         try:
             read = msgspec.json.decode(detail, type=RunSettings)
         except UNREADABLE:
-            odd.append(at)
+            conflicting.append(at)
             continue
         if settings is None:
             settings = read
         elif read != settings:
-            odd.append(at)
-    return settings, mine.take(pa.array(odd, pa.int64()))
+            conflicting.append(at)
+    return settings, run_starts.take(pa.array(conflicting, pa.int64()))

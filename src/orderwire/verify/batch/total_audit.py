@@ -25,10 +25,10 @@ from orderwire.verify.kernels.total_views import atomicity, view_agreement
 from orderwire.verify.kernels.violations import merge
 from orderwire.verify.report import promised
 
-_LIFE = (EventKind.START, EventKind.INSTALL, EventKind.END)
+_MEMBERSHIP = (EventKind.START, EventKind.INSTALL, EventKind.END)
 GROUP_PARTS: Mapping[str, tuple[str, ...]] = {
     "order": (EventKind.DELIVER.value,),
-    "views": tuple(kind.value for kind in (*_LIFE, EventKind.SEND, EventKind.DELIVER)),
+    "views": tuple(kind.value for kind in (*_MEMBERSHIP, EventKind.SEND, EventKind.DELIVER)),
     "channel": (EventKind.RECEIVE.value,),
 }
 """Parts of the audit, and the kinds of events that each needs."""

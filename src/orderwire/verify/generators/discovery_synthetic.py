@@ -131,11 +131,11 @@ def synthetic_domain_batches(settings: DomainSettings) -> Iterator[pa.RecordBatc
 
 
 def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
-    chance = np.random.default_rng(settings.seed)
+    rng = np.random.default_rng(settings.seed)
     promise = DiscoveryRun()
     last_begin = settings.window_ns + 3 * promise.settle_ns
     run_end = last_begin + 3 * promise.settle_ns
-    lives = _draw_lives(settings, chance, last_begin, run_end)
+    lives = _draw_lives(settings, rng, last_begin, run_end)
     everyone = np.arange(settings.participants)
     yield _rows(everyone, START, everyone * 0)
     yield _rows(everyone, END, everyone * 0 + run_end)
@@ -153,39 +153,39 @@ def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
     count = len(lives.process)
     observer, owner = np.divmod(np.arange(count * count), count)
     joined = np.maximum(lives.adopt[observer], lives.adopt[owner])
-    latency = 1_000 + chance.exponential(settings.latency_ns, len(owner)).astype(np.int64)
+    latency = 1_000 + rng.exponential(settings.latency_ns, len(owner)).astype(np.int64)
     latency = np.minimum(latency, promise.margin_ns // 2)
     learnt = joined + latency
     both = np.minimum(lives.end[observer], lives.end[owner])
     met = (lives.process[observer] != lives.process[owner]) & (learnt < both)
     faults = settings.faults
-    met &= chance.random(len(met)) >= faults.unheard
+    met &= rng.random(len(met)) >= faults.unheard
     observer, owner, learnt, latency = observer[met], owner[met], learnt[met], latency[met]
-    stale = chance.random(len(owner)) < faults.stale
-    told = {"id": lives.id[owner], "inc": lives.incarnation[owner]}
+    stale = rng.random(len(owner)) < faults.stale
+    peer = {"id": lives.id[owner], "inc": lives.incarnation[owner]}
     watcher = lives.process[observer]
     one = np.ones(len(owner), np.int64)
     age = np.where(stale, promise.fail_ns + promise.margin_ns + 1_000, 0)
-    yield _rows(watcher, LEARN, learnt, **told, number=one, age=age)
+    yield _rows(watcher, LEARN, learnt, **peer, number=one, age=age)
     by_join = lives.adopt[owner] > lives.adopt[observer]
-    hop = 1 + (chance.random(len(owner)) * np.log2(max(2, count))).astype(np.int64)
+    hop = 1 + (rng.random(len(owner)) * np.log2(max(2, count))).astype(np.int64)
     message = np.where(by_join, _JOIN, _JOIN_ACK)
     hop = np.where(by_join, hop, 0)
     sent = np.maximum(joined[met], learnt - latency)
-    yield from _carried(lives, owner, observer, sent, learnt, message, hop, settings.map_bytes)
+    yield from _message_events(
+        lives, owner, observer, sent, learnt, message, hop, settings.map_bytes
+    )
     for version in range(2, settings.updates + 2):
         changes = settings.window_ns + promise.settle_ns * (version - 1) // settings.updates
-        at = changes + chance.integers(0, 100 * _NS_PER_MS, count)
-        yield from _changes(
-            settings, chance, lives, (observer, owner, learnt, latency), at, version
-        )
+        at = changes + rng.integers(0, 100 * _NS_PER_MS, count)
+        yield from _changes(settings, rng, lives, (observer, owner, learnt, latency), at, version)
     for beat in range(settings.heartbeats):
         at = lives.adopt + beat * _HEARTBEAT_NS
         alive = (at[owner] > learnt) & (
             at[owner] + latency < np.minimum(lives.end[observer], lives.end[owner])
         )
         o, w = owner[alive], observer[alive]
-        yield from _carried(
+        yield from _message_events(
             *(lives, o, w, at[o], at[o] + latency[alive]),
             np.full(len(o), _HEARTBEAT),
             hop[alive] + (hop[alive] == 0),
@@ -193,8 +193,8 @@ def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
         )
     notices = lives.end[owner] + np.where(lives.crash[owner] == 1, promise.fail_ns, 0) + latency
     noticed = (notices < lives.end[observer]) & (lives.end[owner] < run_end)
-    noticed &= chance.random(len(noticed)) >= faults.immortal
-    risen = noticed & (chance.random(len(noticed)) < faults.risen)
+    noticed &= rng.random(len(noticed)) >= faults.immortal
+    risen = noticed & (rng.random(len(noticed)) < faults.risen)
     o, w, when = owner[noticed], observer[noticed], notices[noticed]
     crash = lives.crash[o] == 1
     yield _rows(
@@ -217,27 +217,27 @@ def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
 
 
 def _draw_lives(
-    settings: DomainSettings, chance: np.random.Generator, last_begin: int, run_end: int
+    settings: DomainSettings, rng: np.random.Generator, last_begin: int, run_end: int
 ) -> _Lives:
     """Generate random sessions. Half of the participants that end restart with a new id."""
     count = settings.participants
     process = np.arange(count)
-    boot = 1 + chance.integers(0, settings.window_ns, count)
-    fate = chance.random(count)
+    boot = 1 + rng.integers(0, settings.window_ns, count)
+    fate = rng.random(count)
     goes = fate < settings.crash_ratio + settings.leave_ratio
     crash = (fate < settings.crash_ratio).astype(np.int64)
     settled = settings.window_ns + 2 * DiscoveryRun().settle_ns
-    ends = settled + chance.integers(0, settings.window_ns, count)
+    ends = settled + rng.integers(0, settings.window_ns, count)
     end = np.where(goes, ends, run_end)
-    back = np.flatnonzero(goes & (chance.random(count) < 0.5))
+    back = np.flatnonzero(goes & (rng.random(count) < 0.5))
     process = np.concatenate([process, process[back]])
     boot = np.concatenate([boot, end[back] + 200 * _NS_PER_MS])
     end = np.concatenate([end, np.full(len(back), run_end)])
     crash = np.concatenate([crash, np.zeros(len(back), np.int64)])
-    adopt = boot + 2 * _NS_PER_MS + chance.integers(0, 5 * _NS_PER_MS, len(boot))
+    adopt = boot + 2 * _NS_PER_MS + rng.integers(0, 5 * _NS_PER_MS, len(boot))
     assert int(adopt.max(initial=0)) < last_begin
     # Ids use all of 64 bits; incarnations are issued in the order of adoption.
-    ids = chance.integers(-(2**63), 2**63 - 1, len(boot))
+    ids = rng.integers(-(2**63), 2**63 - 1, len(boot))
     incarnation = np.empty(len(boot), np.int64)
     incarnation[np.argsort(adopt, kind="stable")] = 1 + np.arange(len(boot))
     return _Lives(process, boot, adopt, end, crash, ids, incarnation)
@@ -245,7 +245,7 @@ def _draw_lives(
 
 def _changes(
     settings: DomainSettings,
-    chance: np.random.Generator,
+    rng: np.random.Generator,
     lives: _Lives,
     pairs: tuple[I64, I64, I64, I64],
     at: I64,
@@ -256,33 +256,35 @@ def _changes(
     changes = (lives.adopt < at) & (at < lives.end)
     which = np.flatnonzero(changes)
     yield _rows(lives.process[which], UPDATE, at[which], number=np.full(len(which), version))
-    hears = at[owner] + latency
-    heard = changes[owner] & (learnt < hears)
-    heard &= hears < np.minimum(lives.end[observer], lives.end[owner])
+    arrival = at[owner] + latency
+    received = changes[owner] & (learnt < arrival)
+    received &= arrival < np.minimum(lives.end[observer], lives.end[owner])
     # A peer discovered after the update is first learnt at version 1, and updated immediately.
     late = changes[owner] & (learnt >= at[owner])
-    hears = np.where(late, learnt + 1, hears)
-    heard |= late & (hears < np.minimum(lives.end[observer], lives.end[owner]))
-    kept = heard & (chance.random(len(heard)) >= settings.faults.outdated)
+    arrival = np.where(late, learnt + 1, arrival)
+    received |= late & (arrival < np.minimum(lives.end[observer], lives.end[owner]))
+    kept = received & (rng.random(len(received)) >= settings.faults.outdated)
     o, w = owner[kept], observer[kept]
     yield _rows(
-        *(lives.process[w], LEARN, hears[kept]),
+        *(lives.process[w], LEARN, arrival[kept]),
         id=lives.id[o],
         inc=lives.incarnation[o],
         number=np.full(len(o), version),
     )
     update = np.full(len(o), _UPDATE)
-    hop = 1 + (chance.random(len(o)) * np.log2(max(2, len(lives.process)))).astype(np.int64)
-    sent = np.minimum(at[o], hears[kept])
-    yield from _carried(lives, o, w, sent, hears[kept], update, hop, settings.map_bytes // 4)
+    hop = 1 + (rng.random(len(o)) * np.log2(max(2, len(lives.process)))).astype(np.int64)
+    sent = np.minimum(at[o], arrival[kept])
+    yield from _message_events(
+        lives, o, w, sent, arrival[kept], update, hop, settings.map_bytes // 4
+    )
 
 
-def _carried(
+def _message_events(
     lives: _Lives,
     owner: I64,
     observer: I64,
     sent: I64,
-    heard: I64,
+    received: I64,
     message: I64,
     hop: I64,
     size_bytes: int,
@@ -290,9 +292,9 @@ def _carried(
     """Yield the send and receive events of the messages from `owner` to `observer`."""
     size = np.full(len(owner), size_bytes)
     to, sender = lives.id[observer], lives.id[owner]
-    told = {"reason": message, "number": hop, "bytes": size}
-    yield _rows(lives.process[owner], POST, sent, id=to, **told)
-    yield _rows(lives.process[observer], HEAR, heard, id=sender, **told)
+    fields = {"reason": message, "number": hop, "bytes": size}
+    yield _rows(lives.process[owner], POST, sent, id=to, **fields)
+    yield _rows(lives.process[observer], HEAR, received, id=sender, **fields)
 
 
 def _rows(process: I64, kind: int, time: I64, **more: I64) -> _Rows:

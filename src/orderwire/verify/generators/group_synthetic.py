@@ -85,10 +85,10 @@ def synthetic_group_batches(settings: GroupTraceSettings) -> Iterator[pa.RecordB
 
 
 def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
-    chance = np.random.default_rng(stream(settings.seed, "group trace").getrandbits(64))
+    rng = np.random.default_rng(stream(settings.seed, "group trace").getrandbits(64))
     members, count = settings.members, settings.messages
-    source = chance.integers(members, size=count)
-    rank = np.argsort(chance.random((count, members)), axis=1)
+    source = rng.integers(members, size=count)
+    rank = np.argsort(rng.random((count, members)), axis=1)
     bits = np.zeros((count, members), np.bool_)
     np.put_along_axis(bits, rank[:, : settings.destinations], values=True, axis=1)
     mask = bits.astype(np.int64) @ (1 << np.arange(members))
@@ -103,9 +103,9 @@ def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
     all_members = np.tile(np.arange(members), count)
     views = np.arange(0, max(1, count), settings.view_every)
     view = np.repeat(np.arange(len(views)), members)
-    who = np.tile(np.arange(members), len(views))
+    installer = np.tile(np.arange(members), len(views))
     every = np.arange(members)
-    nobody, nothing = np.full(members, -1), np.zeros(members, np.int64)
+    unset, nothing = np.full(members, -1), np.zeros(members, np.int64)
     full = (1 << members) - 1
 
     def rows(kind: int, time: I64, order: int, process: I64, **more: I64) -> dict[str, I64]:
@@ -115,10 +115,12 @@ def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
         ranks = {"kind": np.full(size, kind), "order": np.full(size, order)}
         return {"time": time, "process": process, **ranks, **filled}
 
-    handed = {"source": source[message], "number": number[message], "stamp": sent[message]}
+    delivered = {"source": source[message], "number": number[message], "stamp": sent[message]}
     parts = [
         rows(START, nothing, 0, every),
-        rows(INSTALL, views[view] * SLOT_NS, 1, who, number=view, mask=np.full(len(view), full)),
+        rows(
+            INSTALL, views[view] * SLOT_NS, 1, installer, number=view, mask=np.full(len(view), full)
+        ),
         rows(SEND, sent, 2, source, source=source, number=number, stamp=sent, mask=mask),
         rows(
             RECEIVE,
@@ -129,11 +131,11 @@ def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
             number=number[everywhere],
             place=everywhere,
         ),
-        rows(DELIVER, sent[message] + SLOT_NS // 2, 4, process, mask=mask[message], **handed),
-        rows(END, np.full(members, (count + 2) * SLOT_NS), 5, every, source=nobody),
+        rows(DELIVER, sent[message] + SLOT_NS // 2, 4, process, mask=mask[message], **delivered),
+        rows(END, np.full(members, (count + 2) * SLOT_NS), 5, every, source=unset),
     ]
     joined = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
-    joined = _faulty(joined, settings, chance)
+    joined = _faulty(joined, settings, rng)
     ordered = np.lexsort((joined["order"], joined["time"], joined["process"]))
     joined = {name: values[ordered] for name, values in joined.items()}
     sizes = np.bincount(joined["process"], minlength=members)
@@ -144,15 +146,15 @@ def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
 
 
 def _faulty(
-    rows: dict[str, I64], settings: GroupTraceSettings, chance: np.random.Generator
+    rows: dict[str, I64], settings: GroupTraceSettings, rng: np.random.Generator
 ) -> dict[str, I64]:
     """Inject the requested faults, each at a different delivery."""
-    handed = np.flatnonzero(rows["kind"] == DELIVER)
-    handed = handed[np.lexsort((rows["time"][handed], rows["process"][handed]))]
+    delivered = np.flatnonzero(rows["kind"] == DELIVER)
+    delivered = delivered[np.lexsort((rows["time"][delivered], rows["process"][delivered]))]
     wanted = settings.swapped + settings.dropped
-    picked = np.sort(chance.choice(len(handed) // 2, size=wanted, replace=False)) * 2
-    chance.shuffle(picked)
-    first, second = handed[picked], handed[picked + 1]
+    picked = np.sort(rng.choice(len(delivered) // 2, size=wanted, replace=False)) * 2
+    rng.shuffle(picked)
+    first, second = delivered[picked], delivered[picked + 1]
     same = rows["process"][first] == rows["process"][second]
     swapped = np.flatnonzero(same)[: settings.swapped]
     for name in ("source", "number", "stamp", "mask"):

@@ -107,44 +107,44 @@ def _own_lifetimes(
     if not every:
         return pa.nulls(len(events["number"]), pa.int64())
     short = (events["kind"] == SEND) & (events["number"].astype(np.int64) % every == 0)
-    lives = np.full(len(short), 2 * settings.latency_ns)
-    return pa.array(lives, mask=~short)
+    lifetimes = np.full(len(short), 2 * settings.latency_ns)
+    return pa.array(lifetimes, mask=~short)
 
 
 def _events(settings: SyntheticSettings) -> dict[str, npt.NDArray[np.generic]]:
     """Return the columns of all events, sorted by time; equal times by process and position."""
-    chance = np.random.default_rng(settings.seed)
+    rng = np.random.default_rng(settings.seed)
     members, fan_out, latency = settings.members, settings.fan_out, settings.latency_ns
     assert 0 < fan_out < members <= 4096, (fan_out, members)
     sends = max(1, settings.events // (1 + fan_out))
-    gaps = chance.integers(1, 2 * settings.interval_ns, sends)
+    gaps = rng.integers(1, 2 * settings.interval_ns, sends)
     sent = 1_000 + np.cumsum(gaps)
-    source = chance.integers(0, members, sends)
+    source = rng.integers(0, members, sends)
     number = _counts(source)
     # Consecutive non-zero offsets from the sender give distinct destinations that exclude it.
-    base = chance.integers(1, members, sends)
+    base = rng.integers(1, members, sends)
     offset = (base[:, None] - 1 + np.arange(fan_out)) % (members - 1) + 1
     destination = ((source[:, None] + offset) % members).reshape(-1)
     message = np.repeat(np.arange(sends), fan_out)
     copies = len(message)
-    fate = chance.random(copies)
+    fate = rng.random(copies)
     faults = settings.faults
     ratios = [faults.delayed, faults.lost, faults.vanished, faults.late, faults.doubled]
     bounds = np.cumsum([*ratios, faults.expired, faults.overtaken])
     assert bounds[-1] <= 1, f"ratios of faults sum up to {bounds[-1]}, expected at most 1"
-    what = np.searchsorted(bounds, fate, side="right")
+    fault = np.searchsorted(bounds, fate, side="right")
     arrives = sent[message] + latency
-    delayed = (what == 0) | (what == 6)
-    arrives[delayed] += chance.integers(1, latency, int(delayed.sum()))
-    arrives[what == 3] = sent[message[what == 3]] + 3 * latency + 1
-    arrives[what == 5] = sent[message[what == 5]] + 2 * latency + 1
+    delayed = (fault == 0) | (fault == 6)
+    arrives[delayed] += rng.integers(1, latency, int(delayed.sum()))
+    arrives[fault == 3] = sent[message[fault == 3]] + 3 * latency + 1
+    arrives[fault == 5] = sent[message[fault == 5]] + 2 * latency + 1
     kind = np.full(copies, DELIVER, np.int8)
     reason = np.full(copies, len(REASONS), np.int8)
-    kind[what == 1] = LOST
+    kind[fault == 1] = LOST
     for dropped, why in ((3, LATE), (5, EXPIRED), (6, OVERTAKEN)):
-        kind[what == dropped], reason[what == dropped] = DISCARD, why
-    kept = what != 2
-    twice = np.flatnonzero(what == 4)
+        kind[fault == dropped], reason[fault == dropped] = DISCARD, why
+    kept = fault != 2
+    twice = np.flatnonzero(fault == 4)
     rows = np.concatenate([np.flatnonzero(kept), twice])
     extra = np.zeros(len(rows), np.int64)
     extra[len(rows) - len(twice) :] = 1 + np.arange(len(twice)) % 1_000

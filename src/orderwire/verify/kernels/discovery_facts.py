@@ -150,8 +150,8 @@ class Versions:
             zip(incarnation.tolist(), time_ns.tolist(), strict=True)
         ):
             low, high = np.searchsorted(self.key, [which << 40, (which + 1) << 40])
-            told = int(np.searchsorted(self.time_ns[low:high], when, side="right"))
-            found[row] = int(self.key[low + told - 1]) & VERSION_MAX if told else 0
+            announced = int(np.searchsorted(self.time_ns[low:high], when, side="right"))
+            found[row] = int(self.key[low + announced - 1]) & VERSION_MAX if announced else 0
         return found
 
 
@@ -278,7 +278,7 @@ def _read(columns: DiscoveryColumns) -> tuple[list[_Life], tuple[I64, I64, I64, 
     lives: list[_Life] = []
     life: _Life | None = None
     version = 0
-    odd: list[tuple[int, int, int, int, int]] = []
+    regressions: list[tuple[int, int, int, int, int]] = []
     for process, position, kind, time_ns, source, number, peer, incarnation in zip(
         columns.process.tolist(),
         columns.position.tolist(),
@@ -304,13 +304,13 @@ def _read(columns: DiscoveryColumns) -> tuple[list[_Life], tuple[I64, I64, I64, 
             version = 0
         if kind in (ADOPT, UPDATE) and life.tenures:
             if number <= version and not (kind == ADOPT and number == version):
-                odd.append((process, position, time_ns, number, version))
+                regressions.append((process, position, time_ns, number, version))
             version = max(version, number)
             life.told.append((len(life.tenures) - 1, time_ns, number))
         if kind == LEAVE or (kind == GONE and source == process):
             life.end_ns = time_ns
             life = None
-    found = np.array(odd, np.int64).reshape(-1, 5).T
+    found = np.array(regressions, np.int64).reshape(-1, 5).T
     return lives, (found[0], found[1], found[2], found[3], found[4])
 
 
@@ -319,16 +319,16 @@ def _end(
 ) -> None:
     """End each session by a peer's GONE, the truncation of its trace, or the end of the run."""
     rows = np.flatnonzero((columns.kind == GONE) & (columns.source != columns.process))
-    told: dict[int, list[int]] = {}
+    gone_times: dict[int, list[int]] = {}
     for process, time_ns in zip(
         columns.source[rows].tolist(), columns.time_ns[rows].tolist(), strict=True
     ):
-        told.setdefault(process, []).append(time_ns)
+        gone_times.setdefault(process, []).append(time_ns)
     for life in lives:
-        after = [time_ns for time_ns in told.get(life.process, ()) if time_ns > life.boot_ns]
-        maybe = [t for process, t in over if process == life.process and t > life.boot_ns]
+        after = [time_ns for time_ns in gone_times.get(life.process, ()) if time_ns > life.boot_ns]
+        truncations = [t for process, t in over if process == life.process and t > life.boot_ns]
         life.over_ns = min([life.end_ns, end_ns, *after])
-        life.end_ns = min([life.over_ns, *maybe])
+        life.end_ns = min([life.over_ns, *truncations])
 
 
 def _tenures(lives: list[_Life]) -> Tenures:
@@ -372,7 +372,7 @@ def _incarnations(tenures: Tenures) -> Incarnations:
 
 
 def _versions(lives: list[_Life], incarnations: Incarnations) -> Versions:
-    told = [
+    announced = [
         (peer, number, time_ns, version)
         for life in lives
         for tenure, time_ns, version in life.told
@@ -380,11 +380,11 @@ def _versions(lives: list[_Life], incarnations: Incarnations) -> Versions:
         for _, peer, number, _ in [life.tenures[tenure]]
     ]
     which = incarnations.find(
-        np.fromiter((row[0] for row in told), np.uint64),
-        np.fromiter((row[1] for row in told), np.uint64),
+        np.fromiter((row[0] for row in announced), np.uint64),
+        np.fromiter((row[1] for row in announced), np.uint64),
     )
-    time_ns = _column(row[2] for row in told)
-    version = np.clip(_column(row[3] for row in told), 0, VERSION_MAX)
+    time_ns = _column(row[2] for row in announced)
+    version = np.clip(_column(row[3] for row in announced), 0, VERSION_MAX)
     known = which >= 0
     which, time_ns, version = which[known], time_ns[known], version[known]
     order = np.lexsort((-version, time_ns, which))
@@ -411,5 +411,5 @@ def _stretches(
 
 def discovery_of(settings: RunSettings) -> DiscoveryRun:
     """Return the run's discovery settings, or the defaults if it has none."""
-    told = settings.discovery
-    return told if isinstance(told, DiscoveryRun) else DiscoveryRun()
+    discovery = settings.discovery
+    return discovery if isinstance(discovery, DiscoveryRun) else DiscoveryRun()

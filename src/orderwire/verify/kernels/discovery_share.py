@@ -132,11 +132,11 @@ def audit_share(
         "pairs_learnt": first.num_rows,
     }
     spans = {RIGHT: right, OUTDATED: outdated, GHOSTS: ghost_spans(listings, facts)}
-    strangers = untraced(columns, facts)
-    process = np.concatenate([np.unique(columns.process), strangers])
+    untraced_ids = untraced(columns, facts)
+    process = np.concatenate([np.unique(columns.process), untraced_ids])
     started = np.isin(process, columns.process[columns.rows(START)])
     ended = np.isin(process, _ended(columns))
-    started[len(process) - len(strangers) :] = False
+    started[len(process) - len(untraced_ids) :] = False
     return {
         "violations": merge(found),
         "traffic": traffic_of(columns),

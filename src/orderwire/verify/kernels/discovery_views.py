@@ -70,8 +70,8 @@ def listings_of(columns: DiscoveryColumns, facts: Facts) -> Listings:
     which = facts.incarnations.find(columns.peer[rows], columns.incarnation[rows])
     own = np.zeros(len(rows), np.bool_)
     own[which >= 0] = facts.incarnations.life[which[which >= 0]] == life[which >= 0]
-    told = (life >= 0) & ~own & columns.has_peer[rows] & columns.has_incarnation[rows]
-    rows, life, which = rows[told], life[told], which[told]
+    about_peer = (life >= 0) & ~own & columns.has_peer[rows] & columns.has_incarnation[rows]
+    rows, life, which = rows[about_peer], life[about_peer], which[about_peer]
     _, peer = np.unique(columns.peer[rows], return_inverse=True)
     _, number = np.unique(columns.incarnation[rows], return_inverse=True)
     entry = life * (int(peer.max(initial=0)) + 1) + peer
@@ -83,16 +83,17 @@ def listings_of(columns: DiscoveryColumns, facts: Facts) -> Listings:
     after_left = _after_left(entry, number, learns, columns, rows)
     listed = _listed_before(entry, learns)
     idle = ~learns & ((listed < 0) | (number[listed] != number))
-    outdone = _outdone(entry, number, learns)
-    rows, life, which, entry, number, learns, after_left, outdone = (
-        values[~idle] for values in (rows, life, which, entry, number, learns, after_left, outdone)
+    superseded = _superseded(entry, number, learns)
+    rows, life, which, entry, number, learns, after_left, superseded = (
+        values[~idle]
+        for values in (rows, life, which, entry, number, learns, after_left, superseded)
     )
     follows = np.zeros(len(rows), np.bool_)
     follows[1:] = entry[1:] == entry[:-1]
     time_ns, version = columns.time_ns[rows], np.maximum(columns.number[rows], 0)
     to_ns = facts.lives.end_ns[life] if len(rows) else time_ns
     to_ns[:-1] = np.where(follows[1:], np.minimum(time_ns[1:], to_ns[:-1]), to_ns[:-1])
-    older = outdone.copy()
+    older = superseded.copy()
     older[1:] |= (
         (follows & learns)[1:]
         & learns[:-1]
@@ -251,7 +252,7 @@ def _listed_before(entry: I64, learns: Bools) -> I64:
     return found
 
 
-def _outdone(entry: I64, number: I64, learns: Bools) -> Bools:
+def _superseded(entry: I64, number: I64, learns: Bools) -> Bools:
     """Mark the LEARNs that follow a LEARN of a higher incarnation for the same entry."""
     if not len(entry):
         return np.zeros(0, np.bool_)
@@ -287,8 +288,8 @@ def _at(
     """Return a violation for each of these listings, at `time_ns` or else when it was learnt."""
     when = listings.from_ns[rows] if time_ns is None else time_ns
     which = listings.which[rows]
-    told = np.zeros(len(rows), np.int64)
-    told[which >= 0] = facts.versions.at(which[which >= 0], when[which >= 0])
+    newest_versions = np.zeros(len(rows), np.int64)
+    newest_versions[which >= 0] = facts.versions.at(which[which >= 0], when[which >= 0])
     details = [
         {
             "peer_id": str(peer),
@@ -299,7 +300,7 @@ def _at(
         for peer, incarnation, newest, age in zip(
             listings.peer[rows].tolist(),
             listings.incarnation[rows].tolist(),
-            told.tolist(),
+            newest_versions.tolist(),
             listings.evidence_ns[rows].tolist(),
             strict=True,
         )

@@ -66,9 +66,9 @@ def lifetime(
     early = delivered[arrived > clock]
     tables = [violations(run_id, "C2", "before-arrival", columns, early)]
     if limits is not None or settings.lifetime_ns is not None:
-        lives = settings.lifetime_ns if limits is None else limits[delivered]
-        assert lives is not None
-        deadline = expires(columns.stamp_ns[delivered], lives)
+        lifetimes = settings.lifetime_ns if limits is None else limits[delivered]
+        assert lifetimes is not None
+        deadline = expires(columns.stamp_ns[delivered], lifetimes)
         late = (arrived >= 0) & (arrived > deadline)
         overdue = ~late & (clock > deadline + settings.timer_slack_ns)
         for kind, which, when in (("late-accepted", late, arrived), ("overdue", overdue, clock)):
@@ -113,16 +113,16 @@ def _rejected(
     if len(rows) == 0:
         return no_violations()
     usual = TIME_MAX // 2 if settings.lifetime_ns is None else settings.lifetime_ns
-    lives = np.full(len(rows), usual, np.int64)
+    lifetimes = np.full(len(rows), usual, np.int64)
     if limits is not None:
-        lives = np.where(expired[rows], limits[rows], usual)
-    deadline, arrived = expires(columns.stamp_ns[rows], lives), columns.arrived_ns[rows]
-    for_ever = lives == TIME_MAX // 2
-    in_time = ~for_ever & (arrived >= 0) & (arrived <= deadline)
+        lifetimes = np.where(expired[rows], limits[rows], usual)
+    deadline, arrived = expires(columns.stamp_ns[rows], lifetimes), columns.arrived_ns[rows]
+    unlimited = lifetimes == TIME_MAX // 2
+    in_time = ~unlimited & (arrived >= 0) & (arrived <= deadline)
     details = [{"early_ns": by} for by in (deadline - arrived)[in_time].tolist()]
     return pa.concat_tables(
         [
-            violations(run_id, "C2", "rejected", columns, rows[for_ever]),
+            violations(run_id, "C2", "rejected", columns, rows[unlimited]),
             violations(run_id, "C2", "rejected", columns, rows[in_time], details=details),
         ]
     )

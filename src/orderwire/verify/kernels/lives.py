@@ -83,7 +83,9 @@ def lined_up(table: pa.Table, lives: Lives) -> pa.Table:
         return table
     names = table.schema.names
     process = integers(table, "process")
-    table = _raised(table, "position", lives.ranks(process, integers(table, "time_ns")))
+    table = _offset_by_incarnation(
+        table, "position", lives.ranks(process, integers(table, "time_ns"))
+    )
     if not {"kind", "source", "number", "stamp_ns"} <= set(names):
         return table
     kinds = pa.array([kind.value for kind in _OF_MESSAGES], pa.string())
@@ -91,10 +93,10 @@ def lined_up(table: pa.Table, lives: Lives) -> pa.Table:
     sender = lives.ranks(integers(table, "source"), integers(table, "stamp_ns"))
     sent = pc.equal(table.column("kind"), EventKind.SEND.value).to_numpy()
     sender[sent] = life_in(integers(table, "position"))[sent]
-    return _raised(table, "number", np.where(about, sender, 0))
+    return _offset_by_incarnation(table, "number", np.where(about, sender, 0))
 
 
-def _raised(table: pa.Table, name: str, ranks: I64) -> pa.Table:
+def _offset_by_incarnation(table: pa.Table, name: str, ranks: I64) -> pa.Table:
     at = table.schema.get_field_index(name)
     values = integers(table, name) + (ranks << LIFE_BITS)
     return table.set_column(at, table.schema.field(at), pa.chunked_array([pa.array(values)]))

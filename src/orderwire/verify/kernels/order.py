@@ -33,7 +33,7 @@ def replay(columns: Columns, matches: Matches, steps: Steps) -> tuple[Knowledge,
     wide = numbers.max(initial=0) >= np.iinfo(np.int32).max
     carried = np.zeros((len(numbers), matches.members), np.int64 if wide else np.int32)
     rows = list(carried)
-    known = list(np.zeros((matches.members, matches.members), carried.dtype))
+    clocks = list(np.zeros((matches.members, matches.members), carried.dtype))
     maximum = np.fmax  # Equals np.maximum for integers, but its output argument costs less.
     overtaken: list[int] = []
     for step, process, send, is_send, source, number in zip(
@@ -45,14 +45,14 @@ def replay(columns: Columns, matches: Matches, steps: Steps) -> tuple[Knowledge,
         columns.number[steps.rows[order]].tolist(),
         strict=True,
     ):
-        mine = known[process]
+        clock = clocks[process]
         if is_send:
-            mine[process] = number + 1
-            rows[send][:] = mine
+            clock[process] = number + 1
+            rows[send][:] = clock
         else:
-            if mine.item(source) > number and source != process:
+            if clock.item(source) > number and source != process:
                 overtaken.append(step)
-            maximum(mine, rows[send], mine)
+            maximum(clock, rows[send], clock)
     return carried, np.array(sorted(overtaken), np.int64)
 
 
@@ -105,10 +105,10 @@ def _not_overtaken(
         start, stop = np.searchsorted(process, [at, at + 1]).tolist()
         # A message's clock counts its own send, which is not in its past, so subtract that.
         itself = columns.source[rows[start:stop]] == source
-        told = np.maximum.accumulate(carried[send[start:stop], source] - itself)
+        highest = np.maximum.accumulate(carried[send[start:stop], source] - itself)
         before = np.searchsorted(rows[start:stop], dropped[which])
-        told = np.append(told, -1)[before - 1]  # −1: none was delivered before
-        wrong[which] = (before == 0) | (told <= columns.number[dropped[which]])
+        highest = np.append(highest, -1)[before - 1]  # −1: none was delivered before
+        wrong[which] = (before == 0) | (highest <= columns.number[dropped[which]])
     return violations(run_id, "C2", "not-overtaken", columns, dropped[wrong])
 
 
@@ -125,8 +125,8 @@ def _overtaken_to_oneself(columns: Columns, rows: I64, send: I64, carried: Knowl
     opens[1:] = process[1:] != process[:-1]
     group = np.cumsum(opens) - 1
     step = int(carried.max()) + 1
-    told = np.maximum.accumulate(carried[send, process].astype(np.int64) + group * step)
-    before = np.where(opens[own], 0, told[own - 1] - group[own] * step)
+    highest = np.maximum.accumulate(carried[send, process].astype(np.int64) + group * step)
+    before = np.where(opens[own], 0, highest[own - 1] - group[own] * step)
     return own[before > columns.number[rows[own]]]
 
 
@@ -141,8 +141,8 @@ def _with_witness(
     for pair, which in _groups(pairs):
         start = int(np.searchsorted(process, pair[0]))
         stop = int(np.searchsorted(process, pair[0], side="right"))
-        told = np.maximum.accumulate(carried[send[start:stop], pair[1]])
-        witness[which] = start + np.searchsorted(told, number[which], side="right")
+        highest = np.maximum.accumulate(carried[send[start:stop], pair[1]])
+        witness[which] = start + np.searchsorted(highest, number[which], side="right")
     return rows[late], rows[witness]
 
 

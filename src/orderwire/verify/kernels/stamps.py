@@ -69,9 +69,9 @@ def audit_clocks(
         mine = np.flatnonzero(steps.process == process)
         send, is_send = steps.send[mine], steps.is_send[mine]
         # Sends and deliveries both merge the message's inclusive clock into the process's clock.
-        told = np.maximum.accumulate(inclusive[send], axis=0)
-        before = np.zeros_like(told)
-        before[1:] = told[:-1]
+        merged = np.maximum.accumulate(inclusive[send], axis=0)
+        before = np.zeros_like(merged)
+        before[1:] = merged[:-1]
         differs = is_send & whole[send] & np.any(before != recorded[send], axis=1)
         bad.append(matches.send_rows[send[differs]])
     absent = matches.send_rows[~whole]

@@ -112,10 +112,10 @@ def views_of(columns: GroupColumns) -> Views:
                     stays.append(stay)
                 stay.add(row, number, mask)
         marks.append((row, stay, 0 if stay is None else len(stay.numbers) - 1))
-    return _tabled(columns, stays, marks)
+    return _view_tables(columns, stays, marks)
 
 
-def _tabled(
+def _view_tables(
     columns: GroupColumns,
     stays: list[Stay],
     marks: Sequence[tuple[int, Stay | None, int]],
@@ -132,7 +132,7 @@ def _tabled(
     obliged = np.zeros(shape, np.bool_)
     settled = np.full(shape, NO_VIEW, np.int64)
     passages: dict[tuple[int, int], int] = {}
-    goers: list[tuple[int, int]] = []
+    transitions: list[tuple[int, int]] = []
     for stay in stays:
         final = stay.numbers[-1]
         stays_on = stay.ended and not stay.excluded and final not in left
@@ -143,11 +143,11 @@ def _tabled(
             if stays_on:
                 settled[at] = index[final]
             if following is not None:
-                way = passages.setdefault((number, following), len(passages))
-                goers.append((way, stay.process))
+                change = passages.setdefault((number, following), len(passages))
+                transitions.append((change, stay.process))
     passed = np.zeros((len(passages), columns.members), np.bool_)
-    for way, process in goers:
-        passed[way, process] = True
+    for change, process in transitions:
+        passed[change, process] = True
     view, passage = [], []
     for _, stay_of, place in marks:
         if stay_of is None:
@@ -174,7 +174,7 @@ def _tabled(
 
 def _departed(stays: Sequence[Stay], present: Sequence[int]) -> list[int]:
     """Return the processes that were excluded, are not in the last view, or never joined."""
-    among: dict[int, int] = {}
+    last_view: dict[int, int] = {}
     """Process → the highest view that it is in."""
     installed = {
         (number, mask)
@@ -183,13 +183,13 @@ def _departed(stays: Sequence[Stay], present: Sequence[int]) -> list[int]:
     }
     for number, mask in installed:
         for process in members_of(mask):
-            among[process] = max(number, among.get(process, number))
+            last_view[process] = max(number, last_view.get(process, number))
     last = max((number for number, _ in installed), default=0)
     latest = {stay.process: stay for stay in stays}
-    told = {process for process, stay in latest.items() if stay.excluded}
-    past = {process for process, number in among.items() if number < last}
-    never = set(present) - set(among) if stays else set()
-    return sorted(told | past | never)
+    excluded = {process for process, stay in latest.items() if stay.excluded}
+    past = {process for process, number in last_view.items() if number < last}
+    never = set(present) - set(last_view) if stays else set()
+    return sorted(excluded | past | never)
 
 
 def wrong_views(views: Views) -> list[tuple[str, int, int, dict[str, int]]]:

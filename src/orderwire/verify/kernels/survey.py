@@ -77,7 +77,7 @@ def survey(batches: Iterable[pa.RecordBatch]) -> dict[str, Survey]:
         for name in names:
             mine = batch if len(names) == 1 else batch.filter(pc.equal(column, name))
             kept = found.setdefault(name, [])
-            kept.append(_look(name, mine))
+            kept.append(_survey_batch(name, mine))
             if len(kept) == _BATCHES_MAX:
                 kept[:] = [join_surveys(kept)]
     return {name: join_surveys(kept) for name, kept in sorted(found.items())}
@@ -118,7 +118,7 @@ def window_of(age_ns: int, ahead_ns: int) -> int:
     return 0 if TIME_MIN in (age_ns, ahead_ns) else max(0, age_ns + ahead_ns)
 
 
-def _look(run_id: str, batch: pa.RecordBatch) -> Survey:
+def _survey_batch(run_id: str, batch: pa.RecordBatch) -> Survey:
     time_ns = batch.column("time_ns").to_numpy()
     age_ns = time_ns - batch.column("stamp_ns").to_numpy()
     kind = batch.column("kind")

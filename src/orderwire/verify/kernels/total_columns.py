@@ -40,7 +40,7 @@ GROUP_KINDS = tuple(
     )
 )
 """Kinds of events that they read."""
-_ROOMY = 4
+_SPARSITY_MAX = 4
 """Messages are indexed by subtraction if that needs at most this many indices per row."""
 
 
@@ -121,7 +121,7 @@ def name_messages(rows: I64, source: I64, number: I64) -> Names:
     np.minimum.at(lowest, which, number)
     np.maximum.at(highest, which, number)
     # Test in floating point, because the ranges in a corrupt trace may overflow 64 bits.
-    if np.sum(highest.astype(float) - lowest.astype(float) + 1) <= _ROOMY * len(rows) + 1024:
+    if np.sum(highest.astype(float) - lowest.astype(float) + 1) <= _SPARSITY_MAX * len(rows) + 1024:
         sizes = highest - lowest + 1
         base = np.cumsum(sizes) - sizes
         return Names(int(sizes.sum()), rows, base[which] + number - lowest[which])

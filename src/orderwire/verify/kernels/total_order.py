@@ -102,7 +102,9 @@ def _disagreements(
     from scipy.sparse import csr_matrix
 
     _, message = np.unique(message, return_inverse=True)
-    who, starts, log = np.unique(columns.process[rows], return_index=True, return_inverse=True)
+    processes, starts, log = np.unique(
+        columns.process[rows], return_index=True, return_inverse=True
+    )
     places = csr_matrix((np.arange(len(rows)), (message, log)))
     conforms = _conforming(message, log)
     deviant = places[:, ~conforms]
@@ -130,7 +132,7 @@ def _disagreements(
         return no_violations()
     other, late, early, late_there, early_there, times = np.concatenate(found, axis=1)
     position = columns.position[rows]
-    details = who[other], position[late_there], position[early_there], times
+    details = processes[other], position[late_there], position[early_there], times
     names = ("other", "position_there", "witness_position_there", "late")
     return violations(
         run_id,
@@ -184,17 +186,17 @@ def _cycles(run_id: str, columns: GroupColumns, rows: I64, message: I64, knots: 
     sizes = np.bincount(knots[messages])
     lowest = np.sort(messages[np.unique(knots[messages], return_index=True)[1]])
     found = [(start, _cycle(after, start)) for start in lowest.tolist()]
-    nobody = np.full(len(found), -1, np.int64)
+    unset = np.full(len(found), -1, np.int64)
     firsts = np.array([name(start) for start, _ in found], np.int64).reshape(-1, 2)
     nexts = np.array([name(steps[1][0]) for _, steps in found], np.int64).reshape(-1, 2)
     return violation_rows(
         run_id,
         "T2",
         "cycle",
-        process=nobody,
+        process=unset,
         source=firsts[:, 0],
         number=firsts[:, 1],
-        witness=Witness(nexts[:, 0], nexts[:, 1], nobody),
+        witness=Witness(nexts[:, 0], nexts[:, 1], unset),
         details=[
             {
                 "messages": int(sizes[knots[start]]),

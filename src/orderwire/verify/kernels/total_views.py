@@ -36,16 +36,16 @@ def atomicity(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
     view = np.where(mark >= 0, views.view[mark], NO_VIEW)
     passage = np.where(mark >= 0, views.passage[mark], -1)
     order = np.argsort(message, kind="stable")
-    told = _told_by(columns, rows, message)
+    mask_rows = _destination_rows(columns, rows, message)
     owed: dict[str, dict[tuple[int, int], int]] = {"missing": {}, "messages": {}}
     """By kind: (message, process that lacks it) → row of the lowest process's witness delivery."""
     for block in _blocks(message[order], columns.members):
         mine = order[block]
         some = (rows[mine], message[mine], view[mine], passage[mine])
-        for kind, *found in _owed(columns, views, *some, told):
+        for kind, *found in _owed(columns, views, *some, mask_rows):
             known = owed[kind]
-            for name, who, row in zip(*(values.tolist() for values in found), strict=True):
-                known[name, who] = min(row, known.get((name, who), row))
+            for name, process, row in zip(*(values.tolist() for values in found), strict=True):
+                known[name, process] = min(row, known.get((name, process), row))
     tables = [
         _owed_table(run_id, check, kind, columns, views, owed[kind])
         for check, kind in (("T3", "missing"), ("T4", "messages"))
@@ -53,29 +53,29 @@ def atomicity(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
     return pa.concat_tables([*tables, _undelivered(run_id, columns, views)])
 
 
-def _told_by(columns: GroupColumns, rows: I64, message: I64) -> I64:
+def _destination_rows(columns: GroupColumns, rows: I64, message: I64) -> I64:
     """Return the row that records each message's destinations, or −1 if none does."""
-    told = np.full(columns.names.count, -1, np.int64)
+    mask_rows = np.full(columns.names.count, -1, np.int64)
     sent, sent_message = columns.sends
-    told[sent_message] = sent
+    mask_rows[sent_message] = sent
     lengths = pa.compute.binary_length(columns.destinations).to_numpy(zero_copy_only=False)
-    telling = np.flatnonzero(lengths[rows] > 0)[::-1]
-    told[message[telling]] = rows[telling]
-    return told
+    with_mask = np.flatnonzero(lengths[rows] > 0)[::-1]
+    mask_rows[message[with_mask]] = rows[with_mask]
+    return mask_rows
 
 
 def lacking(columns: GroupColumns, among: Bools) -> Bools:
     """Mark the messages in `among` that some destination has not delivered."""
     rows, message = columns.deliveries
-    told = _told_by(columns, rows, message)
-    names = np.flatnonzero(among & (told >= 0))
+    mask_rows = _destination_rows(columns, rows, message)
+    names = np.flatnonzero(among & (mask_rows >= 0))
     at = np.full(columns.names.count, -1, np.int64)
     at[names] = np.arange(len(names))
-    asked = _bits(columns, told[names])
+    pending = _bits(columns, mask_rows[names])
     here = at[message] >= 0
-    asked[at[message[here]], columns.process[rows[here]]] = False
+    pending[at[message[here]], columns.process[rows[here]]] = False
     found = np.zeros(columns.names.count, np.bool_)
-    found[names[np.any(asked, axis=1)]] = True
+    found[names[np.any(pending, axis=1)]] = True
     return found
 
 
@@ -96,17 +96,17 @@ def _owed(
     message: I64,
     view: I64,
     passage: I64,
-    told: I64,
+    mask_rows: I64,
 ) -> Iterator[tuple[str, I64, I64, I64]]:
     """Yield a sorted block's missing deliveries, as kind, messages, processes and witness rows."""
     opens = np.ones(len(message), np.bool_)
     opens[1:] = message[1:] != message[:-1]
     names, at = message[opens], np.cumsum(opens) - 1
-    known = told[names] >= 0
-    asked = np.zeros((len(names), columns.members), np.bool_)
-    asked[known] = _bits(columns, told[names[known]])
-    asked[at, columns.process[rows]] = False  # Clear the destinations that delivered it.
-    lacking = np.flatnonzero(np.any(asked, axis=1))
+    known = mask_rows[names] >= 0
+    pending = np.zeros((len(names), columns.members), np.bool_)
+    pending[known] = _bits(columns, mask_rows[names[known]])
+    pending[at, columns.process[rows]] = False  # Clear the destinations that delivered it.
+    lacking = np.flatnonzero(np.any(pending, axis=1))
     open_ = np.flatnonzero(np.isin(at, lacking) & (view != NO_VIEW))
     if len(open_) == 0:
         return
@@ -116,7 +116,7 @@ def _owed(
     ):
         if len(table) == 0:
             continue
-        owes = asked[at[open_]] & table[key] & (key >= 0)[:, None]
+        owes = pending[at[open_]] & table[key] & (key >= 0)[:, None]
         which, process = np.nonzero(owes)
         yield kind, message[open_[which]], process, rows[open_[which]]
 
@@ -165,9 +165,9 @@ def _owed_table(
 def _undelivered(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
     """Report messages that no process delivered, although sender and destination survived."""
     sent, message = columns.sends
-    handed = np.zeros(columns.names.count, np.bool_)
-    handed[columns.deliveries[1]] = True
-    sent = sent[~handed[message]]
+    delivered = np.zeros(columns.names.count, np.bool_)
+    delivered[columns.deliveries[1]] = True
+    sent = sent[~delivered[message]]
     mark = views.mark_of(sent, columns)
     # A message sent outside any view belongs to the sender's next view.
     early = (mark < 0) | (views.view[mark] == NO_VIEW)

@@ -48,8 +48,8 @@ def waits(columns: Columns, matches: Matches, settings: RunSettings) -> Waits:
     known = arrived >= 0
     rows, send, arrived = rows[known], send[known], arrived[known]
     resolved = np.minimum(carried[send, columns.process[rows]], deadline[send])
-    lawful = np.maximum(arrived, resolved)
-    return Waits(rows, lawful - arrived, columns.clock_ns[rows] - lawful)
+    earliest = np.maximum(arrived, resolved)
+    return Waits(rows, earliest - arrived, columns.clock_ns[rows] - earliest)
 
 
 def waiting(
@@ -117,10 +117,10 @@ def _passed_over(columns: Columns, matches: Matches, steps: Steps, deadline: I64
     forced = ~steps.is_send & (clock >= deadline[steps.send])
     for process in np.unique(steps.process[forced]).tolist():
         mine = forced & (steps.process == process)
-        told = np.maximum.accumulate(carried[steps.send[mine]], axis=0)
+        highest = np.maximum.accumulate(carried[steps.send[mine]], axis=0)
         when = np.append(clock[mine], NEVER)
         for source in range(matches.members):
             sent = np.flatnonzero(sources == source)
-            first = np.searchsorted(told[:, source], numbers[sent], side="right")
+            first = np.searchsorted(highest[:, source], numbers[sent], side="right")
             passed[sent, process] = when[first]
     return passed

@@ -38,25 +38,29 @@ def causal_chain(
     order = replay_order(steps, columns.time_ns[steps.rows])
     before: dict[int, int] = {}
     """Row of an event of the chain → row of the event before it."""
-    knows: dict[int, int] = {}
+    first_dependent: dict[int, int] = {}
     """Process → row of its first event that has the earlier message in its past."""
-    told: dict[int, int] = {}
+    successor_sends: dict[int, int] = {}
     """Message index → row of its send, for `earlier` and each message that causally follows it."""
     for step in order.tolist():
         row, process, send = int(steps.rows[step]), int(steps.process[step]), int(steps.send[step])
         if steps.is_send[step]:
             name = (int(columns.source[row]), int(columns.number[row]))
             if name == earlier:
-                knows.setdefault(process, row)
-                told[send] = row
-            elif process in knows:
-                told[send] = row
-                before[row] = knows[process]
+                first_dependent.setdefault(process, row)
+                successor_sends[send] = row
+            elif process in first_dependent:
+                successor_sends[send] = row
+                before[row] = first_dependent[process]
             if name == later:
-                return _walked(columns, before, row) if send in told and row in before else []
-        elif process not in knows and send in told:
-            knows[process] = row
-            before[row] = told[send]
+                return (
+                    _walked(columns, before, row)
+                    if send in successor_sends and row in before
+                    else []
+                )
+        elif process not in first_dependent and send in successor_sends:
+            first_dependent[process] = row
+            before[row] = successor_sends[send]
     return []
 
 

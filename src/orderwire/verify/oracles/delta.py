@@ -80,7 +80,7 @@ def _liveness_of(
     for event in timeline.discards:
         key = (event.source, event.number)
         discarded.add(key)
-        why = _misjudged(history, timeline, event, delivered=key in delivered)
+        why = _discard_error(history, timeline, event, delivered=key in delivered)
         if why:
             yield event, why
     if timeline.ended:
@@ -90,7 +90,7 @@ def _liveness_of(
                 yield event, "arrived, and was neither delivered nor discarded"
 
 
-def _misjudged(history: History, timeline: Timeline, discard: Event, *, delivered: bool) -> str:
+def _discard_error(history: History, timeline: Timeline, discard: Event, *, delivered: bool) -> str:
     """Return why this discard is unjustified, or an empty string."""
     message = history.by_key.get((discard.source, discard.number))
     lifetime_ns = history.lifetime_ns

@@ -91,8 +91,8 @@ class Domain:
     def __init__(self, events: Iterable[Event], settings: RunSettings) -> None:
         self.events = sorted(events, key=lambda event: (event.process, event.position))
         self.settings = settings
-        told = settings.discovery
-        self.promise = told if isinstance(told, DiscoveryRun) else DiscoveryRun()
+        discovery = settings.discovery
+        self.promise = discovery if isinstance(discovery, DiscoveryRun) else DiscoveryRun()
         self.end_ns = max((event.time_ns for event in self.events), default=0) + 1
         self.cuts = [(process, time_ns) for process, time_ns in self._cuts()]
         changes = {e.time_ns for e in self.events if e.kind in _CHANGES}
@@ -154,8 +154,8 @@ class Domain:
             (
                 version
                 for life in self.lives
-                for told, when, version in life.told
-                if told == incarnation and when <= time_ns and when < life.end_ns
+                for announcer, when, version in life.told
+                if announcer == incarnation and when <= time_ns and when < life.end_ns
             ),
             default=0,
         )
@@ -213,27 +213,27 @@ class Domain:
 
     def _unlisted(self) -> Iterator[Finding]:
         for life in self.lives:
-            told: set[Life] = set()
+            reported: set[Life] = set()
             for time_ns in self.instants:
                 listed = [of for _, of in self.rightly(life, time_ns)]
                 for other in self.lives:
                     there = life.member(time_ns) and other.member(time_ns) and other is not life
                     if not there or other in listed:
-                        told.discard(other)
-                    elif self.quiet(time_ns) and other not in told:
-                        told.add(other)
+                        reported.discard(other)
+                    elif self.quiet(time_ns) and other not in reported:
+                        reported.add(other)
                         yield Finding("D1", "missing", life.process, -1, time_ns, other.process, -1)
 
     def _listed_wrongly(self) -> Iterator[Finding]:
         for life in self.lives:
-            told: set[tuple[int, str]] = set()
+            reported: set[tuple[int, str]] = set()
             for time_ns in self.instants:
                 if not (life.lives(time_ns) and self.quiet(time_ns)):
                     continue
                 for event in self.listed(life, time_ns).values():
                     kind = self.wrong(event, time_ns)
-                    if kind and (event.position, kind) not in told:
-                        told.add((event.position, kind))
+                    if kind and (event.position, kind) not in reported:
+                        reported.add((event.position, kind))
                         yield self._at("D1", kind, event, time_ns)
 
     def _without_id(self) -> Iterator[Finding]:
@@ -279,8 +279,8 @@ class Domain:
     def _ids(self) -> Iterator[Finding]:
         tenures = [tenure for life in self.lives for tenure in life.tenures()]
         for event, since, until in tenures:
-            rivals = [t for t in tenures if who(t[0])[0] == who(event)[0] and t[0] is not event]
-            if any(t[2] <= since and who(t[0]) >= who(event) for t in rivals):
+            same_id = [t for t in tenures if who(t[0])[0] == who(event)[0] and t[0] is not event]
+            if any(t[2] <= since and who(t[0]) >= who(event) for t in same_id):
                 yield self._own("not-newer", event, since)
             key = (since, event.process, event.position)
             shared = [
@@ -289,7 +289,7 @@ class Domain:
                 if since <= time_ns < until
                 and self.quiet(time_ns)
                 and any(
-                    (t[1], t[0].process, t[0].position) < key and time_ns < t[2] for t in rivals
+                    (t[1], t[0].process, t[0].position) < key and time_ns < t[2] for t in same_id
                 )
             ]
             if shared:
@@ -308,8 +308,8 @@ class Domain:
                     continue
                 same = before is not None and who(before) == who(event)
                 older = same and before is not None and version(event) < version(before)
-                unheard_of = self.settings.is_open and self.span(who(event)) is None
-                if (older or highest.get(peer, number) > number) and not unheard_of:
+                untraced = self.settings.is_open and self.span(who(event)) is None
+                if (older or highest.get(peer, number) > number) and not untraced:
                     yield self._at("D4", "backwards", event, event.time_ns)
                 highest[peer] = max(number, highest.get(peer, number))
                 view[peer] = event
@@ -377,11 +377,11 @@ class Domain:
         A process begins a new timeline with each START.
         """
         for process in sorted({event.process for event in self.events}):
-            mine = [event for event in self.events if event.process == process]
-            begun = [event.time_ns for event in mine if event.kind is EventKind.START][1:]
+            timeline = [event for event in self.events if event.process == process]
+            begun = [event.time_ns for event in timeline if event.kind is EventKind.START][1:]
             for since, until in zip([-(2**62), *begun], [*begun, 2**62], strict=True):
-                part = [event for event in mine if since <= event.time_ns < until]
-                told = any(
+                part = [event for event in timeline if since <= event.time_ns < until]
+                has_end = any(
                     since <= event.time_ns < until
                     and (
                         (event.kind is EventKind.END and event.process == process)
@@ -389,12 +389,12 @@ class Domain:
                     )
                     for event in self.events
                 )
-                if part and not told:
+                if part and not has_end:
                     yield process, max(event.time_ns for event in part) + 1
 
     def _lives(self) -> Iterator[Life]:
         for process in sorted({event.process for event in self.events}):
-            mine = [event for event in self.events if event.process == process]
+            timeline = [event for event in self.events if event.process == process]
             elsewhere = [
                 event.time_ns
                 for event in self.events
@@ -403,7 +403,7 @@ class Domain:
                 and event.process != process
             ]
             life: Life | None = None
-            for event in mine:
+            for event in timeline:
                 begins = event.kind is EventKind.BOOT
                 begins |= event.kind is EventKind.ADOPT and life is None
                 ends = event.kind is EventKind.LEAVE
@@ -412,11 +412,11 @@ class Domain:
                     yield self._ended(life, event.time_ns)
                     life = None
                 if begins:
-                    told = [time_ns for time_ns in elsewhere if time_ns > event.time_ns]
-                    end_ns = min([self.end_ns, *told])
+                    gone_times = [time_ns for time_ns in elsewhere if time_ns > event.time_ns]
+                    end_ns = min([self.end_ns, *gone_times])
                     life = Life(process, event.position, event.time_ns, end_ns, end_ns)
                 if life is not None and event.kind in (EventKind.ADOPT, EventKind.UPDATE):
-                    self._tell(life, event)
+                    self._record_announcement(life, event)
             if life is not None:
                 yield self._ended(life, self.end_ns)
 
@@ -427,7 +427,7 @@ class Domain:
         life.end_ns = min([life.over_ns, *maybe])
         return life
 
-    def _tell(self, life: Life, event: Event) -> None:
+    def _record_announcement(self, life: Life, event: Event) -> None:
         held = who(life.adoptions[-1]) if life.adoptions else None
         if event.kind is EventKind.ADOPT and who(event) != held:
             life.adoptions.append(event)

@@ -229,7 +229,7 @@ class Group:
                 if view.number <= before.number:
                     yield _at("backwards", view, before.position)
                 for other in self.stays:
-                    way = _way(other.numbers(), before.number, view.number)
+                    way = _views_between(other.numbers(), before.number, view.number)
                     if len(way) > 2:
                         at = other.numbers().index(way[-1])
                         yield _at("skipped", view, other.views[at - 1].position)
@@ -298,7 +298,7 @@ def _at(kind: str, view: Event, witness: int) -> Row:
     return "T4", kind, view.process, view.position, -1, view.number, -1, -1, witness
 
 
-def _way(numbers: Sequence[int], start: int, end: int) -> Sequence[int]:
+def _views_between(numbers: Sequence[int], start: int, end: int) -> Sequence[int]:
     """Return the views from `start` to `end` inclusive, or none if either is absent."""
     if start not in numbers or end not in numbers:
         return ()

@@ -222,7 +222,7 @@ def events_from(table: pa.Table) -> Iterable[Event]:
     The events of several writers are merged into one sequence. Raises TraceError.
     """
     if table.column("writer").null_count == table.num_rows:
-        return (event for _, _, event in _noted(table, whole=True))
+        return (event for _, _, event in _writer_events(table, whole=True))
     parts = parts_from(table)
     return merged(parts.own, parts.written, parts.holes)
 
@@ -230,11 +230,11 @@ def events_from(table: pa.Table) -> Iterable[Event]:
 def parts_from(table: pa.Table) -> Parts:
     """Group one partition's events by writer. Raises TraceError."""
     column = table.column("writer")
-    own = [event for _, _, event in _noted(table.filter(pc.is_null(column)), whole=True)]
+    own = [event for _, _, event in _writer_events(table.filter(pc.is_null(column)), whole=True)]
     written: dict[str, list[Noted]] = {}
     holes: list[Missing] = []
     for writer in sorted(pc.unique(column.drop_null()).to_pylist()):
-        noted = list(_noted(table.filter(pc.equal(column, writer)), whole=False))
+        noted = list(_writer_events(table.filter(pc.equal(column, writer)), whole=False))
         written[writer] = [Noted(time_ns, event) for _, time_ns, event in noted]
         lacking = sum(
             position - before - 1
@@ -245,7 +245,7 @@ def parts_from(table: pa.Table) -> Parts:
     return Parts(own, written, holes)
 
 
-def _noted(table: pa.Table, *, whole: bool) -> Iterator[tuple[int, int, Event]]:
+def _writer_events(table: pa.Table, *, whole: bool) -> Iterator[tuple[int, int, Event]]:
     """Yield the position, time and event of one writer's rows, sorted by position.
 
     Duplicate rows and missing positions are allowed unless `whole` is set. Raises TraceError.

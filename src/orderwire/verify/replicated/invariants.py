@@ -214,7 +214,7 @@ class Breach(msgspec.Struct, frozen=True, gc=False):
     sentence: str
 
 
-def _due(event: Delivered, committed: list[str | None]) -> list[tuple[int, str]]:
+def _expected_records(event: Delivered, committed: list[str | None]) -> list[tuple[int, str]]:
     """Return the records that a fetch must contain, given the committed messages by offset."""
     return [
         (offset, message)
@@ -243,7 +243,7 @@ class Judge:
         self._sent: dict[str, int] = {}
         self._session: dict[str, tuple[str, int]] = {}
         self._newest: dict[str, int] = {}
-        self._original: dict[int, int] = {}
+        self._leaders: dict[int, int] = {}
         self._high: dict[tuple[int, int], int] = {}
         self._round = (-1, -1)
         """Epoch and syncStart."""
@@ -265,7 +265,7 @@ class Judge:
             case Requested():
                 self._requested(event)
             case Acknowledged():
-                self._told(event)
+                self._check_acknowledged(event)
             case Delivered():
                 self._delivered(event)
             case Committed():
@@ -275,17 +275,17 @@ class Judge:
             case OnDisk():
                 self._on_disk(event)
             case Elected(epoch, broker):
-                first = self._original.setdefault(epoch, broker)
+                first = self._leaders.setdefault(epoch, broker)
                 if first != broker:
-                    self._say("I7", f"epoch {epoch} has two leaders, {first} and {broker}")
+                    self._report("I7", f"epoch {epoch} has two leaders, {first} and {broker}")
             case RoundEnd(epoch, start, end):
                 if end < start:
-                    self._say("I6", f"syncEnd {end} lies before syncStart {start}")
+                    self._report("I6", f"syncEnd {end} lies before syncStart {start}")
                 if start < self._round[1]:
-                    self._say("I6", f"syncStart went back from {self._round} to {epoch, start}")
+                    self._report("I6", f"syncStart went back from {self._round} to {epoch, start}")
                 self._round = (epoch, start)
             case TookLower(broker, epoch, known):
-                self._say("I7", f"{broker} knew epoch {known} but stored data of epoch {epoch}")
+                self._report("I7", f"{broker} knew epoch {known} but stored data of epoch {epoch}")
             case Republished(new_offset):
                 self._republished.add(new_offset)
                 self._late.pop(new_offset, None)
@@ -299,7 +299,7 @@ class Judge:
                 # An incarnation that has reported no high watermark yet cannot lower it.
                 before = self._high.get((broker, life))
                 if lost is None or (before is not None and before < lost and not empty):
-                    self._say(
+                    self._report(
                         "I6",
                         f"the high watermark of {broker} went back to {high_watermark}, but only"
                         f" records from {self._lost_from} on were lost",
@@ -310,7 +310,7 @@ class Judge:
             case Missing():
                 self.lacks = True
 
-    def _say(self, invariant: str, sentence: str, *, absent: bool = False) -> None:
+    def _report(self, invariant: str, sentence: str, *, absent: bool = False) -> None:
         """Record a violation. One that rests on an `absent` event needs a complete history."""
         if absent and self.lacks:
             return
@@ -324,7 +324,7 @@ class Judge:
             if event.unclean:
                 break
             if batch.first == start and self.truth.get(start) == batch:
-                self._say("I6", f"{batch} is reported lost, but an in-sync replica has it")
+                self._report("I6", f"{batch} is reported lost, but an in-sync replica has it")
         self._lost_from = min(start, start if self._lost_from is None else self._lost_from)
         self._round = (event.epoch, min(self._round[1], start))
         self._log_start = min(self._log_start, start)
@@ -357,23 +357,23 @@ class Judge:
                 self._sent[event.session] = number + 1
                 self._session[message] = (event.session, number)
 
-    def _told(self, event: Acknowledged) -> None:
+    def _check_acknowledged(self, event: Acknowledged) -> None:
         """[I1] An acks=all acknowledgement requires a commit at the acknowledged offset."""
         for place, message in enumerate(event.messages, event.base_offset):
-            said = self._acknowledged.get(message)
-            if said is not None and said[0] != place:
-                self._say("I5", f"{message} was acknowledged at {said[0]} and at {place}")
-            acks = -1 if said is not None and said[1] == -1 else event.acks
+            earlier = self._acknowledged.get(message)
+            if earlier is not None and earlier[0] != place:
+                self._report("I5", f"{message} was acknowledged at {earlier[0]} and at {place}")
+            acks = -1 if earlier is not None and earlier[1] == -1 else event.acks
             self._acknowledged[message] = (place, acks)
             if event.acks == -1 and self._committed.get(message) != place:
                 at = self._committed.get(message)
-                said_of = f"{message} is acknowledged at {place}; it is committed at {at}"
-                self._say("I1", said_of, absent=at is None)
+                sentence = f"{message} is acknowledged at {place}; it is committed at {at}"
+                self._report("I1", sentence, absent=at is None)
 
     def _delivered(self, event: Delivered) -> None:
         """[I3] A fetch returns exactly the committed messages of its range, in order."""
         if event.next_position > event.high_watermark:
-            self._say(
+            self._report(
                 "I3",
                 f"{event.consumer} read to {event.next_position} at {event.broker}, whose high"
                 f" watermark is {event.high_watermark}",
@@ -382,20 +382,20 @@ class Judge:
         if (
             before is not None
             and event.next_position <= len(before)
-            and list(event.records) == _due(event, before)
+            and list(event.records) == _expected_records(event, before)
         ):
             return  # The same read would have been valid just before the loss.
         if event.next_position > self.end:
             self._passed.append(event)
-            said = f"{event.consumer} passed {self.end}, which is not committed"
-            self._say("I3", said, absent=True)
+            sentence = f"{event.consumer} passed {self.end}, which is not committed"
+            self._report("I3", sentence, absent=True)
             return
         self._compare_delivery(event)
 
     def _compare_delivery(self, event: Delivered) -> None:
-        due = _due(event, self._message_at)
+        due = _expected_records(event, self._message_at)
         if list(event.records) != due:
-            self._say(
+            self._report(
                 "I3",
                 f"{event.consumer} went from {event.position} to {event.next_position} at"
                 f" {event.broker} with {list(event.records)}; committed are {due}",
@@ -409,7 +409,7 @@ class Judge:
             self._unaware.pop(event.broker, None)
             high = 0
         if event.high_watermark < high:
-            self._say(
+            self._report(
                 "I6",
                 f"the high watermark of {event.broker} went back from {high} to"
                 f" {event.high_watermark}",
@@ -420,11 +420,11 @@ class Judge:
             if batch.last < at:
                 continue
             if batch.first > at:
-                self._say("I10", f"{event.broker} commits {batch.first} after {at - 1}")
+                self._report("I10", f"{event.broker} commits {batch.first} after {at - 1}")
             at = batch.last + 1
             self._commit(event.broker, batch)
         if at < event.high_watermark:
-            self._say(
+            self._report(
                 "I10", f"{event.broker} reports {event.high_watermark}, but its log ends at {at}"
             )
 
@@ -432,14 +432,14 @@ class Judge:
         known = self.truth.get(batch.first)
         if known is not None:
             if known != batch:
-                self._say("I2", f"{broker} has {batch}, but committed is {known}")
+                self._report("I2", f"{broker} has {batch}, but committed is {known}")
             return
         if batch.first < self.end:
-            self._say("I2", f"{broker} commits {batch} below the committed offset {self.end}")
+            self._report("I2", f"{broker} commits {batch} below the committed offset {self.end}")
             return
         self._message_at += [None] * (batch.first - self.end)
         if not batch.seal and len(batch.messages) != batch.last - batch.first + 1:
-            self._say("I10", f"{batch} has {len(batch.messages)} messages")
+            self._report("I10", f"{batch} has {len(batch.messages)} messages")
         self.truth[batch.first] = batch
         self.end = batch.last + 1
         if batch.seal:
@@ -453,19 +453,19 @@ class Judge:
         """[I5, I9]"""
         first = self._committed.setdefault(message, offset)
         if first != offset:
-            self._say("I5", f"{message} is committed at {first} and at {offset}")
+            self._report("I5", f"{message} is committed at {first} and at {offset}")
             return
         place = self._session.get(message)
         if place is None:
-            said = f"{message} is committed at {offset}, but was never sent"
-            self._say("I5", said, absent=True)
+            sentence = f"{message} is committed at {offset}, but was never sent"
+            self._report("I5", sentence, absent=True)
             return
         session, number = place
         newest = self._newest.get(session, -1)
         if number < newest:
             if base not in self._republished:
-                said = f"{message} of {session} is committed at {offset}, after a later one"
-                self._late[base] = said
+                sentence = f"{message} of {session} is committed at {offset}, after a later one"
+                self._late[base] = sentence
             return
         self._newest[session] = number
 
@@ -476,7 +476,7 @@ class Judge:
         for batch in event.batches:
             # Batches below the log start may be partly deleted.
             if end is not None and batch.first != end and batch.first > self._log_start:
-                self._say("I10", f"{event.broker} has {batch.first} after {end - 1}")
+                self._report("I10", f"{event.broker} has {batch.first} after {end - 1}")
             end = batch.last + 1
             below[batch.first] = batch
         limit = self.end if event.in_sync else event.high_watermark or 0
@@ -486,14 +486,16 @@ class Judge:
             held = below.get(first)
             if held == batch:
                 continue
-            self._say("I2", f"{event.broker} holds {held}, but committed is {batch}")
+            self._report("I2", f"{event.broker} holds {held}, but committed is {batch}")
             for message in batch.messages:
                 if self._acknowledged.get(message, (0, 0))[1] == -1:
-                    self._say("I1", f"{event.broker} has lost {message}, acknowledged (acks=all)")
+                    self._report(
+                        "I1", f"{event.broker} has lost {message}, acknowledged (acks=all)"
+                    )
         if event.high_watermark is not None and event.high_watermark > max(
             end or 0, self._log_start
         ):
-            self._say(
+            self._report(
                 "I10", f"{event.broker} reports {event.high_watermark}, but its log ends at {end}"
             )
 
@@ -504,20 +506,20 @@ class Judge:
         for message, (offset, acks) in self._acknowledged.items():
             gone = message not in event.messages and offset >= self._log_start
             if acks == 1 and gone and self._committed.get(message, -1) < 0:
-                said = f"{message}, acknowledged at {offset}, is on no disk"
-                self._say("I4", said, absent=True)
+                sentence = f"{message}, acknowledged at {offset}, is on no disk"
+                self._report("I4", sentence, absent=True)
 
     def _settled(self, event: Settled) -> None:
         """[I4, I8, I9]"""
-        for said in self._late.values():
-            self._say("I9", said, absent=True)
+        for sentence in self._late.values():
+            self._report("I9", sentence, absent=True)
         if event.in_sync != event.replicas:
-            self._say("I8", f"the ISR is {event.in_sync} of {event.replicas}")
+            self._report("I8", f"the ISR is {event.in_sync} of {event.replicas}")
         for message in self.uncommitted():
             offset, acks = self._acknowledged[message]
             if acks == -1 or not event.acks_one_lost:
-                said = f"{message}, acknowledged at {offset} (acks {acks}), is not committed"
-                self._say("I8", said, absent=True)
+                sentence = f"{message}, acknowledged at {offset} (acks {acks}), is not committed"
+                self._report("I8", sentence, absent=True)
 
     def uncommitted(self) -> list[str]:
         """Return the messages that were acknowledged but are not committed.
@@ -544,7 +546,7 @@ class Judge:
         return (
             self._acknowledged,
             self._session,
-            self._original,
+            self._leaders,
             self._round,
             self._log_start,
             self._republished,

@@ -48,7 +48,7 @@ _PHASES: Mapping[type, int] = {
     )
     for kind in kinds
 }
-_TOGETHER = -1
+_ALL_INCARNATIONS = -1
 """The pseudo-incarnation for a broker's commits, merged over all its incarnations."""
 
 
@@ -77,19 +77,21 @@ def merged(
     A `Missing` event reports each gap: unrecorded commits, elections or client requests, and the
     offsets after a loss.
     """
-    told = [(each.time_ns, each.event) for noted in written.values() for each in noted]
-    losses = [event for _, event in told if isinstance(event, Lost)]
-    told = [(at, event) for at, event in told if not isinstance(event, Lost)]
+    recorded = [(each.time_ns, each.event) for noted in written.values() for each in noted]
+    losses = [event for _, event in recorded if isinstance(event, Lost)]
+    recorded = [(at, event) for at, event in recorded if not isinstance(event, Lost)]
     losses = [event for event in losses if event.unclean or event.end > event.start]
     if losses:
         start = min(event.start for event in losses)
-        told = [(at, kept) for at, event in told if (kept := _before(event, start)) is not None]
+        recorded = [
+            (at, kept) for at, event in recorded if (kept := _before(event, start)) is not None
+        ]
         own = [kept for event in own if (kept := _before(event, start)) is not None]
         holes = [*holes, Missing(f"records after offset {start}, where syncStart moved back", 0)]
     events: list[Event] = [*holes, *own]
-    commits = [event for _, event in told if isinstance(event, Committed)]
+    commits = [event for _, event in recorded if isinstance(event, Committed)]
     runs = _runs(commits)
-    for _, event in sorted(told, key=lambda each: each[0]):
+    for _, event in sorted(recorded, key=lambda each: each[0]):
         if not isinstance(event, Committed):
             events.append(event)
     for commit in commits:
@@ -140,14 +142,14 @@ def _runs(commits: Sequence[Committed]) -> list[_Run]:
     runs: list[_Run] = []
     for broker, batches in of.items():
         current: _Run | None = None
-        odd = _TOGETHER
+        odd = _ALL_INCARNATIONS
         for batch in sorted(batches, key=lambda batch: (batch.first, batch.last)):
             if current is not None and batch.first < current.end:
                 odd -= 1
                 runs.append(_Run(broker, odd, batch.first, batch.last + 1, [batch]))
                 continue
             if current is None or batch.first > current.end:
-                current = _Run(broker, _TOGETHER, batch.first, batch.first, [])
+                current = _Run(broker, _ALL_INCARNATIONS, batch.first, batch.first, [])
                 runs.append(current)
             current.batches.append(batch)
             current.end = batch.last + 1

@@ -198,7 +198,7 @@ class LiveRun:
 
         Events that were already audited are ignored, since at-least-once delivery may repeat them.
         """
-        found = self._learn(table)
+        found = self._read_settings(table)
         if not self.finished:
             self._find_truncated(table)
         settings = self.state.settings
@@ -208,12 +208,12 @@ class LiveRun:
         elif not self.finished:
             wrong = self._views.feed(table, settings)
             found = merge([found, self._count(wrong)])
-        if self._alone:
-            return merge([found, self._feed_alone(table)])
+        if self._discovery_only:
+            return merge([found, self._feed_discovery_only(table)])
         fresh = table.select(list(_NAMES)).cast(_HELD)
         self._held = pa.concat_tables([self._held, fresh]).combine_chunks()
         if self.finished:
-            self._note_late(columns_of(lined_up(fresh, self._lives)))
+            self._count_late(columns_of(lined_up(fresh, self._lives)))
             self._held = _HELD.empty_table()
             return no_violations()
         if settings is None:
@@ -257,10 +257,10 @@ class LiveRun:
     def _discovers(self) -> bool:
         """Whether the run may have discovery events to check."""
         settings = self.state.settings
-        return settings is None or self._alone or settings.discovery is not msgspec.UNSET
+        return settings is None or self._discovery_only or settings.discovery is not msgspec.UNSET
 
     @property
-    def _alone(self) -> bool:
+    def _discovery_only(self) -> bool:
         """Whether the run has only discovery, and no order."""
         settings = self.state.settings
         return settings is not None and settings.algorithm == NO_ORDER
@@ -269,21 +269,21 @@ class LiveRun:
     def _lives(self) -> Lives:
         return lives_from(self.state.begun)
 
-    def _feed_alone(self, table: pa.Table) -> pa.Table:
+    def _feed_discovery_only(self, table: pa.Table) -> pa.Table:
         """Track the members of a discovery-only run, and finish it when all have ended."""
         settings = self.state.settings
         assert settings is not None
         self._held = _HELD.empty_table()
         if self.finished:
-            self._note_late(columns_of(lined_up(table.select(list(NEEDED)), self._lives)))
+            self._count_late(columns_of(lined_up(table.select(list(NEEDED)), self._lives)))
             return no_violations()
         reached = self._views.waited_for(settings)
-        self._note_open(reached, self._views.state.until_ns, settings)
+        self._update_open(reached, self._views.state.until_ns, settings)
         if reached or not self._views.state.heads:
             return no_violations()
         return self._count(self._finish(settings))
 
-    def _note_open(self, reached: Mapping[int, int], lead: int, settings: RunSettings) -> int:
+    def _update_open(self, reached: Mapping[int, int], lead: int, settings: RunSettings) -> int:
         """Update `open` and `silent`; return the time that responsive members have reached."""
         least = lead - self._options.silence_ns - self.window_ns - settings.epsilon_ns
         self.state.open = list(reached)
@@ -293,9 +293,9 @@ class LiveRun:
     def _finish(self, settings: RunSettings) -> pa.Table:
         tables = []
         if self._discovers:
-            nothing = self._views.feed(_NOTHING, settings, last=True)
-            tables += [nothing, self._views.judged(settings, TIME_MAX).violations]
-        if self._alone:
+            remaining = self._views.feed(_NOTHING, settings, last=True)
+            tables += [remaining, self._views.judged(settings, TIME_MAX).violations]
+        if self._discovery_only:
             self.state.heads = self._views.state.heads
             self.state.closed_ns = TIME_MAX
         else:
@@ -320,7 +320,7 @@ class LiveRun:
 
     def _report(self, found: dict[str, Found]) -> RunReport:
         settings = self.state.settings
-        base = None if self._alone else self._order_report(settings, found)
+        base = None if self._discovery_only else self._order_report(settings, found)
         if settings is None or not self._discovers or not self._views.state.heads:
             return base if base is not None else self._order_report(settings, found)
         horizon = TIME_MAX
@@ -366,7 +366,7 @@ class LiveRun:
     def window_ns(self) -> int:
         """W: the longest latency of a timely delivery, if timestamps lead by at most Δ/4 + ε."""
         settings = self.state.settings
-        if self._alone:
+        if self._discovery_only:
             return 0
         if settings is None or settings.lifetime_ns is None:
             return WINDOW_NS
@@ -395,14 +395,14 @@ class LiveRun:
         run._parts = tables
         return run
 
-    def _learn(self, table: pa.Table) -> pa.Table:
+    def _read_settings(self, table: pa.Table) -> pa.Table:
         """Read the settings in new START events; report those that contradict them."""
         starts = table.filter(pc.equal(table.column("kind"), "start")).select(_STARTS.names)
         if starts.num_rows == 0 or self.finished:
             return no_violations()
         state = self.state
-        told = starts.cast(_STARTS)
-        first = told.filter(pc.field("position") == 0)
+        candidates = starts.cast(_STARTS)
+        first = candidates.filter(pc.field("position") == 0)
         pairs = zip(
             *(first.column(name).to_pylist() for name in ("process", "time_ns")), strict=True
         )
@@ -410,13 +410,15 @@ class LiveRun:
         if state.settings is not None:
             known = msgspec.json.encode(state.settings).decode()
             first = pa.table([[self.run_id], [-1], [-1], [TIME_MIN], [known]], schema=_STARTS)
-            told = pa.concat_tables([first, told])
-        settings, odd = settings_of(told, self.run_id)
+            candidates = pa.concat_tables([first, candidates])
+        settings, conflicting = settings_of(candidates, self.run_id)
         state.settings = settings
-        fresh = [p not in state.contradicted for p in odd.column("process").to_pylist()]
-        odd = odd.filter(pa.array(fresh, pa.bool_()))
-        state.contradicted = sorted({*state.contradicted, *odd.column("process").to_pylist()})
-        found = contradictions(self.run_id, odd)
+        fresh = [p not in state.contradicted for p in conflicting.column("process").to_pylist()]
+        conflicting = conflicting.filter(pa.array(fresh, pa.bool_()))
+        state.contradicted = sorted(
+            {*state.contradicted, *conflicting.column("process").to_pylist()}
+        )
+        found = contradictions(self.run_id, conflicting)
         return self._count(found)
 
     def _find_truncated(self, table: pa.Table) -> None:
@@ -453,7 +455,7 @@ class LiveRun:
             lead = max(lead, time_ns)
             if not (columns.kind[last] == END if whole else head.ended):
                 reached[process] = max(time_ns, self.state.first_ns)
-        least = self._note_open(reached, lead, settings)
+        least = self._update_open(reached, lead, settings)
         if not reached:
             return TIME_MAX
         horizon = max(least, min(reached.values()))
@@ -485,7 +487,7 @@ class LiveRun:
         columns, _ = drop_repeats(self.run_id, columns)
         position = self._of_heads(columns, "position")
         new = columns.take((columns.position >= position) & (columns.time_ns < high))
-        self._note_late(new)
+        self._count_late(new)
         wrong = [] if piece.whole else [timelines(self.run_id, new, settings.members, state.heads)]
         if self._promised_total:
             wrong.append(self._total.close(self._held, self._closing(high, settings)))
@@ -497,12 +499,12 @@ class LiveRun:
             for name, kept in self._parts.items()
         }
         self._compact()
-        keep_from = self._past(high, settings)
+        keep_from = self._settled_before(high, settings)
         self._held = self._held.filter(pc.field("time_ns") >= keep_from).combine_chunks()
         state.closed_ns = high
         return merge([found.violations, *wrong])
 
-    def _past(self, high: int, settings: RunSettings) -> int:
+    def _settled_before(self, high: int, settings: RunSettings) -> int:
         """Return the timestamp before which no message is in flight at time `high`."""
         return TIME_MAX if high == TIME_MAX else high - self.window_ns - settings.epsilon_ns
 
@@ -512,13 +514,13 @@ class LiveRun:
             low=self.state.closed_ns,
             high=high,
             window_ns=self.window_ns,
-            settled_ns=self._past(high, settings),
+            settled_ns=self._settled_before(high, settings),
             members=settings.members,
             lives=self._lives,
             late=frozenset(self.state.late),
         )
 
-    def _note_late(self, columns: Columns) -> None:
+    def _count_late(self, columns: Columns) -> None:
         """Count the new events whose time is already closed."""
         fresh = columns.position >= self._of_heads(columns, "position")
         if self.finished:  # a restarted member counts from 0 again

@@ -51,12 +51,12 @@ class LiveChannel:
         place = places(columns.incarnation[rows], columns.channel_number[rows])
         fresh = columns.time_ns[rows] >= closing.low
         self.state.received += int(np.count_nonzero(fresh))
-        self._look_for_slow(columns, rows, place, fresh)
-        found = self._news(channel_order(closing.run_id, columns), closing)
+        self._detect_late(columns, rows, place, fresh)
+        found = self._unreported(channel_order(closing.run_id, columns), closing)
         self._forget(table, columns, rows, place, closing)
         return found
 
-    def _look_for_slow(self, columns: GroupColumns, rows: I64, place: I64, fresh: Bools) -> None:
+    def _detect_late(self, columns: GroupColumns, rows: I64, place: I64, fresh: Bools) -> None:
         if self.state.forgotten is None:
             return
         known = np.zeros(int(place.max()) + 1, np.bool_)
@@ -68,8 +68,8 @@ class LiveChannel:
         )
         self.state.slow |= bool(np.any(fresh & low & ~known[place]))
 
-    def _news(self, found: pa.Table, closing: Closing) -> pa.Table:
-        told = set(self.state.told)
+    def _unreported(self, found: pa.Table, closing: Closing) -> pa.Table:
+        reported = set(self.state.told)
         rows = []
         names = ("kind", "time_ns", "detail")
         for row, (kind, time_ns, detail) in enumerate(
@@ -78,13 +78,13 @@ class LiveChannel:
             if kind != "other-pdu":
                 new = time_ns >= closing.low
             else:
-                said = msgspec.json.decode(detail)
-                place = int(said["incarnation"]), int(said["channel_number"])
-                new = place not in told
-                told.add(place)
+                fields = msgspec.json.decode(detail)
+                place = int(fields["incarnation"]), int(fields["channel_number"])
+                new = place not in reported
+                reported.add(place)
             if new:
                 rows.append(row)
-        self.state.told = sorted(told)
+        self.state.told = sorted(reported)
         return found.take(pa.array(rows, pa.int64()))
 
     def _forget(
@@ -99,14 +99,14 @@ class LiveChannel:
         first = firsts(place) == np.arange(len(rows))
         recent = columns.time_ns[rows] >= closing.settled_ns
         kept |= first & recent
-        self._note(columns, rows[first & ~kept])
+        self._record_evicted(columns, rows[first & ~kept])
         kept &= not closing.last
         self.kept = table.take(pa.array(rows[kept])).combine_chunks()
         if self.state.told:
-            there = set(_places_of(columns, rows[kept]))
-            self.state.told = [told for told in self.state.told if told in there]
+            retained = set(_places_of(columns, rows[kept]))
+            self.state.told = [reported for reported in self.state.told if reported in retained]
 
-    def _note(self, columns: GroupColumns, rows: I64) -> None:
+    def _record_evicted(self, columns: GroupColumns, rows: I64) -> None:
         """Record the highest evicted channel position."""
         if len(rows):
             highest = max(_places_of(columns, rows))

@@ -61,9 +61,9 @@ NEWS_MAX = 1_000_000
 """The most state changes retained per run. With more, no verdict is VALID."""
 WAITING_MAX = 1_000_000
 """Events that wait for a gap in their timelines to fill; with more, the gap is final."""
-_NEWS_KINDS = (*TOLD_KINDS, KINDS[LEARN], KINDS[EXPIRE])
+_CHANGE_KINDS = (*TOLD_KINDS, KINDS[LEARN], KINDS[EXPIRE])
 _HELD = pa.schema([arrow_schema().field(name) for name in ALL_NEEDED])
-_NEWS = pa.schema([arrow_schema().field(name) for name in DISCOVERY_NEEDED])
+_CHANGES = pa.schema([arrow_schema().field(name) for name in DISCOVERY_NEEDED])
 
 
 class ViewsState(msgspec.Struct, kw_only=True):
@@ -101,7 +101,7 @@ class LiveDiscovery:
         self.state = ViewsState()
         self._held = _HELD.empty_table()
         """The events that cannot be processed yet, not renumbered."""
-        self._news = _NEWS.empty_table()
+        self._changes = _CHANGES.empty_table()
         self._traffic = TRAFFIC.empty_table()
 
     @property
@@ -116,12 +116,12 @@ class LiveDiscovery:
 
     def tables(self) -> dict[str, pa.Table]:
         """Return the tables to checkpoint with `state`."""
-        return {"views": self._held, "news": self._news, "traffic": self._traffic}
+        return {"views": self._held, "news": self._changes, "traffic": self._traffic}
 
     def restore(self, state: ViewsState, tables: dict[str, pa.Table]) -> None:
         """Restore a checkpoint, and remove this object's entries from `tables`."""
         self.state = state
-        self._held, self._news = tables.pop("views"), tables.pop("news")
+        self._held, self._changes = tables.pop("views"), tables.pop("news")
         self._traffic = tables.pop("traffic")
 
     def feed(
@@ -136,7 +136,7 @@ class LiveDiscovery:
         ).combine_chunks()
         if settings is None:
             return no_violations()
-        self._note_starts()
+        self._record_starts()
         lined = lined_up(self._held, self.lives)
         process, position = integers(lined, "process"), integers(lined, "position")
         follows, passed = self._following(process, position, last=last)
@@ -164,13 +164,13 @@ class LiveDiscovery:
     def judged(self, settings: RunSettings, horizon: int) -> Judged:
         """Check the events before `horizon`. TIME_MAX means that the run has ended."""
         state, lives = self.state, self.lives
-        news, until_ns = self._news, state.until_ns
+        changes, until_ns = self._changes, state.until_ns
         if horizon < TIME_MAX:
-            news = news.filter(pc.field("time_ns") < horizon)
+            changes = changes.filter(pc.field("time_ns") < horizon)
             until_ns = min(until_ns, horizon - 1)
         kinds = pa.array(TOLD_KINDS, pa.string())
-        told = news.filter(pc.is_in(news.column("kind"), value_set=kinds))
-        cuts = cuts_of(told, self._times_of)
+        truth = changes.filter(pc.is_in(changes.column("kind"), value_set=kinds))
+        cuts = cuts_of(truth, self._times_of)
         if horizon < TIME_MAX:  # A process's current timeline may continue, so it is not truncated.
             begun = lives.starts_ns
             cuts = tuple(cut for cut in cuts if cut[1] < begun.get(cut[0], (TIME_MIN,))[-1])
@@ -178,7 +178,7 @@ class LiveDiscovery:
             run_id=self.run_id,
             settings=settings,
             assumed=settings,
-            truth=told,
+            truth=truth,
             first_ns=min(state.first_ns, until_ns),
             last_ns=until_ns,
             events=state.events,
@@ -190,8 +190,8 @@ class LiveDiscovery:
         everyone = Share(run_id=self.run_id, low=0, high=domain.participant + 1)
         # Setting an algorithm skips W1, which was checked on arrival. Traffic is also already
         # counted.
-        beside = msgspec.structs.replace(settings, algorithm="")
-        part = audit_share(news, everyone, domain.facts, beside)
+        without_w1 = msgspec.structs.replace(settings, algorithm="")
+        part = audit_share(changes, everyone, domain.facts, without_w1)
         joined = join_shares([{**part, "traffic": self._traffic}])
         joined["sums"] = _with_events(joined["sums"], state.events)
         return Judged(domain, joined, merge([judge_ids(domain.facts), part["violations"]]))
@@ -207,10 +207,10 @@ class LiveDiscovery:
         sure: bool,
     ) -> RunReport:
         """Return the report. No verdict is VALID before the run ends, or after an overflow."""
-        told = dict(found)
+        findings = dict(found)
         if not finished:
-            told |= tally_found(judged.violations)
-        report = conclude_discovery(judged.domain, judged.joined, told, expect, base)
+            findings |= tally_found(judged.violations)
+        report = conclude_discovery(judged.domain, judged.joined, findings, expect, base)
         if sure and not self.state.overfull:
             return report
         checks = [_unsure(check) for check in report.checks]
@@ -219,7 +219,7 @@ class LiveDiscovery:
 
     # -- processing events -------------------------------------------------------------------
 
-    def _note_starts(self) -> None:
+    def _record_starts(self) -> None:
         kind, position = self._held.column("kind"), self._held.column("position")
         first = self._held.filter(
             pc.and_(pc.equal(kind, EventKind.START.value), pc.equal(position, 0))
@@ -284,19 +284,21 @@ class LiveDiscovery:
         return found
 
     def _keep(self, taken: pa.Table) -> None:
-        kinds = pa.array(_NEWS_KINDS, pa.string())
-        news = taken.filter(pc.is_in(taken.column("kind"), value_set=kinds))
-        ids = pc.unique(pc.drop_null(news.column("peer_id"))).to_pylist()
+        kinds = pa.array(_CHANGE_KINDS, pa.string())
+        changes = taken.filter(pc.is_in(taken.column("kind"), value_set=kinds))
+        ids = pc.unique(pc.drop_null(changes.column("peer_id"))).to_pylist()
         self.state.seen = sorted({*self.state.seen, *(each for each in ids if each >= 0)})
-        room = NEWS_MAX - self._news.num_rows
-        if news.num_rows > room:
+        room = NEWS_MAX - self._changes.num_rows
+        if changes.num_rows > room:
             self.state.overfull = True
-            news = news.slice(0, max(0, room))
-        self._news = pa.concat_tables([self._news, news.select(_NEWS.names)]).combine_chunks()
+            changes = changes.slice(0, max(0, room))
+        self._changes = pa.concat_tables(
+            [self._changes, changes.select(_CHANGES.names)]
+        ).combine_chunks()
 
     def _times_of(self, process: int) -> I64:
-        mine = f"{process},"
-        times = [ns for life, ns in self.state.last_ns.items() if life.startswith(mine)]
+        prefix = f"{process},"
+        times = [ns for life, ns in self.state.last_ns.items() if life.startswith(prefix)]
         return np.array(times, np.int64)
 
 
@@ -314,8 +316,8 @@ def _added(*traffic: pa.Table) -> pa.Table:
 
 
 def _with_events(sums: pa.Table, events: int) -> pa.Table:
-    told = dict(zip(*sums.to_pydict().values(), strict=True)) | {"events": events}
-    return pa.table([list(told), list(told.values())], schema=sums.schema)
+    counts = dict(zip(*sums.to_pydict().values(), strict=True)) | {"events": events}
+    return pa.table([list(counts), list(counts.values())], schema=sums.schema)
 
 
 def _unsure(check: CheckReport) -> CheckReport:

@@ -52,17 +52,17 @@ class LiveOrder:
         return pa.concat_tables([pairs, knots])
 
     def _new_pairs(self, found: pa.Table) -> pa.Table:
-        told = set(self.state.disagreeing)
+        reported = set(self.state.disagreeing)
         rows = []
         details = found.column("detail").to_pylist()
         for row, (process, detail) in enumerate(
             zip(found.column("process").to_pylist(), details, strict=True)
         ):
             pair = process, msgspec.json.decode(detail)["other"]
-            if pair not in told:
-                told.add(pair)
+            if pair not in reported:
+                reported.add(pair)
                 rows.append(row)
-        self.state.disagreeing = sorted(told)
+        self.state.disagreeing = sorted(reported)
         return _taken(found, rows)
 
     def _new_knots(self, found: pa.Table, columns: GroupColumns) -> pa.Table:
@@ -77,15 +77,15 @@ class LiveOrder:
             name = int(columns.source[row]), int(columns.number[row])
             inside.setdefault(knot, set()).add(name)
             label[name] = knot
-        told = set(self.state.knotted)
+        reported = set(self.state.knotted)
         rows = []
         names = zip(*(found.column(name).to_pylist() for name in ("source", "number")), strict=True)
         for row, name in enumerate(names):
             members = inside[label[name]]
-            if not members & told:
+            if not members & reported:
                 rows.append(row)
-            told |= members
-        self.state.knotted = sorted(told)
+            reported |= members
+        self.state.knotted = sorted(reported)
         return _taken(found, rows)
 
     def _forget(self, table: pa.Table, columns: GroupColumns, closing: Closing) -> None:

@@ -27,7 +27,7 @@ LACKING_MAX = 20_000
 """The most settled messages retained that a destination has not delivered. With more, the oldest
 are evicted and no verdict is VALID."""
 _MARKS = (EventKind.START, EventKind.INSTALL, EventKind.END)
-_ABOUT = (EventKind.SEND, EventKind.DELIVER)
+_MESSAGE_KINDS = (EventKind.SEND, EventKind.DELIVER)
 Key = tuple[str, int, int, int, int]
 """(kind, process, position, source, number) of a violation."""
 
@@ -60,7 +60,7 @@ class LiveViews:
         if self.marks.num_rows > MARKS_MAX:
             self.state.overfull = True
             self.marks = self.marks.slice(self.marks.num_rows - MARKS_MAX).combine_chunks()
-        about = pa.concat_tables([self.open, new.filter(_of(_ABOUT))])
+        about = pa.concat_tables([self.open, new.filter(_of(_MESSAGE_KINDS))])
         table, columns = closing.arranged(about)
         rows, message = columns.names.rows, columns.names.message
         newest = closing.stamped(table, rows, message, columns.names.count)
@@ -82,23 +82,23 @@ class LiveViews:
             known = known.filter(~pc.field("process").isin(sorted(closing.late)))
         _, columns = closing.arranged(known)
         views = views_of(columns)
-        self._see(bool(views.stays), settled.num_rows > 0)
+        self._track_unchecked(bool(views.stays), settled.num_rows > 0)
         found = pa.concat_tables(
             [
                 atomicity(closing.run_id, columns, views),
                 view_agreement(closing.run_id, columns, views),
             ]
         )
-        told = set(self.state.told)
+        reported = set(self.state.told)
         fresh = []
         for row, key in enumerate(_keys(found)):
-            if key not in told:
-                told.add(key)
+            if key not in reported:
+                reported.add(key)
                 fresh.append(row)
-        self.state.told = sorted(told)
+        self.state.told = sorted(reported)
         return found.take(pa.array(fresh, pa.int64()))
 
-    def _see(self, stays: bool, forgets: bool) -> None:
+    def _track_unchecked(self, stays: bool, forgets: bool) -> None:
         """Make the result uncertain if the first view appears after messages were settled.
 
         Those messages were outside any view, but were evicted without that check.
