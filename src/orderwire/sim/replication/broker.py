@@ -1,4 +1,4 @@
-"""One broker of a simulated partition, and what its messages are at the other side.  [S004:5]"""
+"""The state of one simulated broker, and the copying of its messages. [S004:5]"""
 
 from collections import deque
 from random import Random
@@ -15,7 +15,7 @@ from orderwire.sim.replication.zookeeper import Session
 
 
 class Broker:
-    """One broker's process, as far as one partition needs it."""
+    """One broker's process, reduced to a single partition."""
 
     def __init__(self, number: BrokerId) -> None:
         self.number = number
@@ -24,40 +24,45 @@ class Broker:
         self.life = 0
         self.clock = Instant(0)
         self.session: Session | None = None
-        """What the broker takes for its session; None while it has none."""
+        """The ZooKeeper session that the broker believes it has, or None."""
         self.operations: deque[Any] = deque()
-        """On their way to ZooKeeper."""
+        """Requests in flight to ZooKeeper."""
         self.views: deque[PartitionView] = deque()
-        """Read, and not handed over yet."""
+        """Views read from ZooKeeper and not yet passed to the replica."""
         self.sync_wanted = False
         self.work: SyncWork | None = None
         self.work_error: StorageError | None = None
         self.doom: Random | None = None
-        """With what chance the power goes at the write where the disk stops; None: the process
-        ends there."""
+        """If set, the crash at `crash_at_write` is a power failure with this RNG.
+
+        If None, only the process crashes.
+        """
         self.power_failed = False
         self.lacks = False
-        """Whether its disk may have lost what is committed: nobody waits for it, and the power has
-        failed, or it is another disk.  Until its replica is sure that it has everything again."""
+        """Whether the disk may have lost committed records.
+
+        Set by a power failure under `Flush.NONE` or by a disk replacement. Cleared once the replica
+        knows that its log is complete again.
+        """
         self.held_back = False
-        """Whether it is not started for now."""
+        """Whether the broker is kept from restarting."""
         self.flipped = False
-        """Whether bits of its log were flipped, and it has not all that is committed again."""
+        """Whether a bit flip corrupted its log, and the committed records are not yet restored."""
         self.given_up = False
-        """Whether damage was found, and its replica is not opened again yet; its process lives."""
+        """Whether the replica is closed because of corruption, while the process still runs."""
         self.lost: str | None = None
-        """What was wrong with the log then."""
+        """A description of the corruption in the main log, until the replica reopens."""
         self.high_watermark = 0
-        """As the world was told."""
+        """The high watermark last reported to the simulator."""
 
     @property
     def up(self) -> bool:
-        """Whether the process runs."""
+        """Whether the process is running with its replica open."""
         return self.replica is not None
 
 
 def plain(value: Any) -> Any:
-    """A message as the other side reads it: of its own, with bytes where buffers were lent."""
+    """Deep-copy a message as serialisation would, replacing borrowed buffers with bytes."""
     if isinstance(value, memoryview | bytearray):
         return bytes(value)
     if isinstance(value, msgspec.Struct):

@@ -23,7 +23,7 @@ RETRIABLE: frozenset[int] = frozenset(
         ErrorCode.UNKNOWN_LEADER_EPOCH,
     }
 )
-"""What clients answer by trying again, with the same sequence."""
+"""Errors after which a client retries with the same sequence number."""
 
 
 class ProducerSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,36 +35,38 @@ class ProducerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How many messages each request carries."""
     in_flight_max: int = 1
     any_replica: bool = False
-    """Whether it sends to any member of the in-sync set, and not to the original only."""
+    """Whether it sends to any ISR member instead of only the leader."""
     home: int = 0
-    """Which member that is, should it have the choice."""
+    """With `any_replica`, the index in the ISR of the member that it tries first."""
     retries: bool = True
     value_bytes: int = 0
-    """Each message has at least so many."""
+    """The minimum size of each message."""
 
 
 class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Who is there."""
+    """The replicas and clients of a simulated partition."""
 
     replicas: int = 3
     preferred: BrokerId | None = None
-    """Who should be original."""
+    """The preferred leader."""
     producers: tuple[ProducerSettings, ...] = (ProducerSettings(),)
     consumers: int = 1
     coarse: bool = False
-    """Whether both ends of a link hear of its end at once, and a watch brings what it is about:
-    fewer steps for an exhaustive search."""
+    """Whether to merge steps, which shrinks an exhaustive search.
+
+    Both ends of a link then detect its failure at once, and a watch delivers the new view directly.
+    """
     acks_one_durable: bool = False
-    """Whether what acks=1 acknowledged has to survive power failures."""
+    """Whether records acknowledged with acks=1 must survive power failures."""
     sync_at_once: bool = False
-    """Whether the disk is done before anything else happens."""
+    """Whether a disk sync completes in the step that begins it."""
 
 
 class Request(msgspec.Struct, gc=False):
-    """One batch on its way."""
+    """One produce request in flight."""
 
     number: int
-    """Which of the producer's batches."""
+    """The batch's index among the producer's batches."""
     token: int
     broker: BrokerId
     connection: int
@@ -72,26 +74,26 @@ class Request(msgspec.Struct, gc=False):
 
 
 class Producer:
-    """Sends its batches in order, and again what failed, in order."""
+    """Sends its batches in order, and retries failed ones in order."""
 
     def __init__(self, number: int, settings: ProducerSettings) -> None:
         self.number = number
         self.settings = settings
         self.attempts = [0] * len(settings.batches)
         self.done: dict[int, Appended | Refused] = {}
-        """Batch → what the producer made of it in the end."""
+        """Batch → its final result."""
         self.next = 0
         """The next batch to send."""
         self.flight: deque[Request] = deque()
         self.answers: dict[int, Appended | Refused] = {}
-        """By token; taken in the order of the requests."""
+        """Responses by token, which are consumed in request order."""
         self.broker: BrokerId | None = None
-        """To whom it is connected."""
+        """The broker that it is connected to."""
         self.connection = 0
         self.recovering = False
-        """Something failed: nothing new before everything in flight is answered."""
+        """Set by a failure: nothing more is sent until all requests in flight have completed."""
         self.turns = 0
-        """How often it looked for another replica."""
+        """How often it has looked for another replica."""
 
     @property
     def finished(self) -> bool:
@@ -100,9 +102,9 @@ class Producer:
 
     @property
     def ready(self) -> bool:
-        """Whether it has something that it may send now."""
-        # A broker takes any sequence as the first of a producer that it does not know, so that a
-        # first batch that is refused could be overtaken by the second.
+        """Whether it may send a batch now."""
+        # A broker accepts any first sequence number from an unknown producer. The first batch is
+        # therefore sent alone; if it were rejected, the second could overtake it.
         most = self.settings.in_flight_max if self.done else 1
         return (
             self.next < len(self.settings.batches)
@@ -112,13 +114,13 @@ class Producer:
 
     @property
     def session(self) -> str:
-        """Whose order the partition keeps."""
+        """The scope of the order guarantee: the producer if idempotent, else its connection."""
         if self.settings.idempotent:
             return f"p{self.number}"
         return f"p{self.number}/{self.connection}"
 
     def names(self, number: int) -> tuple[str, ...]:
-        """The messages of a batch; a new attempt of a producer without idempotence is another."""
+        """Return a batch's message names. Without idempotence, each attempt has new names."""
         attempt = "" if self.settings.idempotent else f".{self.attempts[number]}"
         return tuple(
             f"p{self.number}-{number}-{index}{attempt}"
@@ -126,7 +128,7 @@ class Producer:
         )
 
     def encoded(self, number: int, names: tuple[str, ...]) -> bytearray:
-        """The batch as it goes over the wire."""
+        """Return the batch in wire format."""
         least = self.settings.value_bytes
         records = [Record(value=message_bytes(name).ljust(least, b".")) for name in names]
         if not self.settings.idempotent:
@@ -137,7 +139,7 @@ class Producer:
         )
 
     def take_next(self, broker: BrokerId, token: int) -> Request:
-        """The next request, for this broker."""
+        """Return the next request for `broker`, and mark it as in flight."""
         self.recovering = False
         number = self.next
         names = self.names(number)
@@ -150,7 +152,7 @@ class Producer:
         return request
 
     def hear(self) -> tuple[Request, Appended | Refused] | None:
-        """Take the oldest request's answer, should it be there."""
+        """Process and return the oldest request and its response, if that has arrived."""
         if not self.flight or self.flight[0].token not in self.answers:
             return None
         request = self.flight.popleft()
@@ -169,7 +171,7 @@ class Producer:
         return request, result
 
     def lose_connection(self) -> list[int]:
-        """What was in flight is unknown; returns its tokens."""
+        """Abandon the requests in flight, whose outcome is unknown, and return their tokens."""
         lost = [request.token for request in self.flight]
         for request in self.flight:
             self._again(request)
@@ -188,10 +190,10 @@ class Producer:
 
 
 class Consumer:
-    """Reads on from where it is, at whichever member it asks."""
+    """A consumer's position, from which it may fetch at any replica."""
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.position = 0
         self.at = -1
-        """Which broker it asked last."""
+        """The broker that it last fetched from."""

@@ -1,4 +1,4 @@
-"""Replicas of one partition with their disks, links and ZooKeeper: one step at a time.  [S004:5]"""
+"""A step-by-step model of one partition's replicas, disks, links and ZooKeeper. [S004:5]"""
 
 from collections import deque
 from collections.abc import Callable
@@ -22,15 +22,15 @@ from orderwire.sim.replication.zookeeper import PartitionZnodes, Session
 from orderwire.verify.replicated import invariants as told
 
 Step: TypeAlias = tuple[str, int, int]
-"""What happens, at which broker or client, and with whom."""
+"""(kind, broker or client, peer or other argument). `take` calls the method `_<kind>`."""
 
 NOON = Instant(1_700_000_000_000_000_000)
-"""When a world begins: far from every number that is not a time."""
+"""The start time of every world, far from any integer that is not a time."""
 READ_BYTES = 1 << 20
 
 
 class MakeReplica(Protocol):
-    """Makes a partition's replica at a broker that starts."""
+    """Creates the partition's replica when a broker starts."""
 
     def __call__(
         self,
@@ -44,7 +44,7 @@ class MakeReplica(Protocol):
 
 
 class Cluster:
-    """Brokers, links, disks and ZooKeeper: everything but the clients and the choice."""
+    """Brokers, links, disks and ZooKeeper, without clients or a scheduler."""
 
     on_view: Callable[[int, PartitionView], None] | None = None
     """Called before a broker's replica receives a view."""
@@ -64,12 +64,12 @@ class Cluster:
         self.history: list[told.Event] = []
         self.on_event: Callable[[told.Event], None] = on_event or self.history.append
         self.on_offer: Callable[[Step], None] | None = None
-        """Told of each step that has become possible."""
+        """Called with each newly enabled step."""
         self.on_effect: Callable[[int, asked.Effect], None] | None = None
-        """Told of what each replica has asked for."""
+        """Called with a broker and each effect of its replica."""
         self.on_deadline: Callable[[BrokerId, Instant | None], None] | None = None
         self.pending: dict[Step, None] = {}
-        """Steps that are possible now, in the order in which they became so."""
+        """The enabled steps, oldest first."""
         ids = tuple(BrokerId(each) for each in range(world.replicas))
         self.znodes = PartitionZnodes(ids, world.preferred)
         self.brokers = [Broker(each) for each in ids]
@@ -77,21 +77,21 @@ class Cluster:
             (a, b): deque() for a in ids for b in ids if a != b
         }
         self.open: set[tuple[int, int]] = set()
-        """Connections that hold, the lower broker first."""
+        """Open connections, with the lower broker id first."""
         self.believes: set[tuple[int, int]] = set()
-        """(a, b): a was told of the connection to b, and not of its end."""
+        """Pairs (a, b) where a believes that it is connected to b."""
         self.cut: set[tuple[int, int]] = set()
         """Pairs that cannot connect."""
         self.tokens: dict[int, tuple[int, int, int]] = {}
-        """Token → producer, connection (−1: nobody listens any more), broker."""
+        """Token → (producer, connection or −1 once it is closed, broker)."""
         self.notes: list[tuple[BrokerId, Any]] = []
         for broker in self.brokers:
             self.start(broker.number)
 
-    # What drives the world.
+    # The scheduler's interface.
 
     def offer(self, kind: str, who: int, other: int = 0) -> None:
-        """Make a step possible."""
+        """Enable a step."""
         step = (kind, who, other)
         if step not in self.pending:
             self.pending[step] = None
@@ -99,12 +99,12 @@ class Cluster:
                 self.on_offer(step)
 
     def take(self, step: Step) -> None:
-        """Let a step happen.  What has become impossible changes nothing."""
+        """Execute a step. It has no effect if its precondition no longer holds."""
         self.pending.pop(step, None)
         getattr(self, "_" + step[0])(step[1], step[2])
 
     def withdraw(self, *, broker: int | None = None, pair: tuple[int, int] | None = None) -> None:
-        """Forget steps that are no longer possible."""
+        """Disable the pending steps of a broker or of a link."""
         local = {"view", "read", "zk", "sync_begin", "sync_run", "sync_end", "told_lost", "begin"}
         local.add("reopen")
         links = {"deliver", "up", "down", "connect"}
@@ -116,13 +116,13 @@ class Cluster:
                 del self.pending[step]
 
     def clock(self, who: int) -> Instant:
-        """What time it is for this broker."""
+        """Return the broker's local time."""
         broker = self.brokers[who]
         broker.clock = max(broker.clock, self.now)
         return broker.clock
 
     def call(self, who: int, act: Callable[[Replica, Instant], asked.Effects | None]) -> None:
-        """Call a replica and do what it asks.  A disk that stops ends the process."""
+        """Call a replica and apply its effects. A disk failure crashes the process."""
         broker = self.brokers[who]
         replica = broker.replica
         if replica is None:
@@ -145,7 +145,7 @@ class Cluster:
             self.on_event(went)
         for effect in effects or ():
             if broker.replica is not replica:
-                return  # what was committed could not be read
+                return  # reading the committed records failed and closed the replica
             self._do(broker, effect)
             if self.on_effect is not None:
                 self.on_effect(who, effect)
@@ -180,7 +180,7 @@ class Cluster:
                 elif isinstance(event, asked.Republished):
                     self.on_event(told.Republished(event.new_offset))
             case asked.SetSync() | asked.Unlock() if self.world.coarse and self._by_rpc:
-                pass  # nobody looks
+                pass  # no replica watches these znodes
             case _:
                 broker.operations.append(effect)
                 self.offer("zk", who)
@@ -207,7 +207,7 @@ class Cluster:
         self.lost(start)
 
     def lost(self, start: int) -> None:
-        """Consumers that passed this offset have to go back."""
+        """Rewind consumers that are beyond `start`, where committed records were lost."""
         raise NotImplementedError
 
     @property
@@ -241,11 +241,11 @@ class Cluster:
         broker.high_watermark = max(high_watermark, broker.high_watermark)
 
     def answered(self, token: int, who: int, connection: int, result: Appended | Refused) -> None:
-        """A producer's request is answered."""
+        """Handle the response to a produce request."""
         raise NotImplementedError
 
     def give_up(self, broker: Broker, damage: LogDamaged) -> None:
-        """A replica has found that its files do not read as they were written."""
+        """Handle corruption that a replica has detected in its files."""
         raise NotImplementedError
 
     def gone(self, broker: BrokerId) -> None:
@@ -255,7 +255,7 @@ class Cluster:
     # ZooKeeper.
 
     def _zk(self, who: int, _: int) -> None:
-        """ZooKeeper carries out the oldest request of a broker."""
+        """Apply a broker's oldest ZooKeeper request."""
         broker = self.brokers[who]
         if not broker.operations:
             return
@@ -276,7 +276,7 @@ class Cluster:
         if isinstance(operation, asked.SetSync):
             begin, end = znodes.sync_start[0], znodes.sync_end[0]
             if self._by_rpc:
-                end = max(begin, end)  # nobody has to write where a round ends
+                end = max(begin, end)  # writing the sync end is optional in this mode
             self.on_event(told.RoundEnd(znodes.sync_start[1], begin, end))
             if operation.end is not None and not self._by_rpc:
                 for other in self.brokers:
@@ -286,7 +286,7 @@ class Cluster:
             self.offer("locked", znodes.original)
 
     def tell_all(self) -> None:
-        """Everybody's watch fires."""
+        """Fire the watch of every running broker that has a session."""
         for broker in self.brokers:
             if broker.up and broker.session is not None:
                 self.offer("read", broker.number)
@@ -316,7 +316,7 @@ class Cluster:
         if is_first and broker.replica is not None:
             if view.losses == self.znodes.losses:
                 self._advanced(broker, broker.replica.high_watermark)
-            else:  # that was committed, and is lost: it will hear of it
+            else:  # stale view: a later one will report the loss of committed records
                 broker.high_watermark = broker.replica.high_watermark
             for other in self.brokers:
                 if pair_of(who, other.number) in self.open:
@@ -332,7 +332,7 @@ class Cluster:
             self.call(who, lambda replica, now: replica.locked(now))
 
     def expire(self, who: int) -> None:
-        """ZooKeeper ends a session; the broker, should it live, hears of it later: a zombie."""
+        """Expire a broker's session. The broker runs on as a zombie until it is notified."""
         broker = self.brokers[who]
         if broker.session is None or broker.session not in self.znodes.sessions:
             return
@@ -340,7 +340,7 @@ class Cluster:
         self.offer("told_lost", who)
 
     def suspend(self, who: int) -> None:
-        """A broker loses sight of ZooKeeper and has to assume the worst; its session lives."""
+        """Disconnect a broker from ZooKeeper. It must assume that its live session has expired."""
         broker = self.brokers[who]
         if broker.session is None:
             return
@@ -354,7 +354,7 @@ class Cluster:
             self.tell_all()
 
     def _session_end(self, _: int, session: int) -> None:
-        """The session of a process that is gone."""
+        """Expire the session of a crashed process."""
         self._end_session(session)
 
     def _told_lost(self, who: int, _: int) -> None:
@@ -409,7 +409,7 @@ class Cluster:
             self.offer("connect", *pair)
 
     def _up(self, who: int, peer: int) -> None:
-        """A broker takes note of a link; before its first view nobody is heard.  [R2]"""
+        """Notify a replica of a new link. Links stay unused until its first view. [R2]"""
         if pair_of(who, peer) not in self.open or (who, peer) in self.believes:
             return
         replica = self.brokers[who].replica
@@ -433,12 +433,12 @@ class Cluster:
         self.call(to, lambda replica, now: replica.receive(BrokerId(source), message, now))
         epoch = getattr(message, "epoch", None)
         if isinstance(message, RejoinFetch):
-            return  # who was away knows an old epoch; what S was it may say, and that is noted
+            return  # a rejoining replica has an old epoch, but its sync start may be persisted
         if epoch is not None and epoch < known and broker.storage.disk.writes > writes:
             self.on_event(told.TookLower(broker.number, epoch, known))
 
     def break_link(self, a: int, b: int) -> None:
-        """A connection ends: what was on its way is lost, and each end hears of it in its time."""
+        """Close a connection and drop its messages in flight. Each end notices independently."""
         pair = pair_of(a, b)
         self.withdraw(pair=pair)
         self.open.discard(pair)
@@ -459,36 +459,38 @@ class Cluster:
         self.call(who, lambda replica, now: replica.disconnected(BrokerId(peer), now))
         other = self.brokers[peer]
         if not (other.up or other.given_up or self.world.coarse) and other.life % 2:
-            # Who looks may find that its process has ended.
+            # Only sometimes does a liveness probe find that the peer's process has ended.
             self.call(who, lambda replica, now: replica.ended(BrokerId(peer), now))
         self._offer_connect(who, peer)
 
     def part(self, a: int, b: int) -> None:
-        """Two brokers cannot reach each other until `mend`."""
+        """Partition two brokers from each other until `mend` is called."""
         self.cut.add(pair_of(a, b))
         self.break_link(a, b)
 
     def mend(self, a: int, b: int) -> None:
-        """They can again."""
+        """End the network partition between two brokers."""
         self.cut.discard(pair_of(a, b))
         self._offer_connect(a, b)
 
     # Processes and disks.
 
     def start(self, who: int, found: str | None = None) -> None:
-        """A process starts, or a replica that was given up, with the files that are there; `found`:
-        what is wrong with them."""
+        """Start a process, or reopen a corrupt replica, on the existing files.
+
+        `found` describes any corruption already detected in them.
+        """
         broker = self.brokers[who]
         assert not broker.up
         broker.life += 1
         now = self.clock(who)
         try:
             broker.replica = self._open(broker, now, found)
-        except PowerFailure:  # it ends while it recovers
+        except PowerFailure:  # crashed during recovery
             self._stopped(broker, broker.doom)
             return
-        # What it noted of S counts from its first view on: before, nobody is served, and that tells
-        # what was lost meanwhile.  [R2, S004:4.8]
+        # The persisted sync start counts only from the first view on, which reports any loss in the
+        # meantime. No client is served before then. [R2, S004:4.8]
         broker.high_watermark = broker.replica.log.start_offset
         self.offer("begin", who)
         for other in self.brokers:
@@ -505,7 +507,7 @@ class Cluster:
             self.start(who)
 
     def crash(self, who: int, power: Random | None = None) -> None:
-        """A process ends.  Its files stay as they were written, or, without power, as synced."""
+        """Crash a process. With the RNG `power`, power also fails and unsynced data may be lost."""
         broker = self.brokers[who]
         if not broker.up and not broker.given_up:
             return
@@ -529,7 +531,7 @@ class Cluster:
         self._stopped(broker, power)
 
     def _stopped(self, broker: Broker, power: Random | None) -> None:
-        """What is left of a process: its files."""
+        """Apply any power failure to a stopped broker's files, and enable its restart."""
         broker.storage.disk.crash_at_write = None
         broker.doom = broker.lost = None
         if power is not None:
@@ -539,11 +541,11 @@ class Cluster:
         self.offer("start", broker.number)
 
     def wake(self, who: int) -> None:
-        """A deadline has come."""
+        """Wake a replica whose deadline has passed."""
         self.call(who, lambda replica, now: replica.wake(now))
 
     def _wake(self, who: int, _: int) -> None:
-        """The clock of a broker goes to its next deadline, whatever the others' say."""
+        """Advance only this broker's clock to its next deadline, and wake its replica."""
         broker = self.brokers[who]
         if broker.replica is None:
             return

@@ -1,8 +1,8 @@
-"""What replication costs: messages sent and received, messages stored.  [S004:eq.1] [S004:eq.2]
+"""The cost model of replication: sending, receiving and storing. [S004:eq.1] [S004:eq.2]
 
-r is what a broker's processor takes to send or to receive one message, s what its disk takes to
-store one by itself.  Of several that are stored together each further one takes σ s; of several in
-one message to another broker each further one takes ρ r.
+r is a broker's CPU time to send or receive one message, and s is its disk time to store a single
+message. Each additional message costs σ s in the same sync, and ρ r in the same transfer to another
+broker.
 """
 
 import re
@@ -31,7 +31,7 @@ LEAST_BATCH_BYTES = 61
 
 
 class Costs(msgspec.Struct, frozen=True, kw_only=True):
-    """What everything takes, in nanoseconds."""
+    """The parameters of the cost model, with times in nanoseconds."""
 
     send_ns: int = 8 * NS_PER_US
     """r: to send one message, or to receive it."""
@@ -42,11 +42,11 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
     rho: float = 0.2
     """ρ: each further message in the same message to a broker or client, as a share of r."""
     link_ns: int = 100 * NS_PER_US
-    """One way between two machines."""
+    """The one-way network delay."""
     client_ns: int = 200 * NS_PER_US
-    """Mean time that a client takes between an answer and its next request."""
+    """A client's mean think time between a response and its next request."""
     zookeeper_ns: int = 1 * NS_PER_MS
-    """Until a request to ZooKeeper is carried out; half as long until a watch is heard of."""
+    """The latency of a ZooKeeper request. A watch notification takes half as long."""
 
     def __post_init__(self) -> None:
         for name in ("send_ns", "store_ns", "sigma", "rho", "link_ns", "client_ns", "zookeeper_ns"):
@@ -54,16 +54,16 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
                 raise LocalProtocolError(f"{name}={getattr(self, name)}; expected at least 0")
 
     def of_message(self, count: int) -> int:
-        """To send, or to receive, so many messages as one."""
+        """Return the CPU time to send or receive `count` messages together."""
         return round(self.send_ns * (1 + self.rho * max(count - 1, 0)))
 
     def of_storing(self, count: int) -> int:
-        """To make so many messages durable at once; nothing where there is nothing."""
+        """Return the disk time to sync `count` messages together; 0 for none."""
         return round(self.store_ns * (1 + self.sigma * (count - 1))) if count else 0
 
 
 def batches_in(data: Buffer) -> int:
-    """How many whole batches stand side by side here."""
+    """Count the consecutive record batches in `data`."""
     at, count = 0, 0
     while at + LEAST_BATCH_BYTES <= len(data):
         at += 12 + _LENGTH.unpack_from(data, at + 8)[0]
@@ -72,7 +72,7 @@ def batches_in(data: Buffer) -> int:
 
 
 class Meter:
-    """What one broker's disk was asked to do."""
+    """Accumulates the disk time of one broker."""
 
     def __init__(self, costs: Costs) -> None:
         self._costs = costs
@@ -85,12 +85,12 @@ class Meter:
         """Messages made durable, in logs, journals and lanes."""
 
     def take(self) -> int:
-        """What has been asked for since the last time, in nanoseconds."""
+        """Return the disk time in nanoseconds charged since the previous call."""
         due, self._due_ns = self._due_ns, 0
         return due
 
     def sync(self, count: int) -> None:
-        """So many messages are made durable."""
+        """Charge for syncing `count` messages."""
         if not count:
             return
         cost = self._costs.of_storing(count)
@@ -103,9 +103,9 @@ class Meter:
 
 
 class _MeteredFile:
-    """A file that counts what is appended and not synced yet.
+    """A file that counts its unsynced messages.
 
-    The power does not fail in a timed world: a sync only costs.
+    Timed runs have no power failures, so a sync only charges the meter.
     """
 
     def __init__(self, file: LogFile, meter: Meter, *, main: bool, journal: bool) -> None:
@@ -141,17 +141,17 @@ class _MeteredFile:
         return self._file.read(position, length)
 
     def truncate(self, size: int) -> None:
-        """Cut the file off."""
+        """Truncate the file to `size` bytes."""
         self._file.truncate(size)
 
     def sync(self) -> None:
-        """Count what becomes durable."""
+        """Charge the meter for the unsynced messages."""
         self._meter.sync(self._unsynced)
         self._unsynced = 0
 
 
 class MeteredStorage(FaultyStorage):
-    """A directory whose files tell a meter what they cost."""
+    """A directory whose files charge their syncs to a meter."""
 
     def __init__(self, storage: FaultyStorage, meter: Meter) -> None:
         super().__init__(storage.disk)

@@ -24,7 +24,7 @@ DELAYS_NS: dict[str, tuple[int, int]] = {
     "start": (5 * NS_PER_MS, 400 * NS_PER_MS),
     "reopen": (100 * NS_PER_US, 10 * NS_PER_MS),
 }
-"""Least and largest delay of each kind of step; one in fifty takes ten times as long."""
+"""Minimum and maximum delay of each kind of step. One step in fifty takes ten times as long."""
 AT_BROKER = frozenset(
     {"view", "read", "sync_end_seen", "locked", "up", "down", "sync_begin", "sync_run"}
     | {"sync_end", "wake", "told_lost", "begin", "reopen"}

@@ -1,6 +1,6 @@
-"""Reads what a replica has on its disk, knowing no more than the format of a batch.
+"""Reads a replica's files, relying only on the record batch format.
 
-So that what is judged does not depend on the code that is judged.
+This keeps the checks independent of the code under test.
 """
 
 import re
@@ -15,23 +15,23 @@ _SEGMENT = re.compile(r"\d{20}\.log")
 
 
 def message_bytes(name: str) -> bytes:
-    """The value of the record that is this message."""
+    """Return the record value that represents the message `name`."""
     return f"<{name}>".encode()
 
 
 def batches_of(data: bytes) -> Iterator[Batch]:
-    """Every whole batch from the start of these bytes on, up to the first that is not one."""
+    """Yield the batches in `data`, up to the first incomplete or invalid one."""
     for _, _, batch, _ in kafka_batches.batches_of(data):
         yield batch
 
 
 def is_segment(name: str) -> bool:
-    """Whether a file is a piece of the main log."""
+    """Whether the file is a segment of the main log."""
     return _SEGMENT.fullmatch(name) is not None
 
 
 def main_log(storage: FaultyStorage) -> tuple[Batch, ...]:
-    """What lies in the segments, in order."""
+    """Return the batches of all segments, in order."""
     found: list[Batch] = []
     for name, file in sorted(storage.disk.files.items()):
         if is_segment(name):
@@ -40,9 +40,9 @@ def main_log(storage: FaultyStorage) -> tuple[Batch, ...]:
 
 
 def before_gap(batches: tuple[Batch, ...], log_start: int) -> tuple[Batch, ...]:
-    """Up to where the next batch does not follow: a power failure may leave a gap behind that.
+    """Return the batches before the first offset gap, which a power failure can leave.
 
-    What lies below the log's start may be half gone in any case.
+    Gaps below `log_start` are ignored, since those records may be partly deleted.
     """
     for number, (one, other) in enumerate(pairwise(batches), 1):
         if other.first != one.last + 1 and other.first > log_start:
@@ -51,6 +51,6 @@ def before_gap(batches: tuple[Batch, ...], log_start: int) -> tuple[Batch, ...]:
 
 
 def messages_on(storage: FaultyStorage) -> Iterator[str]:
-    """Every message that stands in any file, in whatever format."""
+    """Yield the name of every message found in any file, whatever its format."""
     for file in storage.disk.files.values():
         yield from kafka_batches.names_in(bytes(file.content))

@@ -1,7 +1,7 @@
-"""What of a replica decides what it does next, as plain data that can be compared.
+"""Reduces the state that determines a replica's behaviour to comparable plain data.
 
-Times count from the broker's own clock, as far back as any setting reaches; names of sessions and
-numbers of starts are left out; what is made from the files is not looked at again.
+Times are relative to the broker's clock, and are clamped at an age beyond every setting. Session
+ids, incarnation numbers and state derived from the files are omitted.
 """
 
 from collections import deque
@@ -19,17 +19,17 @@ from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.kernel import NS_PER_S
 
 TIMES_NS = range(1_600_000_000_000_000_000, 1_800_000_000_000_000_000)
-"""What is taken for a time."""
+"""Integers in this range are treated as times."""
 _TIMES_MS = range(1_600_000_000_000, 1_800_000_000_000)
 _PAST_NS = 10 * NS_PER_S
-"""Whatever is older is as old as this."""
+"""Older times are clamped to this age."""
 _PLAIN = (str, bytes, bool, float, type(None))
 _LOG = ("start_offset", "end_offset", "synced_offset", "epochs", "producers")
 _DEPTH_MAX = 24
 
 
 def fingerprint(value: Any) -> bytes:
-    """Sixteen bytes that stand for plain data."""
+    """Return a 16-byte hash of plain data."""
     return blake2b(dumps(value, 2), digest_size=16).digest()
 
 
@@ -44,16 +44,16 @@ def _slots(kind: type) -> tuple[str, ...]:
 
 
 class Reader:
-    """Makes plain data of what one broker, or the judge, is."""
+    """Converts the state of one broker, or of the checker, to plain data."""
 
     def __init__(self, clock: int, *, power: bool) -> None:
         self._clock = clock
         self._power = power
-        """Whether it matters what is durable."""
+        """Whether power failures are modelled, which makes durability part of the state."""
         self._path: list[Any] = []
 
     def read(self, value: Any) -> Any:
-        """One object and what hangs on it."""
+        """Convert an object and everything that it references."""
         kind = type(value)
         if kind is int:
             return self._number(value)

@@ -1,8 +1,8 @@
-"""Bits that flip in a stored log, and what a broker does once it has found one.  [S004:9.10, 10.4]
+"""Bit flips in stored logs, and a broker's recovery from them. [S004:9.10, 10.4]
 
-A replica that finds damage is given up as `broker.lost_replicas` does it: who waits is told to try
-again, all links are broken, and when nothing is under way in its files any more it is opened again
-without them.  One log at a time is damaged, while others have what it was.
+A replica that detects corruption is closed as in `broker.lost_replicas`: pending requests get a
+retriable error, and all links are closed. Once no disk work is in flight, it reopens without the
+corrupt files. Only one log is corrupt at a time, while the other replicas have its records.
 """
 
 from random import Random
@@ -20,19 +20,19 @@ from orderwire.sim.replication.cluster import Cluster
 from orderwire.sim.replication.disk import is_segment
 
 CHECKED_BYTES = 2_000
-"""How much of its newest log a start reads again."""
+"""Bytes at the end of the log that are verified at startup."""
 EVERYTHING = 1 << 30
-"""Bytes; a scrub reads all of a log."""
+"""A byte limit large enough for a scrub to read the whole log."""
 _GONE = Refused(
     ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "this replica is corrupt and is being rebuilt"
 )
 
 
 class DamagedCluster(Cluster):
-    """Replicas whose logs may be damaged."""
+    """A cluster whose logs can be corrupted."""
 
     def flip(self, who: int, draw: Random) -> bool:
-        """Flip one bit of what a broker's segments hold; returns False when they hold nothing."""
+        """Flip a random bit in a broker's segments. Return False if they are empty."""
         broker = self.brokers[who]
         if not flip_bit(broker.storage, draw):
             return False
@@ -40,11 +40,11 @@ class DamagedCluster(Cluster):
         return True
 
     def scrub(self, who: int) -> None:
-        """Read all of a log again, as `broker.scrub` does."""
+        """Verify a whole log, as `broker.scrub` does."""
         self.call(who, _checked)
 
     def look_for_flips(self) -> None:
-        """Forget that a log was damaged, where it reads again and has all that is committed."""
+        """Clear `flipped` for each log that is valid again and has all committed records."""
         committed = max(broker.high_watermark for broker in self.brokers)
         for broker in self.brokers:
             if broker.flipped and _is_whole(broker, committed):
@@ -60,7 +60,7 @@ class DamagedCluster(Cluster):
         return replica
 
     def give_up(self, broker: Broker, damage: LogDamaged) -> None:
-        """Let go of a replica; its process and its session live."""
+        """Close a corrupt replica. Its process and ZooKeeper session continue."""
         who = broker.number
         broker.lost = None if isinstance(damage, BesideDamaged) else str(damage)
         broker.replica, broker.given_up = None, True
@@ -82,7 +82,7 @@ class DamagedCluster(Cluster):
             self.offer("reopen", who)
 
     def _reopen(self, who: int, _: int) -> None:
-        """Nothing is under way in its files: it is opened again, without what is damaged."""
+        """Reopen a replica without its corrupt files, once no disk work is in flight."""
         broker = self.brokers[who]
         if not broker.given_up:
             return
@@ -114,7 +114,7 @@ def _is_whole(broker: Broker, committed: int) -> bool:
 
 
 def flip_bit(storage: FaultyStorage, draw: Random) -> bool:
-    """Flip one bit of the segments, on the disk too, should it be there; False: they are empty."""
+    """Flip a random segment bit, in the durable copy too. Return False if there is no data."""
     segments = [
         file
         for name, file in sorted(storage.disk.files.items())

@@ -1,7 +1,7 @@
-"""When faults come: in the middle of work that they interrupt, and not while everybody rests.
+"""Times faults so that they interrupt work instead of hitting an idle cluster.
 
-Each fault waits for the k-th event of a kind (a round's message, a batch on its way to a peer, an
-election, …), counted from the fault before it on, and befalls who takes part in that.  [S004:5]
+Each fault waits for the k-th event of one kind after the previous fault, such as a round's message,
+a replicated batch or an election. It then hits a broker involved in that event. [S004:5]
 """
 
 from random import Random
@@ -24,7 +24,7 @@ PRODUCE, COPY, ROUND, ELECTION, MEMBERSHIP, FETCH, DISK = KINDS = (
     "fetch",
     "disk",
 )
-"""What may be under way."""
+"""The kinds of work that a fault can interrupt."""
 WORK: dict[str, str] = {
     # Active-standby.
     "Records": COPY,
@@ -68,7 +68,7 @@ WORK: dict[str, str] = {
     "LaneFetch": MEMBERSHIP,
     "LaneLog": MEMBERSHIP,
     "LaneDiverged": MEMBERSHIP,
-    # What ZooKeeper is asked, and what a replica notes.
+    # ZooKeeper requests, replica events and disk syncs.
     "Elect": ELECTION,
     "Resign": ELECTION,
     "RecordLoss": ELECTION,
@@ -84,27 +84,27 @@ WORK: dict[str, str] = {
     "Republished": MEMBERSHIP,
     "Sync": DISK,
 }
-"""Which kind of work a message, a request or a note belongs to, by its name."""
+"""The class name of a message, request or event → its kind of work."""
 COUNT_MAX = 12
-"""The latest event of its kind at which a fault comes."""
+"""The maximum k: most events of its kind that a fault waits for."""
 PATIENCE_NS = 60 * NS_PER_MS
-"""An event that has not come for so long is waited for no more: any other will do."""
+"""Once a fault has waited this long, an event of any kind triggers it."""
 DELAY_MAX_NS = 800 * NS_PER_US
-"""A fault comes at once or within this, while what began is on its way."""
+"""The maximum delay from trigger to fault, short enough that the work is still in flight."""
 
 
 class Strike(msgspec.Struct, frozen=True):
-    """A fault whose moment has come."""
+    """A triggered fault and the broker (`who`) that it hits."""
 
     fault: str
     who: int
     other: int
-    """Who takes part with `who`; the same, when nobody does."""
+    """The other broker involved in the event, or `who` if there is none."""
     delay_ns: int
 
 
 class Aim:
-    """Some faults, one behind the other."""
+    """Triggers a list of faults, one after another."""
 
     def __init__(self, faults: list[str], kinds: tuple[str, ...], draw: Random, now: int) -> None:
         assert set(kinds) <= set(KINDS), f"{kinds} are not all of {KINDS}"
@@ -118,11 +118,11 @@ class Aim:
 
     @property
     def left(self) -> list[str]:
-        """Faults that have not come yet."""
+        """The faults not yet triggered."""
         return self._left
 
     def happened(self, kind: str, who: int, other: int, now: int) -> Strike | None:
-        """An event; returns the fault that comes with it."""
+        """Count an event, and return the fault that it triggers, if any."""
         if not self._left or now < self._since:
             return None
         if kind != self._kind and now < self._since + PATIENCE_NS:
@@ -142,12 +142,12 @@ class Aim:
         draw = self._draw
         self._kind = draw.choice(self._kinds)
         self._count = draw.randint(1, COUNT_MAX)
-        # Some come while the one before is still being dealt with, some when all is well again.
+        # Some faults hit during recovery from the previous one, and some after it.
         self._since = now + draw.choice((0, 0, 0, 10, 100)) * NS_PER_MS
 
 
 def kind_of(effect: Any) -> str | None:
-    """Which work this belongs to; None: none."""
+    """Return the kind of work that an effect belongs to, or None."""
     if isinstance(effect, asked.Tell):
         effect = effect.message
     elif isinstance(effect, asked.Note):
@@ -156,7 +156,7 @@ def kind_of(effect: Any) -> str | None:
 
 
 def work_at(world: ReplicationWorld, *brokers: int) -> frozenset[str]:
-    """What is under way now at any of these brokers, or between them and others."""
+    """Return the kinds of work in progress at these brokers or on their links."""
     found: set[str] = set()
     for who in brokers:
         found |= _work_at(world, world.brokers[who])
@@ -191,7 +191,7 @@ def _work_at(world: ReplicationWorld, broker: Broker) -> set[str]:
 
 
 def _round_at(world: ReplicationWorld, broker: Broker) -> bool:
-    """Whether it has what is not committed yet, as original."""
+    """Whether the broker is the leader and has an uncommitted round."""
     if world.znodes.original != broker.number or broker.replica is None:
         return False
     status = broker.replica.status()

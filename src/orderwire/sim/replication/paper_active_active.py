@@ -1,8 +1,9 @@
-"""The paper's active-active protocol, read literally: a twin that must fail.  [S004:5.1]
+"""The active-active protocol as published: a model that must fail its checks. [S004:5.1]
 
-Favourably where the paper says nothing.  It exists to show what the completed protocol closes, in
-the simulator only, and shares nothing with the brokers.  Three replicas, three messages, one
-consumer; brokers count from 1 in the labels, as in the paper.
+Gaps in the paper are filled in its favour. The model shows the defects that the completed protocol
+fixes. It runs only in the simulator and shares no code with the brokers. It has three replicas,
+three messages and one consumer. As in the paper, labels number brokers from 1, the leader is the
+"original" and followers are "secondaries".
 """
 
 from collections import defaultdict
@@ -34,7 +35,7 @@ class Initiators(Enum):
 
 
 class State(NamedTuple):
-    """Everything, at one moment.  Offsets count from 1; 0 stands for nothing."""
+    """The model's global state. Offsets and messages count from 1; 0 means none."""
 
     alive: tuple[bool, ...]
     store: tuple[tuple[int, ...], ...]
@@ -42,32 +43,32 @@ class State(NamedTuple):
     next_offset: int
     original: int
     turn: int
-    """To whom the original hands the next message."""
+    """The replica to which the leader assigns the next message."""
     sync_start: int
     sync_end: int
     lock: frozenset[int]
     """Children of the lock."""
     locked: bool
-    """Whether syncEnd was set since: the replicas may begin."""
+    """Whether syncEnd has been set under the lock, so that the replicas may begin the round."""
     setting: frozenset[int]
-    """Who made a child and has not set syncEnd yet."""
+    """Replicas that have created a child of the lock but not yet set syncEnd."""
     seen: tuple[tuple[int, int] | None, ...]
     """Per replica: the range that it believes the round to have."""
     got: tuple[frozenset[int], ...]
-    """Per replica: whose messages it has received in this round."""
+    """Per replica: the peers whose messages it has received in this round."""
     done: frozenset[int]
     relayed: frozenset[tuple[int, int, int]]
-    """To whom, at which offset, which message."""
+    """Relayed messages in flight, as (destination, offset, message)."""
     produced: tuple[int, ...]
     position: int
-    """Of the consumer."""
+    """The consumer's next offset."""
     delivered: tuple[tuple[int, int], ...]
     crashes_left: int
     rounds: int
 
 
 def start(crashes: int = 0) -> State:
-    """Nothing has happened."""
+    """Return the initial state, which allows `crashes` crashes."""
     nobody: frozenset[int] = frozenset()
     return State(
         alive=(True,) * REPLICAS,
@@ -96,14 +97,14 @@ Move = tuple[str, State]
 
 
 class PaperProtocol:
-    """Every step that the text allows."""
+    """The transitions that the paper allows."""
 
     def __init__(self, initiators: Initiators = Initiators.ONE, rounds_max: int = 2) -> None:
         self.initiators = initiators
         self.rounds_max = rounds_max
 
     def successors(self, s: State) -> Iterator[Move]:
-        """Every step and where it leads."""
+        """Yield each enabled step's label and resulting state."""
         yield from self._produce(s)
         yield from self._begin_sync(s)
         if s.locked:
@@ -112,7 +113,7 @@ class PaperProtocol:
         yield from self._crash(s)
 
     def _produce(self, s: State) -> Iterator[Move]:
-        """The original assigns the next offset and hands over in ascending broker id."""
+        """The leader assigns the next offset, and distributes messages round-robin by broker id."""
         if s.alive[s.original] and s.next_offset <= OFFSETS and UNSENT in s.produced:
             message = s.produced.index(UNSENT)
             offset, to = s.next_offset, s.turn % REPLICAS
@@ -148,7 +149,7 @@ class PaperProtocol:
                 yield (f"m{message} to the dead B{to + 1} is lost", _without(s, relay))
 
     def _begin_sync(self, s: State) -> Iterator[Move]:
-        """A secondary makes a child, then sets syncEnd to its own last offset."""
+        """A secondary creates a child of the lock, then sets syncEnd to its own last offset."""
         for replica in range(REPLICAS):
             if s.rounds >= self.rounds_max or replica == s.original or not s.alive[replica]:
                 continue
@@ -172,7 +173,7 @@ class PaperProtocol:
                 )
 
     def _sync(self, s: State) -> Iterator[Move]:
-        """Everyone sends everyone what it has in (syncStart, syncEnd], then reports."""
+        """Each replica sends all others its messages in (syncStart, syncEnd], then reports."""
         for replica in range(REPLICAS):
             if s.alive[replica] and s.seen[replica] is None and replica not in s.done:
                 yield (
@@ -222,7 +223,7 @@ class PaperProtocol:
             )
 
     def _consume(self, s: State) -> Iterator[Move]:
-        """The original serves what is synced; each replica its own messages beyond."""
+        """The leader serves synced offsets. Beyond them, each replica serves its own messages."""
         if s.position <= s.sync_start and s.alive[s.original]:
             for offset in range(s.position, s.sync_start + 1):
                 message = s.store[s.original][offset - 1]
@@ -276,7 +277,7 @@ class PaperProtocol:
 
 
 def violations(s: State) -> Iterator[str]:
-    """What is wrong in this state."""
+    """Yield the invariants that this state violates."""
     at: dict[int, set[int]] = defaultdict(set)
     for log in s.store:
         for offset, message in enumerate(log, 1):

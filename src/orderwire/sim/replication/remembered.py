@@ -1,11 +1,12 @@
-"""Replicas that remember what they did: the same call in the same state is made once.
+"""Memoised replicas: each call is computed only once per state.
 
-An exhaustive search calls a replica in the same state over and over, as the rest of the partition
-differs.  Here a process is the number of a state, its files, replica and unfinished work pickled,
-and a call is looked up; what has never been asked is computed by the real replica.  Two states that
-read alike have one number.  For a process it is always noon: when it is woken, everything that it
-remembers becomes older by as long as it would have slept, so that what it writes says nothing of
-how long it has run.
+An exhaustive search makes the same call on the same replica state many times, with only the rest of
+the partition differing. Here a process is the number of a state: its pickled files, replica and
+unfinished disk work. Calls are looked up in a cache, and the real replica computes the misses.
+States with equal fingerprints share a number.
+
+A process's clock is fixed at `NOON`. To wake it, every time in its state is moved back by the
+duration of its sleep. Its state and files therefore do not depend on how long it has run.
 """
 
 import pickle
@@ -30,15 +31,15 @@ from orderwire.verify.replicated.invariants import Batch
 
 
 class Forgetful(Random):
-    """The chance with which a disk keeps nothing but what was synced."""
+    """An RNG that makes a power failure discard all unsynced data."""
 
     def random(self) -> float:
-        """Always the least."""
+        """Return 0."""
         return 0.0
 
 
 class Letter:
-    """A message between replicas; two that read alike are one."""
+    """An interned message between replicas: equal messages share one instance."""
 
     __slots__ = ("epoch", "message", "number")
 
@@ -49,15 +50,15 @@ class Letter:
 
 
 class Facts(msgspec.Struct, frozen=True, gc=False):
-    """What the world asks a process in one state."""
+    """The observable properties of one process state."""
 
     high_watermark: int
     takes_produce: bool
     serves_fetch: bool
     due: bool
-    """Whether it wants to be woken."""
+    """Whether it has a deadline."""
     view: bool | None
-    """Whether it was told a view; None: not yet."""
+    """True once it has received a view, and None before."""
     epoch: int
     start: int
     end: int
@@ -66,7 +67,7 @@ class Facts(msgspec.Struct, frozen=True, gc=False):
 
 
 class Move(msgspec.Struct, frozen=True, gc=False):
-    """What came of a call."""
+    """The cached outcome of a call."""
 
     state: int
     effects: tuple[Any, ...]
@@ -76,7 +77,7 @@ class Move(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Life(msgspec.Struct):
-    """A process as it is while it computes."""
+    """A process's unpickled state."""
 
     storage: FaultyStorage
     replica: Any = None
@@ -84,7 +85,7 @@ class _Life(msgspec.Struct):
 
 
 class Book:
-    """Every state, every call and every message that has come up."""
+    """The cache of all states, calls and messages seen so far."""
 
     def __init__(
         self, make_replica: MakeReplica, settings: ReplicationSettings, *, power: bool
@@ -107,11 +108,11 @@ class Book:
         return len(self._pickled)
 
     def begin(self, who: BrokerId) -> int:
-        """A machine with an empty disk, and no process."""
+        """Return the state of a machine with an empty disk and no process."""
         return self._number(who, _Life(FaultyStorage()))
 
     def move(self, who: BrokerId, state: int, name: str, *arguments: Any) -> Move:
-        """Make a call, or remember what came of it."""
+        """Return the outcome of a call, computing it unless it is cached."""
         key = (who, state, name, *arguments)
         found = self._moves.get(key)
         if found is None:
@@ -205,7 +206,7 @@ class Book:
         )
 
     def read_log(self, state: int, at: int, bytes_max: int, end: int) -> bytes:
-        """What a fetch would return."""
+        """Read batches from the log of this state, as a fetch does."""
         life: _Life = pickle.loads(self._pickled[state])
         part = life.replica.log.read(at, bytes_max, end)
         assert isinstance(part, bytes), part
@@ -213,7 +214,7 @@ class Book:
 
 
 def _older(pickled: bytes, ns: int) -> bytes:
-    """The same objects, with every time so long before what it was."""
+    """Return the pickle with every time in it moved back by `ns`."""
     patched = bytearray(pickled)
     for code, value, at in pickletools.genops(pickled):
         if code.name == "LONG1" and isinstance(value, int) and value in TIMES_NS:
@@ -225,8 +226,7 @@ def _older(pickled: bytes, ns: int) -> bytes:
 
 
 class Process:
-    """One broker's disk, and the process on it, should it run: stands for a replica, its log, its
-    work and its storage at once."""
+    """A memoised proxy for one broker's replica, log, sync work and storage."""
 
     def __init__(self, book: Book, who: BrokerId, state: int) -> None:
         self.book = book
@@ -253,11 +253,11 @@ class Process:
         return self
 
     def start(self) -> None:
-        """A process begins."""
+        """Start the process."""
         self._call("start")
 
     def stop(self, power: bool) -> None:
-        """It ends, the power with it or not."""
+        """Stop the process, by a power failure if `power` is true."""
         self._call("stop", power)
 
     # As a log.
@@ -269,12 +269,12 @@ class Process:
 
     @property
     def start_offset(self) -> int:
-        """Of the log."""
+        """The log start offset."""
         return self._facts.start
 
     @property
     def end_offset(self) -> int:
-        """Of the log."""
+        """The log end offset."""
         return self._facts.end
 
     def read(self, at: int, bytes_max: int, end: int) -> bytes:
@@ -291,17 +291,17 @@ class Process:
 
     @property
     def high_watermark(self) -> int:
-        """S + 1."""
+        """The sync start plus 1."""
         return self._facts.high_watermark
 
     @property
     def view(self) -> bool | None:
-        """None before it was told one."""
+        """True once the replica has received a view, and None before."""
         return self._facts.view
 
     @property
     def takes_produce(self) -> bool:
-        """Whether `produce` would take a batch now."""
+        """Whether `produce` would accept a batch now."""
         return self._facts.takes_produce
 
     @property
@@ -310,7 +310,7 @@ class Process:
         return self._facts.serves_fetch
 
     def next_deadline(self) -> Instant | None:
-        """Whether there is one: when, only the process knows."""
+        """Return 0 if there is a deadline, else None. Its time is only in the pickled state."""
         return Instant(0) if self._facts.due else None
 
     def status(self) -> dict[str, Any]:
@@ -325,25 +325,25 @@ class Process:
         return self if move.result else None
 
     def end_sync(self, *_: Any) -> tuple[Any, ...]:
-        """Take note of work that has run."""
+        """Complete a sync whose work has run."""
         return self._call("end_sync")
 
     def receive(self, source: BrokerId, letter: Any, _: Instant) -> tuple[Any, ...]:
-        """Take a message."""
+        """Handle a message from another replica."""
         return self._call("receive", source, letter)
 
     def produce(
         self, token: int, connection: int, records: memoryview, acks: int, _: Instant
     ) -> tuple[Any, ...]:
-        """Take a request."""
+        """Handle a produce request."""
         return self._call("produce", token, connection, bytes(records), acks)
 
     def forget(self, token: int) -> None:
-        """Nobody waits any more."""
+        """Abandon a request whose client has disconnected."""
         self._call("forget", token)
 
     def __getattr__(self, name: str) -> Callable[..., tuple[Any, ...]]:
-        """Every other call has its time last, which the process knows better."""
+        """Forward the other calls without their last argument, the time, which is always `NOON`."""
         if name not in _CALLS:
             raise AttributeError(name)
         return lambda *arguments: self._call(name, *arguments[:-1])

@@ -1,8 +1,7 @@
-"""A partition's life with drawn delays and drawn faults, judged as it goes.
+"""Simulates a partition under random delays and faults, and checks each event.
 
-`run_replication(…, seed)` is a function: the same arguments give the same history.  After the
-faults the partition has `settle_ns` to become whole: everything acknowledged committed, everybody
-in sync.  [S004:4.5]
+`run_replication(…, seed)` is deterministic. After the faults, the partition has `settle_ns` to
+recover: all acknowledged records must be committed, and all replicas in sync. [S004:4.5]
 """
 
 from collections.abc import Callable
@@ -26,48 +25,50 @@ from orderwire.sim.replication.world import ReplicationWorld
 from orderwire.verify.replicated.invariants import Breach, Delivered, Event, Judge
 
 SCRUB_NS = (5 * NS_PER_MS, 60 * NS_PER_MS)
-"""How long it takes, least and most, until a scrub comes by a bit that has flipped."""
+"""Minimum and maximum time from a bit flip to the scrub that detects it."""
 AGAIN_NS = 5 * NS_PER_MS
-"""A fault that cannot come now is tried again then."""
+"""The retry interval of a fault that cannot be injected yet."""
 NEEDS_PEERS = frozenset({"link_breaks", "partings", "pauses", "slow_spans", "splits", "blackouts"})
-"""Faults that may leave a damaged replica alone in the in-sync set; then nobody has what it was."""
+"""Faults that could leave a corrupt replica alone in the ISR, with no source for its repair."""
 IMPATIENCE_NS = 3 * NS_PER_S
-"""A client that has waited so long for an answer connects anew."""
+"""A client's request timeout, after which it reconnects."""
 EVENTS_MAX = 300_000
 WAKES_MAX = 1_000
-"""Wakes of one replica in one instant; beyond it a deadline is not taken back."""
+"""Most wakes of one replica in one instant; more mean that it never clears its deadline."""
 
 
 class Faults(msgspec.Struct, frozen=True, kw_only=True):
-    """How many of each befall the partition, at drawn times and brokers."""
+    """The number of faults of each kind, injected at random times and brokers."""
 
     crashes: int = 0
     torn_crashes: int = 0
     """Crashes in the middle of a call: between one write and the next."""
     power_failures: int = 0
     expiries: int = 0
-    """Sessions of living brokers that end."""
+    """ZooKeeper session expiries of running brokers."""
     suspensions: int = 0
-    """Brokers that only fear so."""
+    """Disconnections from ZooKeeper that the session survives."""
     link_breaks: int = 0
     partings: int = 0
     pauses: int = 0
-    """Processes that stand still for a while, their sessions ending meanwhile or not."""
+    """Process pauses, during which the session may expire."""
     slow_spans: int = 0
     client_breaks: int = 0
     deletions: int = 0
     """Moves of the log's start."""
     hand_overs: int = 0
-    """Originals that give their office to another, the preferred one where there is one."""
+    """Leadership transfers, to the preferred leader if there is one."""
     blackouts: int = 0
-    """Power failures of all brokers at once: each disk keeps what it does."""
+    """Simultaneous power failures of all brokers. Each disk loses unsynced data independently."""
     ruins: int = 0
-    """Times that the whole in-sync set is gone, and another replica is put in its place."""
+    """Losses of the whole ISR, each followed by an unclean election."""
     splits: int = 0
-    """Brokers that reach one other only, and not ZooKeeper: their sessions end, and they do not
-    hear of it."""
+    """Network partitions in which the leader reaches only one peer and its session expires.
+
+    It learns of the expiry only later.
+    """
     flips: int = 0
-    """Single bits of one stored log that turn over."""
+    """Single-bit flips in one stored log."""
     zookeeper_wipes: int = 0
     """ZooKeeper loses all its data, and is rebuilt from the brokers' disks."""
     zookeeper_restores: int = 0
@@ -75,54 +76,53 @@ class Faults(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """One run but for its seed."""
+    """All parameters of a run except its seed."""
 
     world: WorldSettings = WorldSettings()
     replication: ReplicationSettings = ReplicationSettings()
     faults: Faults = Faults()
     faults_ns: int = 3 * NS_PER_S
-    """Faults fall into this span."""
+    """The length of the fault phase."""
     settle_ns: int = 20 * NS_PER_S
-    """Within so long after the last fault the partition has to be whole."""
+    """The partition must recover within this time after the fault phase."""
     looks: int = 8
     deliver_factor: int = 1
-    """How many times slower messages between brokers are than usual: watches overtake them."""
+    """Multiplies the delay of messages between brokers, so that watches overtake them."""
     acks_one_lost: bool = False
-    """Whether what acks=1 acknowledged may be nowhere in the end."""
+    """Whether records acknowledged with acks=1 may be lost."""
     acks_one_committed: bool = True
-    """Whether it has to be committed in the end: orphans are not left where they are."""
+    """Whether those records must eventually be committed, instead of remaining orphans."""
     aim: tuple[str, ...] = ()
-    """Kinds of work that faults wait for and interrupt, one fault after another; none: they come at
-    drawn times."""
+    """The kinds of work that successive faults interrupt. If empty, faults have random times."""
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of it."""
+    """The result of a run."""
 
     breaches: list[Breach]
     settled_ns: int | None
-    """How long after the last fault everything was whole; None: it never was."""
+    """Time from the end of the fault phase to full recovery; None if it never recovered."""
     events: int
     committed: int
-    """Messages."""
+    """The number of committed messages."""
     acknowledged: int
     unsent: int
-    """Batches that no producer got rid of."""
+    """The number of batches without a final result."""
     refused: list[str]
-    """Answers that clients do not try again after."""
+    """The non-retriable errors that producers received."""
     history: list[Event]
     elections: int
     faults: list[tuple[str, frozenset[str]]]
-    """Each fault that came, and the kinds of work that it met where it did."""
+    """Each injected fault, and the kinds of work that it interrupted."""
 
     @property
     def met(self) -> int:
-        """How many faults met work."""
+        """The number of faults that interrupted work."""
         return sum(bool(work) for _, work in self.faults)
 
 
 class ReplicationRun:
-    """Draws what comes next."""
+    """Schedules a `ReplicationWorld`'s steps and faults at random."""
 
     def __init__(self, make_replica: MakeReplica, settings: RunSettings, seed: int | str) -> None:
         self.settings = settings
@@ -131,9 +131,9 @@ class ReplicationRun:
         self.faults: list[tuple[str, frozenset[str]]] = []
         self._aim: Aim | None = None
         self._split: tuple[int, int] | None = None
-        """Who does not know that its session has ended, and the one that it reaches."""
+        """The zombie broker of the latest split, and the one peer that it reaches."""
         self._struck: tuple[int, int] | None = None
-        """Whom the fault that comes now befalls, where that is not drawn."""
+        """The brokers that the current fault targets; None chooses them at random."""
         self._heap: list[tuple[int, int, Callable[..., None], Any]] = []
         self._sequence = count().__next__
         self._delay = stream(seed, "delays")
@@ -183,7 +183,7 @@ class ReplicationRun:
         self._at(self.world.now + delay, self._take, step)
 
     def _place(self, step: Step) -> int:
-        """At which broker a step happens; −1: at none."""
+        """Return the broker at which a step runs, or −1 if there is none."""
         kind, who, other = step
         if kind in AT_BROKER:
             return who
@@ -210,7 +210,7 @@ class ReplicationRun:
                 self._happened(PRODUCE if step[0] == "send" else DISK, who, who)
 
     def _watch(self, who: int) -> None:
-        """A client loses its patience, should the request that it sends now stay unanswered."""
+        """Start the timeout for the request that a producer is about to send."""
         producer = self.world.producers[who]
 
         def impatient(connection: int) -> None:
@@ -274,8 +274,8 @@ class ReplicationRun:
 
     def _asked(self, who: int, effect: Any) -> None:
         if isinstance(effect, Elect) and self._split is not None and who != self._split[0]:
-            # It makes itself known again to the one that it reaches, which is about to follow
-            # another.
+            # Make the zombie reconnect to its one peer, just as that peer is about to follow a new
+            # leader.
             pair, self._split = self._split, None
             self._at(self.world.now, lambda _: self.world.break_link(*pair))
         kind = kind_of(effect)
@@ -305,11 +305,11 @@ class ReplicationRun:
 
     @property
     def _flipped(self) -> int | None:
-        """Whose log is damaged."""
+        """The broker whose log is corrupt, if any."""
         return next((each.number for each in self.world.brokers if each.flipped), None)
 
     def _strike_rest(self) -> None:
-        """Whatever no moment came for."""
+        """Inject the faults that no event has triggered."""
         assert self._aim is not None
         for name in self._aim.left:
             self._strike_any(name)
@@ -319,7 +319,7 @@ class ReplicationRun:
         self.faults.append((fault, work_at(self.world, *brokers)))
 
     def _who(self, fault: str) -> int:
-        """A broker, the original more often than others."""
+        """Choose the fault's broker, favouring the leader, and record the fault."""
         who = self._draw_who()
         self._befalls(fault, who)
         return who
@@ -368,7 +368,7 @@ class ReplicationRun:
             self._at(due, lambda _: self._metadata.recover())
 
     def _do_ruins(self, _: Any) -> None:
-        """Who is in sync ends: some get empty disks, others come back when it is too late."""
+        """Crash the whole ISR. Each member loses its disk or stays down until it is replaced."""
         world, draw = self.world, self._fault
         others = [each for each in world.brokers if each.number not in world.znodes.isr]
         lives = any(not each.held_back for each in others)
@@ -437,7 +437,7 @@ class ReplicationRun:
                 self.world.part(who, other)
                 self._at(until, lambda _, other=other: self.world.mend(who, other))
         self.world.expire(who)
-        if self._fault.random() < 0.5:  # what reaches it is late, and so is what it says to that
+        if self._fault.random() < 0.5:  # it receives and responds late
             self._slow[who] = until
         self._split = who, reached
 
@@ -485,7 +485,7 @@ class ReplicationRun:
         self._at(now + self._fault.randint(*SCRUB_NS), self._scrub, who)
 
     def _others_are_well(self, who: int) -> bool:
-        """Whether all are in sync, and nothing keeps the others from staying so."""
+        """Whether all replicas are in sync, and no fault affects the brokers other than `who`."""
         world = self.world
         return (
             len(world.znodes.isr) == len(world.brokers)
@@ -524,7 +524,7 @@ class ReplicationRun:
     # The run.
 
     def run(self) -> Outcome:
-        """Let it happen until everything is whole, or time is up."""
+        """Run until the partition has recovered or `settle_ns` has run out."""
         world = self.world
         end = self._quiet_from + self.settings.settle_ns
         events = 0
@@ -593,5 +593,5 @@ class ReplicationRun:
 
 
 def run_replication(make_replica: MakeReplica, settings: RunSettings, seed: int | str) -> Outcome:
-    """One partition's life."""
+    """Simulate one partition with this seed."""
     return ReplicationRun(make_replica, settings, seed).run()

@@ -1,9 +1,9 @@
-"""Every order of events for a small partition: an explicit-state search over the real replicas.
+"""Explicit-state model checking of the real replicas of a small partition.
 
-States are visited breadth first, so that what is found first has the shortest history.  A state is
-what the replicas, their disks, links and ZooKeeper are, and what the clients know; two that read
-alike are one.  Time passes at a broker when nothing else can happen, or as a fault.  What bounds a
-search is how often each fault may happen, not how long a history is.  [S004:5]
+The search is breadth-first, so the first counterexample is a shortest one. A state comprises the
+replicas, disks, links, ZooKeeper and clients. States with equal fingerprints are merged. A broker's
+time advances only when nothing else can happen, or as a fault. The search is bounded by the number
+of faults of each kind, not by depth. [S004:5]
 """
 
 from collections import Counter, deque
@@ -21,17 +21,23 @@ from orderwire.sim.replication.world import ReplicationWorld
 from orderwire.verify.replicated.invariants import Breach, Judge
 
 FAULTS = ("crash", "power", "expire", "hasten", "break")
-"""Crash, power failure, expiry of the living original's session, a deadline that comes early, and
-the break of a link: how often each may happen is the scope's budget, in this order."""
+"""The order of `Walk.budget`.
+
+The faults are a crash, a power failure, expiry of the running leader's session, an early timeout
+and a broken link.
+"""
 
 
 AT_ONCE = frozenset({"begin", "connect", "lose", "answer"})
-"""Steps that wait for nothing: a process that has started connects, a client hears of a connection
-that has ended, and of an answer, which binds the replicas the sooner the more."""
+"""Steps that run immediately instead of being interleaved.
+
+A started process connects, and a client sees a closed connection or a response. The earliest
+acknowledgement puts the strongest obligation on the replicas.
+"""
 
 
 class Scope(msgspec.Struct, frozen=True, kw_only=True):
-    """What is searched."""
+    """The size and fault budget of a search."""
 
     replicas: int = 2
     producers: tuple[ProducerSettings, ...] = (
@@ -44,32 +50,32 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
     hastened: int = 0
     breaks: int = 0
     slow_disks: bool = False
-    """Whether something else may happen before a disk is done; power failures need it."""
+    """Whether other steps may run before a sync completes. Power failures imply it."""
     acks_one_lost: bool = False
-    """Whether what acks=1 acknowledged may be lost."""
+    """Whether records acknowledged with acks=1 may be lost."""
     states_max: int = 5_000_000
     liveness: bool = True
-    """Whether to look for states from which the partition cannot become whole any more."""
+    """Whether to look for states from which the partition cannot recover."""
     until: frozenset[str] = frozenset()
-    """Invariants whose breach ends the search."""
+    """Invariants whose violation ends the search."""
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found."""
+    """The result of a search."""
 
     states: int
     edges: int
     complete: bool
     violations: dict[str, list[str]]
-    """Invariant → the sentence and then the steps of a shortest history."""
+    """Invariant → the violation's description, followed by the steps of a shortest history."""
     stuck: int
-    """States from which nothing but another fault leads to a whole partition; −1: not counted."""
+    """The number of states with no fault-free path to recovery; −1 if not computed."""
     stuck_steps: list[str]
     deepest: int
     kinds: dict[str, int]
     """How many steps of each kind were tried."""
     calls: int
-    """How many different calls the replicas had to answer."""
+    """The number of distinct replica calls computed."""
 
 
 class _Node(msgspec.Struct):
@@ -80,7 +86,7 @@ class _Node(msgspec.Struct):
 
 
 class Walk:
-    """Goes through a world step by step, within the budget of its scope."""
+    """Steps through a world within its scope's fault budget."""
 
     def __init__(self, world: ReplicationWorld, scope: Scope) -> None:
         self.world = world
@@ -96,13 +102,13 @@ class Walk:
         self._at_once = AT_ONCE if slow else AT_ONCE | {"sync_begin"}
 
     def begin(self) -> None:
-        """Come to where everybody is connected, somebody original, and clients begin."""
+        """Run until the brokers are connected and have a leader, then start the clients."""
         self.settle()
         self.world.begin_clients()
         self._hurry()
 
     def settle(self) -> None:
-        """Come to where everybody is connected and somebody original."""
+        """Run until the brokers are connected and have a leader."""
         for _ in range(10_000):
             if self.world.pending:
                 self.world.take(next(iter(self.world.pending)))
@@ -129,7 +135,7 @@ class Walk:
     # Steps.
 
     def steps(self) -> Iterator[tuple[Step, bool]]:
-        """What may come next, and whether it is a fault."""
+        """Yield each enabled step, and whether it is a fault."""
         world = self.world
         moving = [step for step in world.pending if self._moves(step)]
         for step in moving:
@@ -156,7 +162,7 @@ class Walk:
                 yield ("break", a, b), True
 
     def _moves(self, step: Step) -> bool:
-        """Whether a step does anything now."""
+        """Whether the step would make progress now."""
         if step[0] != "send":
             return True
         producer = self.world.producers[step[1]]
@@ -168,7 +174,7 @@ class Walk:
         return original is not None and self.world.brokers[original].up
 
     def take(self, step: Step) -> None:
-        """Let it happen."""
+        """Execute a step, and then any steps that run immediately."""
         kind, who, other = step
         world = self.world
         if kind == "wake":
@@ -193,13 +199,13 @@ class Walk:
             self.world.take(due)
 
     def _waits_for_nothing(self, step: Step) -> bool:
-        if step[0] == "session_end":  # only the original's is seen by anybody
+        if step[0] == "session_end":  # only the end of the leader's session is observable
             return step[2] != self.world.znodes.owner
         return step[0] in self._at_once
 
 
 class Search(Walk):
-    """One search."""
+    """A breadth-first search of one scope."""
 
     def __init__(
         self, make_replica: MakeReplica, settings: ReplicationSettings, scope: Scope
@@ -210,7 +216,7 @@ class Search(Walk):
         super().__init__(self.states, scope)
 
     def whole(self) -> bool:
-        """Whether everything is as it should be in the end."""
+        """Whether the partition has fully recovered."""
         world = self.states
         return (
             len(world.znodes.isr) == len(world.brokers)
@@ -223,7 +229,7 @@ class Search(Walk):
     # The search.
 
     def run(self, enough: Callable[[], bool] | None = None) -> Found:
-        """Visit everything within the scope, or until somebody has had enough."""
+        """Visit every state within the scope, or stop when `enough()` returns true."""
         scope, world = self.scope, self.states
         self.begin()
         frozen = world.freeze()
@@ -265,7 +271,7 @@ class Search(Walk):
                     for breach in breaches:
                         said = (breach.sentence, number, None)
                         violations.setdefault(breach.invariant, said)
-                    if not breaches:  # what follows a breach says nothing new
+                    if not breaches:  # successors of a violating state add no information
                         if self.whole():
                             good.append(number)
                         waiting.append(_Node(number, node.depth + 1, frozen, tuple(self.budget)))
@@ -303,8 +309,10 @@ def replay(
     scope: Scope,
     steps: Iterable[str],
 ) -> tuple[Walk, list[Breach]]:
-    """Let real replicas go through a history that a search has told; returns where they are then,
-    and what is wrong there.  Raises AssertionError where one notices it itself."""
+    """Replay a search's history on real replicas; return the walk and the violations.
+
+    Raises AssertionError if a replica's own assertion fails.
+    """
     judge = Judge()
     walk = Walk(ReplicationWorld(make_replica, settings, _world(scope), on_event=judge.take), scope)
     walk.begin()
@@ -328,7 +336,7 @@ def _world(scope: Scope) -> WorldSettings:
 
 
 def _unreached(good: list[int], back: list[list[int]]) -> list[int]:
-    """From where no step leads to what is good."""
+    """Return the states with no path to one in `good`. `back` lists each state's predecessors."""
     reached = bytearray(len(back))
     for each in good:
         reached[each] = 1
@@ -361,4 +369,4 @@ SEARCH_SETTINGS = ReplicationSettings(
     eager_copy=False,
     round_timeout_ns=2 * NS_PER_S,
 )
-"""Few timers, and nothing sent that needs not be."""
+"""Settings that minimise timers and optional messages."""

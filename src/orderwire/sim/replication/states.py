@@ -1,7 +1,7 @@
-"""A partition's world whose state can be taken down and put back: what an exhaustive search needs.
+"""A partition's world with snapshot and restore, for exhaustive search.
 
-A state is small: numbers of what the replicas and the judge are (`remembered`), and
-what links, ZooKeeper and clients hold.  [S004:5]
+A snapshot is small. It has the state numbers of the replicas (see `remembered`) and the checker,
+and the state of the links, ZooKeeper and clients. [S004:5]
 """
 
 import pickle
@@ -23,11 +23,11 @@ from orderwire.verify.replicated import invariants as told
 from orderwire.verify.replicated.invariants import Breach, Judge
 
 Frozen: TypeAlias = tuple[Any, ...]
-"""A state as it was taken down."""
+"""A snapshot of the world."""
 
 
 class Verdicts:
-    """What the judge has seen, as a number; what it says to an event is remembered."""
+    """A memoised checker: its states are numbered, and its result for each event is cached."""
 
     def __init__(self) -> None:
         self._numbers: dict[bytes, int] = {}
@@ -36,7 +36,7 @@ class Verdicts:
         self._seen: dict[tuple[Any, ...], tuple[Breach, ...]] = {}
         self.ends: list[int] = []
         self.owed: list[tuple[tuple[str, int], ...]] = []
-        """What is acknowledged and not committed, and with which acks."""
+        """Per state: the acknowledged but uncommitted messages, with their `acks` settings."""
         self._number(Judge())
 
     def _number(self, judge: Judge) -> int:
@@ -53,7 +53,7 @@ class Verdicts:
         return number
 
     def take(self, number: int, event: told.Event) -> tuple[int, tuple[Breach, ...]]:
-        """The number after an event, and what it breaks."""
+        """Return the checker's state number after `event`, and the violations found."""
         key = (number, event)
         found = self._told.get(key)
         if found is None:
@@ -64,7 +64,7 @@ class Verdicts:
         return found
 
     def look(self, number: int, key: Any, events: Callable[[], list[told.Event]]) -> list[Breach]:
-        """What somebody who looks at every disk finds broken."""
+        """Return the violations that the disk inspection `events` finds, cached under `key`."""
         found = self._seen.get((number, key))
         if found is None:
             judge: Judge = pickle.loads(self._pickled[number])
@@ -75,7 +75,7 @@ class Verdicts:
 
 
 class SearchedWorld(ReplicationWorld):
-    """A world that goes back to where it was."""
+    """A world that can be restored to an earlier state."""
 
     def __init__(
         self,
@@ -96,20 +96,20 @@ class SearchedWorld(ReplicationWorld):
         self.verdict, breaches = self.verdicts.take(self.verdict, event)
         self.breaches += breaches
 
-    # Processes are numbers.
+    # Memoised processes.
 
     def process(self, broker: Broker) -> Process:
-        """A broker's disk and what runs on it."""
+        """Return the proxy for a broker's disk and process."""
         found: Any = broker.storage
         assert isinstance(found, Process)
         return found
 
     def facts(self, broker: Broker) -> Facts:
-        """What can be seen of a broker."""
+        """Return the observable properties of a broker's state."""
         return self.book.facts[self.process(broker).state]
 
     def start(self, who: int, found: str | None = None) -> None:
-        """A process starts, with the files that are there; nothing flips."""
+        """Start a process on its existing files. A search injects no corruption."""
         broker = self.brokers[who]
         storage: Any = broker.storage
         if not isinstance(storage, Process):
@@ -133,10 +133,10 @@ class SearchedWorld(ReplicationWorld):
     def _wake(self, who: int, _: int) -> None:
         self.wake(who)
 
-    # What can be seen.
+    # Checks.
 
     def seen(self) -> list[Breach]:
-        """What is wrong with what is on the disks, and with what would be served."""
+        """Return the violations in the disks' contents and in the offsets served to consumers."""
         isr = self.znodes.isr
         parts = tuple(
             (self.process(each).state, each.up, each.number in isr) for each in self.brokers
@@ -168,20 +168,19 @@ class SearchedWorld(ReplicationWorld):
 
     @property
     def end(self) -> int:
-        """One behind what is committed."""
+        """The offset after the last committed record."""
         return self.verdicts.ends[self.verdict]
 
     @property
     def owed(self) -> bool:
-        """Whether something that is acknowledged, and that no power failure may take, is not
-        committed."""
+        """Whether an acknowledged record is uncommitted, ignoring permitted acks=1 losses."""
         lost = self.power_failed or self.acks_one_lost
         return any(not (lost and acks == 1) for _, acks in self.verdicts.owed[self.verdict])
 
     # States.
 
     def freeze(self) -> Frozen:
-        """Take the state down."""
+        """Return a snapshot of the current state."""
         znodes = self.znodes
         return (
             self.verdict,
@@ -232,7 +231,7 @@ class SearchedWorld(ReplicationWorld):
         )
 
     def thaw(self, state: Frozen) -> None:
-        """Put a state back."""
+        """Restore a snapshot."""
         self.verdict, brokers, told_of, producers, queues, opened, believes, tokens, pending = state
         self.breaches.clear()
         self.notes.clear()
@@ -287,7 +286,7 @@ class SearchedWorld(ReplicationWorld):
         self.pending = dict.fromkeys(pending)
 
     def key(self, state: Frozen, *more: int) -> bytes:
-        """What a state is but for names of sessions; two that are alike have one key."""
+        """Return a snapshot's fingerprint, which ignores session ids."""
         verdict, brokers, told_of, producers, queues, opened, believes, tokens, pending = state
         epoch, original, owner, isr, version, start, end, locks, sessions, _ = told_of
         alive = {session for session, _ in sessions}
@@ -310,5 +309,5 @@ class SearchedWorld(ReplicationWorld):
 
 
 def _nameless(step: Step, owner: int | None) -> Step:
-    """Without the number of a session, but for whether it is the original's."""
+    """Replace a step's session id with whether it is the leader's session."""
     return (step[0], step[1], int(step[2] == owner)) if step[0] == "session_end" else step

@@ -1,9 +1,9 @@
-"""Replicas whose steps take time: one processor and one disk a broker, links with a delay.
+"""A performance model of replication: one CPU and one disk per broker, and links with a delay.
 
-The replicas are the real ones, in the world that the searches use; here every step waits for its
-broker's processor, and what a call stores before it returns keeps both waiting, as in a broker that
-runs.  What may be stored aside only occupies the disk.  Several partitions share the brokers.
-`TimedRun(…, seed)` is a function: the same arguments give the same times.  [S004:sec.4]
+The real replicas run in the same world as in a search, but each step queues for its broker's CPU.
+As in a real broker, a synchronous write blocks both CPU and disk, while a background sync occupies
+only the disk. Several partitions share the brokers. `TimedRun(…, seed)` is deterministic.
+[S004:sec.4]
 """
 
 from collections import defaultdict, deque
@@ -33,8 +33,7 @@ from orderwire.sim.replication.world import ReplicationWorld
 from orderwire.verify.replicated.invariants import Event
 
 CLIENT, RELAY, COPY, CONTROL = "client", "relay", "copy", "control"
-"""What a processor is busy with: clients' requests and answers, what the original hands over, what
-makes the others' copies, and agreement."""
+"""Categories of CPU time: client traffic, relayed requests, replication and coordination."""
 KINDS = {
     "RelayAppend": RELAY,
     "RelayStored": RELAY,
@@ -48,17 +47,17 @@ KINDS = {
     "LaneData": COPY,
     "LaneRelay": COPY,
 }
-"""Messages between brokers; the others are control."""
+"""The category of each message between brokers; unlisted messages are `CONTROL`."""
 CALM_NS = 2 * NS_PER_S
-"""After so long everybody is elected and connected."""
+"""Time allowed for connections and elections before the clients start."""
 START_WITHIN_NS = 5 * NS_PER_MS
 """Clients start within this span."""
 LONGEST_NS = 100_000 * NS_PER_S
-"""Nothing takes longer; a run that does has come to a standstill."""
+"""A run that exceeds this virtual time has stalled."""
 
 
 class TimedPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """Who does what."""
+    """The cluster and workload of a timed run."""
 
     mode: Mode
     replication: ReplicationSettings
@@ -67,45 +66,47 @@ class TimedPlan(msgspec.Struct, frozen=True, kw_only=True):
     partitions: int = 1
     producers: int = 5
     messages: int = 1_524
-    """Of each producer."""
+    """Messages per producer."""
     value_bytes: int = 100
     acks: int = 1
     consumers: int = 0
-    """They read from the start, while producers write."""
+    """Consumers that read from offset 0 while the producers write."""
     readers: int = 0
-    """They read what is there once everything is committed."""
+    """Consumers that start only after everything is committed."""
     spread_reads: bool = True
-    """Whether clients read at any replica, in turn, or at the original only."""
+    """Whether consumers are spread round-robin over the replicas, or all read from the leader."""
     fetch_bytes: int = READ_BYTES
 
 
 class TimedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """When everything was done, and what it took."""
+    """The durations and resource use of a timed run."""
 
     produce_ns: int
-    """Until the last producer had its last answer."""
+    """Until the last producer received its last response."""
     commit_ns: int
     """Until everything was committed at every replica."""
     consume_ns: int
     """Until the last consumer had read all, from the producers' start; 0 without consumers."""
     read_ns: int
-    """Until the last reader had; 0 without readers."""
+    """From the readers' start until the last had read everything; 0 without readers."""
     answer_ns: int
-    """Mean time from a request to its answer."""
+    """Mean latency of a produce request."""
     rounds: int
-    """Of synchronisation."""
+    """The number of synchronisation rounds."""
     busy_ns: list[dict[str, int]]
-    """Of each broker, up to `commit_ns`: `client`, `relay`, `copy`, `control`, `alone` and
-    `together` (the disk's)."""
+    """Each broker's busy time by category, up to `commit_ns`.
+
+    `client`, `relay`, `copy` and `control` are CPU time. `alone` and `together` are disk time.
+    """
     stored: list[int]
     """Messages that each broker made durable."""
     moved: list[int]
-    """Messages of producers that went into each broker or out of it, up to `commit_ns`."""
+    """Produced messages that each broker received or sent to a peer, up to `commit_ns`."""
     events: int
 
 
 class _Machine:
-    """One broker's processor and disk, whatever it runs."""
+    """One broker's CPU and disk, shared by all partitions."""
 
     def __init__(self, number: int, costs: Costs) -> None:
         self.number = number
@@ -119,18 +120,18 @@ class _Machine:
 
 
 class _Task(msgspec.Struct, gc=False):
-    """What waits for a processor."""
+    """A step queued for a CPU."""
 
     partition: "TimedPartition"
     act: Callable[[], object]
     cost_ns: int
     kind: str
     moved: int = 0
-    """Messages of producers that come with it."""
+    """The number of produced messages that it carries."""
 
 
 class TimedPartition(ReplicationWorld):
-    """One partition; tells its driver what a call has led to."""
+    """One partition, which collects the outcome of each call for `TimedRun`."""
 
     def __init__(
         self,
@@ -151,7 +152,7 @@ class TimedPartition(ReplicationWorld):
         self.on_offer = self.offered.append
         self.on_deadline = None
         self.scheduled: dict[tuple[int, int], int] = dict.fromkeys(self.queues, 0)
-        """Messages on each link whose arrival is planned."""
+        """The number of messages on each link whose arrival is already scheduled."""
 
     def _do(self, broker: Broker, effect: asked.Effect) -> None:
         if isinstance(effect, asked.Tell | asked.Answer):
@@ -170,7 +171,7 @@ class TimedPartition(ReplicationWorld):
 
 
 class TimedRun:
-    """Lets a plan happen and counts."""
+    """Runs a plan and measures it."""
 
     def __init__(
         self,
@@ -241,7 +242,7 @@ class TimedRun:
         heappush(self._heap, (time_ns, self._sequence(), act, what))
 
     def _until(self, done: Callable[[], bool], what: str) -> int:
-        """Let it happen until this is so; returns when."""
+        """Run until `done()` is true, and return the time."""
         while not done():
             if not self._heap or self.now > NOON + LONGEST_NS:
                 raise AssertionError(
@@ -260,7 +261,7 @@ class TimedRun:
             self._serve(machine)
 
     def _serve(self, machine: _Machine) -> None:
-        """Take the next step that waits for this processor."""
+        """Run the next task queued for this CPU."""
         if machine.disk_queue and machine.disk_free_ns <= self.now:
             self._use_disk(machine)
         machine.running = bool(machine.queue)
@@ -292,7 +293,7 @@ class TimedRun:
         self._at(end, self._serve, machine)
 
     def _use_disk(self, machine: _Machine) -> None:
-        """Make durable what has come together, aside."""
+        """Sync the next queued partition in the background."""
         if machine.disk_free_ns > self.now:
             self._at(machine.disk_free_ns, self._use_disk, machine)
             return
@@ -308,10 +309,10 @@ class TimedRun:
         if machine.disk_queue:
             self._at(machine.disk_free_ns, self._use_disk, machine)
 
-    # What follows from a step.
+    # Scheduling.
 
     def _follow(self, partition: TimedPartition, at_ns: int, who: int = -1) -> None:
-        """Plan what has become possible, from this moment on."""
+        """Schedule the newly enabled steps, starting from `at_ns`."""
         offered, partition.offered = partition.offered, []
         partition.on_offer = partition.offered.append
         for step in offered:
@@ -347,7 +348,7 @@ class TimedRun:
         costs = self.costs
         match kind:
             case "deliver" | "sync_run":
-                pass  # planned where it happens
+                pass  # scheduled by `_follow` and `_use_disk`
             case "send":
                 if partition.producers[who].ready:
                     think = round(self._draw.expovariate(1.0) * costs.client_ns)
@@ -361,7 +362,7 @@ class TimedRun:
             case "read":
                 self._at(at_ns + costs.zookeeper_ns // 2, self._take, partition, step)
             case "begin":
-                # Each partition has another original.
+                # Stagger the sessions, so that leaders are spread over the brokers.
                 turn = (who - partition.number) % len(self.machines)
                 self._at(at_ns + (1 + 10 * turn) * NS_PER_MS, self._take, partition, step)
             case "connect":
@@ -381,7 +382,7 @@ class TimedRun:
                 raise AssertionError(f"unexpected {kind} at {who} in a fault-free run")
 
     def _take(self, partition: TimedPartition, step: Step) -> None:
-        """A step for which no processor of ours is needed."""
+        """Execute a step that needs no broker CPU time."""
         partition.now = Instant(self.now)
         partition.take(step)
         self._follow(partition, self.now)
@@ -391,7 +392,7 @@ class TimedRun:
         self._arrive(self.machines[step[1]], task)
 
     def _watch(self, partition: TimedPartition, who: int) -> None:
-        """See to it that a replica is woken at its next deadline."""
+        """Schedule a wake for the replica's next deadline."""
         replica = partition.brokers[who].replica
         assert replica is not None
         deadline = replica.next_deadline()
@@ -435,7 +436,7 @@ class TimedRun:
         self._take(partition, step)
 
     def _place(self, partition: TimedPartition, who: int) -> int:
-        """Where a consumer reads."""
+        """Return the broker that a consumer fetches from."""
         original = partition.znodes.original
         assert original is not None
         number = who * len(self.partitions) + partition.number
@@ -484,7 +485,7 @@ class TimedRun:
     # The run.
 
     def run(self) -> TimedResult:
-        """Let it happen.  Raises AssertionError when it comes to a standstill."""
+        """Run the plan. Raises AssertionError if the simulation stalls."""
         plan = self.plan
         for partition in self.partitions:
             self._follow(partition, self.now)
@@ -562,7 +563,7 @@ class TimedRun:
 
 
 def _carried(message: msgspec.Struct) -> int:
-    """How many messages of producers a message between brokers carries."""
+    """Count the produced messages in a message between brokers."""
     for name in ("records", "data"):
         data = getattr(message, name, None)
         if data:
@@ -571,5 +572,5 @@ def _carried(message: msgspec.Struct) -> int:
 
 
 def run_timed(plan: TimedPlan, seed: int | str) -> TimedResult:
-    """One run."""
+    """Run one plan with this seed."""
     return TimedRun(plan, seed).run()

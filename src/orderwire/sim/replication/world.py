@@ -1,8 +1,8 @@
-"""Producers and consumers before the replicas of one partition: one step at a time.
+"""A step-by-step model of one partition's replicas, producers and consumers.
 
-The world knows which steps could come next and takes the one it is told; who tells draws delays
-(`run`) or tries every order (`search`).  It knows no protocol: replicas
-come from a factory and keep the contract of `broker.replication.replica`.  [S004:5]
+The world tracks the enabled steps and executes the one that a scheduler chooses: `run` uses random
+delays, and `search` tries every order. It is independent of the protocol. Replicas come from a
+factory and implement `broker.replication.replica`. [S004:5]
 """
 
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from orderwire.verify.replicated import invariants as told
 
 
 class ReplicationWorld(DamagedCluster):
-    """Everything but the choice of what comes next."""
+    """The cluster and its clients, without a scheduler."""
 
     def __init__(
         self,
@@ -35,13 +35,13 @@ class ReplicationWorld(DamagedCluster):
         self.producers = [Producer(n, each) for n, each in enumerate(world.producers)]
         self.consumers = [Consumer(each) for each in range(world.consumers)]
         self.log_start = 0
-        """As far as it was ever moved."""
+        """The highest log start offset so far."""
         self._token = 0
         self._connection = 0
         super().__init__(make_replica, settings, world, on_event=on_event)
 
     def answered(self, token: int, who: int, connection: int, result: Appended | Refused) -> None:
-        """A producer's request is answered, should it still listen."""
+        """Queue a response for a producer, if its connection is unchanged."""
         producer = self.producers[who]
         if producer.connection == connection:
             producer.answers[token] = result
@@ -49,12 +49,12 @@ class ReplicationWorld(DamagedCluster):
                 self.offer("answer", who)
 
     def lost(self, start: int) -> None:
-        """Consumers are told that their position is out of range."""
+        """Rewind consumers that are beyond `start`, as after an out-of-range error."""
         for consumer in self.consumers:
             consumer.position = min(consumer.position, start)
 
     def gone(self, broker: BrokerId) -> None:
-        """Its clients lose their connections."""
+        """Disconnect a crashed broker's producers."""
         for producer in self.producers:
             if producer.broker == broker:
                 self.offer("lose", producer.number)
@@ -89,10 +89,10 @@ class ReplicationWorld(DamagedCluster):
                 request.token, request.connection, memoryview(records), settings.acks, now
             ),
         )
-        records[:] = bytes(len(records))  # it was only lent
+        records[:] = bytes(len(records))  # the replica must not keep the borrowed buffer
 
     def _find_broker(self, producer: Producer) -> bool:
-        """As metadata says; whoever was asked last may be behind, so the client asks again."""
+        """Connect a producer according to the current metadata. Return False if it must retry."""
         znodes = self.znodes
         found: BrokerId | None = znodes.original
         if producer.settings.any_replica:
@@ -107,7 +107,7 @@ class ReplicationWorld(DamagedCluster):
         return True
 
     def _next_token(self) -> int:
-        """A search needs numbers that come again, so that states do."""
+        """Return a request token. A search reuses tokens, so that equivalent states are equal."""
         self._token += 1
         if not self.world.coarse:
             return self._token
@@ -131,7 +131,7 @@ class ReplicationWorld(DamagedCluster):
         self.offer("send", who)
 
     def _lose(self, who: int, _: int) -> None:
-        """A client's connection ends, or its patience."""
+        """Close a producer's connection after a failure or a timeout."""
         producer = self.producers[who]
         for token in producer.lose_connection():
             asker = self.tokens.get(token)
@@ -143,7 +143,7 @@ class ReplicationWorld(DamagedCluster):
         self.offer("send", who)
 
     def fetch(self, who: int, at: int, bytes_max: int = READ_BYTES) -> bool:
-        """A consumer asks a broker for what follows its position; returns whether it got on."""
+        """Fetch from broker `at` for consumer `who`; return whether its position advanced."""
         broker = self.brokers[at]
         consumer = self.consumers[who]
         consumer.at = at
@@ -188,7 +188,7 @@ class ReplicationWorld(DamagedCluster):
         self.fetch(who, at)
 
     def delete_records(self, before: int) -> None:
-        """Retention at the original, or a client's DeleteRecords: the log's start moves."""
+        """Advance the leader's log start offset, as retention or DeleteRecords does."""
         original = self.znodes.original
         if original is None or self.brokers[original].replica is None:
             return
@@ -212,12 +212,12 @@ class ReplicationWorld(DamagedCluster):
         self.on_event(told.LogStart(start))
 
     def hand_over(self, to: int) -> None:
-        """The original gives its office to another."""
+        """Transfer leadership to broker `to`."""
         original = self.znodes.original
         if original is not None and original != to:
             self.call(original, lambda replica, now: replica.hand_over(BrokerId(to), now))
 
-    # Ruins.
+    # Loss of the whole ISR.
 
     def replace_disk(self, who: int) -> None:
         """A broker that is down gets an empty disk."""
@@ -231,16 +231,16 @@ class ReplicationWorld(DamagedCluster):
         self.brokers[who].held_back = True
 
     def let_start(self, who: int) -> None:
-        """It may start again."""
+        """Allow a held-back broker to restart."""
         broker = self.brokers[who]
         if broker.held_back:
             broker.held_back = False
             self.offer("start", who)
 
     def successor(self) -> Replace | None:
-        """Who should be put in the place of an in-sync set that is gone, as an operator's broker
-        finds out: of those that live, whose log is the latest; None: somebody in sync is, or can be
-        elected, or nobody lives.
+        """Choose the running replica with the latest log for an operator's unclean election.
+
+        Return None if there is a leader, an ISR member is electable, or no replica is available.
         """
         znodes = self.znodes
         best: tuple[tuple[int, int], BrokerId] | None = None
@@ -258,36 +258,36 @@ class ReplicationWorld(DamagedCluster):
         return Replace(best[1], znodes.version, znodes.epoch)
 
     def put_in_place(self, wish: Replace) -> bool:
-        """Do that, unless something has changed."""
+        """Replace the ISR. Return False if the znodes have changed since `successor`."""
         done = self.znodes.replace(wish)
         if done:
             self.tell_all()
         return done
 
-    # What can be seen from outside.
+    # Observations for the checker.
 
     def look(self, *, acks_one_lost: bool = False) -> None:
-        """Put into the history what every disk holds now."""
+        """Record the current contents of every disk in the history."""
         znodes = self.znodes
         found: set[str] = set()
         self.look_for_flips()
         for broker in self.brokers:
             found.update(messages_on(broker.storage))
             if broker.flipped:
-                continue  # nobody has found it yet, or it is being copied again
+                continue  # the corruption is undetected or still being repaired
             replica = broker.replica
             high = None
-            # What it has noted of S counts once it has heard what was lost meanwhile.
+            # Its persisted sync start counts only once its view includes all losses.
             if replica is not None and replica.view is not None:
                 high = replica.high_watermark if replica.view.losses == znodes.losses else None
             if replica is not None and not (replica.is_blank or replica.status().get("doubtful")):
                 broker.lacks = False
             if broker.lacks and broker.replica is None:
-                continue  # half of a disk, until its log is recovered
+                continue  # the disk is inconsistent until log recovery has run
             in_sync = broker.number in znodes.isr and not broker.lacks and not znodes.unclean
             batches = main_log(broker.storage)
             if broker.replica is None and broker.power_failed:
-                batches = before_gap(batches, self.log_start)  # a recovery will keep no more
+                batches = before_gap(batches, self.log_start)  # recovery truncates at the gap
             self.on_event(told.Held(broker.number, in_sync, high, batches))
         self.on_event(told.OnDisk(frozenset(found), acks_one_lost or self.power_failed))
 
@@ -300,12 +300,12 @@ class ReplicationWorld(DamagedCluster):
 
     @property
     def power_failed(self) -> bool:
-        """Whether a disk has lost what was not synced, and acks=1 promised no more than that."""
+        """Whether a disk has lost unsynced data, and acks=1 records were allowed to be lost."""
         if self.world.acks_one_durable:
             return False
         return any(broker.power_failed for broker in self.brokers)
 
     def settled(self, *, acks_one_lost: bool = False) -> None:
-        """Put into the history that the partition should be whole now."""
+        """Record in the history that the partition should have recovered by now."""
         replicas = tuple(broker.number for broker in self.brokers)
         self.on_event(told.Settled(self.znodes.isr, replicas, acks_one_lost or self.power_failed))

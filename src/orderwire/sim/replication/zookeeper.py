@@ -1,4 +1,4 @@
-"""The znodes of one partition, as ZooKeeper keeps them: nothing but compare-and-set.  [S004:4.6]"""
+"""A model of one partition's znodes, updated by compare-and-set. [S004:4.6]"""
 
 from orderwire.broker.replication.effects import (
     ChangeIsr,
@@ -16,7 +16,7 @@ Session = int
 
 
 class PartitionZnodes:
-    """One partition's znodes, and who is connected."""
+    """One partition's znodes and the live sessions."""
 
     def __init__(self, replicas: tuple[BrokerId, ...], preferred: BrokerId | None = None) -> None:
         self.replicas = replicas
@@ -24,21 +24,21 @@ class PartitionZnodes:
         self.epoch = -1
         self.original: BrokerId | None = None
         self.owner: Session | None = None
-        """The session of the ephemeral `original`."""
+        """The session that owns the ephemeral leader znode, `original`."""
         self.isr = replicas
         self.version = 0
         self.sync_start = (0, -1, -1)
-        """Offset, epoch, round: as whoever writes it says."""
+        """(offset, epoch, round), as written by the leader."""
         self.sync_end = (0, -1, -1)
         self.losses: tuple[Loss, ...] = ()
         self.unclean = False
-        """Whether the in-sync set was put in the place of one that is gone."""
+        """Whether an unclean election replaced the ISR."""
         self.locks: dict[BrokerId, Session] = {}
         self.sessions: dict[Session, BrokerId] = {}
         self._session = 0
 
     def view(self) -> PartitionView:
-        """What a read would say now."""
+        """Return the partition view that a read would return now."""
         return PartitionView(
             self.epoch,
             self.original,
@@ -52,13 +52,13 @@ class PartitionZnodes:
         )
 
     def begin_session(self, broker: BrokerId) -> Session:
-        """A broker connects anew."""
+        """Open a new session for a broker."""
         self._session += 1
         self.sessions[self._session] = broker
         return self._session
 
     def end_session(self, session: Session) -> bool:
-        """Ephemeral znodes go; returns whether the partition's view changed."""
+        """Delete the session's ephemeral znodes; return whether the partition's view changed."""
         self.sessions.pop(session, None)
         self.locks = {broker: each for broker, each in self.locks.items() if each != session}
         if self.owner != session:
@@ -67,7 +67,7 @@ class PartitionZnodes:
         return True
 
     def replace(self, wish: Replace) -> bool:
-        """Put one replica in the place of an in-sync set that is gone; whether it was done."""
+        """Replace a lost ISR with one replica; return whether the compare-and-set succeeded."""
         same = (wish.version, wish.epoch) == (self.version, self.epoch)
         if not same or self.original is not None:
             return False
@@ -76,7 +76,7 @@ class PartitionZnodes:
         return True
 
     def least_sync(self) -> int:
-        """Whoever writes marks has seen this one, and leaves out what lies below.  [I6]"""
+        """Return the stored sync start. Writers have seen it, and skip lower marks. [I6]"""
         return self.sync_start[0]
 
     def apply(
@@ -84,7 +84,7 @@ class PartitionZnodes:
         session: Session,
         operation: Elect | Resign | ChangeIsr | SetSync | Lose | Lock | Unlock,
     ) -> bool:
-        """Carry out one request of a living session; returns whether the view changed."""
+        """Apply one request if its session is live; return whether the view changed."""
         broker = self.sessions.get(session)
         if broker is None:
             return False

@@ -1,8 +1,8 @@
-"""A model of ZooKeeper's tree: versions, sessions, numbered names, one-shot watches, transactions.
+"""A model of ZooKeeper: versions, sessions, sequential znodes, one-shot watches, transactions.
 
-It answers the commands of `orderwire.broker.coordination` as a server does; a contract test asks
-both the same.  A change is told to who watches once, however often it happens before the next
-watch, and not of what it was: so hints are coalesced.  [S004:G14]
+It responds to the commands of `orderwire.broker.coordination` as a real server does, which a
+contract test checks. A watch fires once, however many changes occur before it is set again, and
+does not describe the change. Notifications are therefore coalesced. [S004:G14]
 """
 
 from collections import defaultdict
@@ -35,11 +35,11 @@ Answer: TypeAlias = Made | Failure | MultiFailure | Znode | bool | tuple[Made, .
 
 
 class Hint(msgspec.Struct, frozen=True, order=True):
-    """What a session watched has changed; how is for it to read."""
+    """A watch notification. The session must read the znode to learn what changed."""
 
     path: str
     children: bool
-    """The names below it; otherwise whether it is there and what it holds."""
+    """True for a child watch, False for an existence or data watch."""
 
 
 class _Node(msgspec.Struct):
@@ -48,19 +48,19 @@ class _Node(msgspec.Struct):
     created_zxid: int
     version: int = 0
     made: int = 0
-    """Children ever made: what numbers the next."""
+    """The number of children ever created, which is the next sequence number."""
     children: dict[str, None] = msgspec.field(default_factory=dict)
 
 
 class ZookeeperTree:
-    """The znodes, the sessions, and what each session has yet to be told."""
+    """The znodes, the sessions and their pending notifications."""
 
     def __init__(self) -> None:
         self._nodes: dict[str, _Node] = {"/": _Node(b"", 0, 0)}
         self._sessions = 0
         self._zxid = 0
         self._hints: dict[int, list[Hint]] = {}
-        """Of every session that lives, in the order of the changes."""
+        """Each live session's pending notifications, in the order of the changes."""
         self._watches: defaultdict[Hint, dict[int, None]] = defaultdict(dict)
 
     def begin_session(self) -> int:
@@ -74,7 +74,7 @@ class ZookeeperTree:
         return session in self._hints
 
     def end_session(self, session: int) -> None:
-        """End a session, closed or expired: its ephemeral znodes go at one moment."""
+        """Close or expire a session, deleting its ephemeral znodes atomically."""
         if self._hints.pop(session, None) is None:
             return
         for watching in self._watches.values():
@@ -87,12 +87,12 @@ class ZookeeperTree:
         self._tell(changed)
 
     def hints(self, session: int) -> list[Hint]:
-        """Take what a session has not been told yet."""
+        """Return and clear a session's pending notifications."""
         told, self._hints[session] = self._hints[session], []
         return told
 
     def ask(self, session: int, command: Command) -> Answer:
-        """Carry out a command of a session that lives."""
+        """Execute a command for a live session."""
         assert session in self._hints, f"session {session} has ended"
         match command:
             case Get(path, watch):
