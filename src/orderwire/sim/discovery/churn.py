@@ -1,6 +1,6 @@
-"""Drawn runs of discovery under joins, crashes, restarts, leaves, updates, loss and partitions.
+"""Random discovery runs with joins, crashes, restarts, leaves, updates, loss and partitions.
 
-After the last fault the run is quiet, and every view must come to equal the truth.  [FDP/1 4.3]
+After the last fault, every participant's view must converge to the true state. [FDP/1 4.3]
 """
 
 from collections.abc import Callable
@@ -25,12 +25,12 @@ from orderwire.sim.discovery.world import SERVER, DiscoveryWorld, Faults
 CHURN_S = 20.0
 """Faults happen within this time."""
 QUIET_S = 40.0
-"""A run whose views are not exact this long after the last fault has failed."""
+"""A run fails if its views have not converged this long after the last fault."""
 STEP_NS = 500 * NS_PER_MS
 
 
 class ChurnSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How much happens."""
+    """The size of a run and the number of each kind of event."""
 
     participants: int = 16
     joins: int = 12
@@ -44,25 +44,25 @@ class ChurnSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     server_down_ratio: float = 0.6
     partition_ratio: float = 0.5
     seeds: int = 0
-    """Without a server: this many participants are seeds, and they stay up …"""
+    """The number of seed participants, which replace the server and by default stay up."""
     mortal_seeds: int = 0
-    """… but these, which crash, leave and come back as all others do."""
+    """How many of the seeds may crash, leave and restart like other participants."""
     mechanisms: Mechanisms = Mechanisms()
     gossip_heartbeats: bool = False
 
 
 class ChurnResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it."""
+    """The result of a churn run."""
 
     exact_after_s: float | None
-    """Since the last fault; None when the views never became exact."""
+    """Time from the last fault to convergence; None if the views never converged."""
     wrong: tuple[str, ...]
     messages: int
     probes: tuple[str, ...] = ()
 
 
 class _Churn:
-    """One run being drawn."""
+    """The state of one random run."""
 
     def __init__(self, seed: int | str, settings: ChurnSettings) -> None:
         self.settings = settings
@@ -89,7 +89,7 @@ class _Churn:
         self.steady: set[str] = set()
 
     def run(self) -> ChurnResult:
-        """Let everything happen, then wait until the views are exact."""
+        """Run all events, then wait until the views converge."""
         settings, world, chance = self.settings, self.world, self.chance
         if settings.seeds:
             world.seeds = tuple(f"p{at}" for at in range(settings.seeds))
@@ -186,12 +186,12 @@ class _Churn:
 
 
 def churn(seed: int | str, settings: ChurnSettings | None = None) -> ChurnResult:
-    """Draw and judge one run."""
+    """Run and check one random churn scenario."""
     return _Churn(seed, settings if settings is not None else ChurnSettings()).run()
 
 
 class BootResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a boot."""
+    """The result of a boot."""
 
     wrong: tuple[str, ...]
     participants: int
@@ -208,7 +208,7 @@ class BootSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 def boot_without_repair(seed: int | str, settings: BootSettings | None = None) -> BootResult:
-    """Start some participants over reliable channels; judge the views in the end."""
+    """Start a random number of participants over reliable channels, and check their final views."""
     settings = settings if settings is not None else BootSettings()
     chance = stream(seed, "discovery/boot")
     delays: Random = stream(seed, "discovery/delays")

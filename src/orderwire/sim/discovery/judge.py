@@ -1,4 +1,4 @@
-"""What is wrong with the views of a simulated domain, in words."""
+"""Checks of the participants' views in a simulated discovery domain."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -8,7 +8,7 @@ from orderwire.discovery.fdp import FdpNode
 
 
 def faults_of_views(nodes: Mapping[Address, FdpNode], *, ignore_extra: bool = False) -> list[str]:
-    """Return where views miss somebody, list somebody who is not there, or are stale."""
+    """Describe the missing, extra and stale entries in the participants' views."""
     wrong = []
     truth = {
         node.id: (node.roster.inc, node.own.told.ver, node.own.told.full)
@@ -38,7 +38,10 @@ def faults_of_views(nodes: Mapping[Address, FdpNode], *, ignore_extra: bool = Fa
 
 
 def _listed(node: FdpNode) -> dict[int, Any]:
-    """Return who is held to be there: incarnation, version and data, None without a MAP."""
+    """Map each peer that `node` considers live to (incarnation, version, data), or None.
+
+    None means that the peer's MAP is not known yet.
+    """
     seen: dict[int, Any] = {
         entry.id: None for entry in node.roster.entries.values() if entry.is_live
     }
@@ -50,7 +53,7 @@ def _listed(node: FdpNode) -> dict[int, Any]:
 
 
 def leftovers(nodes: Mapping[Address, FdpNode]) -> Iterator[str]:
-    """Yield what views do not show and must be over when all has come to rest."""
+    """Yield the transient state that views do not show, and that must be gone at quiescence."""
     here = {node.id for node in nodes.values() if node.id is not None}
     for address, node in nodes.items():
         roster = node.roster

@@ -1,9 +1,9 @@
-"""Runs of FDP, BiFDP and their rival, the full mesh, on the simulated LAN, at the paper's sizes.
+"""Runs FDP, BiFDP and the full-mesh baseline on the simulated LAN, at the paper's sizes.
 
-A MAP is as many zero bytes as the paper's formula says, one object for all who hold it, so sizes
-on the wire are those of `messages.nominal_bytes` and cost no memory.  The bootstrap server is a
-host of its own.  A run ends when everybody has everybody's MAP; the literal protocol, which may
-never get there, when nothing has been learned for a while.
+A MAP is a string of zero bytes, sized by the paper's formula and shared by all its holders. Wire
+sizes are therefore those of `messages.nominal_bytes`, at little cost in memory. The bootstrap
+server has its own host. A run ends when every participant has every MAP. The protocol as published
+may never converge, so its runs also end after `QUIET_NS` without progress.
 """
 
 from array import array
@@ -39,30 +39,30 @@ from orderwire.sim.engine.world import World
 from orderwire.sim.switched.lan import Lan, LanSettings
 
 SLICE_NS = 10 * NS_PER_MS
-"""How often a run looks whether it is done."""
+"""Virtual time between checks for completion."""
 FOR_EVER_NS = 1 << 62
-"""The printed server knows no leases."""
+"""A lease that never expires, since the published server has no leases."""
 QUIET_NS = 3 * NS_PER_S
-"""A protocol without repair is done when nothing has been learned for so long."""
+"""A run of a protocol without repair ends after this long without progress."""
 
 
 class Variant(Enum):
     """Which protocol runs."""
 
     FDP = "fdp"
-    """FDP/1: every broadcast once around."""
+    """FDP/1: every broadcast covers the ring in one direction."""
     BIFDP = "bifdp"
-    """FDP/1 with every broadcast half around in both directions."""
+    """FDP/1 with every broadcast covering half the ring in each direction."""
     BY_SIZE = "fdp-by-size"
-    """Small broadcasts both ways, large ones once around: what live participants do."""
+    """The production behaviour: small broadcasts go in both directions, large ones in one."""
     FDP_LITERAL = "fdp-literal"
-    """As printed."""
+    """FDP as published."""
     BIFDP_LITERAL = "bifdp-literal"
     MESH = "mesh"
 
     @property
     def literal(self) -> bool:
-        """Whether nothing repairs what is lost."""
+        """Whether this is a protocol as published, without repair mechanisms."""
         return self in (Variant.FDP_LITERAL, Variant.BIFDP_LITERAL)
 
 
@@ -76,8 +76,11 @@ class Ids(Enum):
 
 
 LAN = LanSettings(host_queue_bytes=None, switch_queue_bytes=None)
-"""Queues do not limit streams: a fluid message fills a port for its whole length, and handshakes
-behind it would be lost as behind segments they are not."""
+"""Queues are unbounded.
+
+A fluid message occupies a port for its whole length, so a bounded queue would drop handshakes that
+real TCP segments would let through.
+"""
 
 
 class DiscoveryScenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -90,16 +93,16 @@ class DiscoveryScenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     endpoint_bytes: int = ENDPOINT_BYTES
     """L_E: 80 in the paper, 9 when MAPs are compact."""
     start_window_ns: int = ms(550)
-    """Starts are spread over this, uniformly.  [S002:dec.10]"""
+    """Start times are uniformly distributed over this window. [S002:dec.10]"""
     ids: Ids = Ids.RANDOM
     id_space: int = 0
-    """0 is the least power of two that holds all."""
+    """0 selects the smallest power of two that fits all participants."""
     near_first: bool = False
-    """Updates and heartbeats go to the nearest successor first, as printed."""
+    """Updates and heartbeats go to the nearest successor first, as published."""
     spare: int = 0
-    """Further participants that do not start by themselves."""
+    """Additional participants that are not started automatically."""
     until_ns: int = 60 * NS_PER_S
-    """A run that is not done by then ends with pairs missing."""
+    """The time limit. A run that reaches it reports missing pairs."""
 
     def core_settings(self) -> DiscoverySettings:
         """Return the settings of the protocol that runs."""
@@ -113,10 +116,10 @@ class DiscoveryScenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
 
 
 class DiscoveryResult(SdpResult, frozen=True, kw_only=True):
-    """What one run measured; messages are those of participants and server, each one a stream's.
+    """One run's measurements. Messages are the stream messages of participants and the server.
 
-    Heartbeats are in `kinds` and `kind_bytes` alone: how many there are is a matter of how long one
-    looks.
+    Heartbeats appear only in `kinds` and `kind_bytes`, since their number depends on the run's
+    length.
     """
 
     kind_bytes: dict[str, int]
@@ -127,23 +130,23 @@ class DiscoveryResult(SdpResult, frozen=True, kw_only=True):
     """Most MAPs in one JOIN_ACK."""
     join_ack_bytes_max: int
     connections: int
-    """Opened, those with the server included."""
+    """Connections opened, including those to the server."""
 
 
 class _NearFirst(FdpNode):
-    """Sends the copies of a broadcast in the printed order."""
+    """Sends a broadcast to its targets in the published order, nearest first."""
 
     def submit(self, command: Any, now: Any) -> DiscoveryEffects:
-        """Take a command."""
+        """Handle a command."""
         return _reversed(super().submit(command, now))
 
     def receive(self, source: Address, message: Message, now: Any) -> DiscoveryEffects:
-        """Take a message."""
+        """Handle a message."""
         return _reversed(super().receive(source, message, now))
 
 
 def _reversed(effects: DiscoveryEffects) -> DiscoveryEffects:
-    """Return the effects with the copies of broadcasts in reverse order."""
+    """Return the effects with the broadcast messages in reverse order."""
     places = [
         at
         for at, each in enumerate(effects)
@@ -159,7 +162,7 @@ Core: TypeAlias = FdpNode | MeshNode
 
 
 class LanRun:
-    """The domain on its LAN, and who has learned whom when."""
+    """A discovery domain on a LAN. Records when each participant discovers each peer."""
 
     def __init__(self, scenario: DiscoveryScenario, seed: int) -> None:
         self.scenario = scenario
@@ -202,9 +205,9 @@ class LanRun:
         self.received = 0
         self.hops: Counter[int] = Counter()
         self._join_ack = (0, 0)
-        """Most MAPs and most bytes of one."""
+        """Most MAPs and most bytes in any JOIN_ACK."""
         self.known_ns = array("q", [0]) * (self.hosts * self.hosts)
-        """By source · hosts + receiver: when its MAP was first learned."""
+        """When a receiver first learned a source's MAP, at index source · hosts + receiver."""
         self.pairs_left = n * (n - 1)
         self.learned_ns = 0
         for host in range(n):
@@ -233,13 +236,13 @@ class LanRun:
         return kind(address, entrance, settings, chance, form)
 
     def form(self) -> WholeMaps:
-        """Return how the participants' changes are told."""
+        """Return the encoding of MAP changes."""
         return WholeMaps()
 
     # -- the channel ------------------------------------------------------------------------
 
     def send(self, source: Address, to: Address, message: Message) -> None:
-        """Let a message leave now."""
+        """Count a message and send it over the LAN."""
         size = nominal_bytes(message)
         kind = type(message)
         self.sent[kind] += 1
@@ -276,7 +279,7 @@ class LanRun:
     # -- the run ----------------------------------------------------------------------------
 
     def boot(self) -> None:
-        """Let all start and learn of each other."""
+        """Run until all participants have discovered each other, or the run stalls or times out."""
         scenario, world = self.scenario, self.world
         while self.pairs_left and world.now_ns < scenario.until_ns:
             world.run(min(world.now_ns + SLICE_NS, scenario.until_ns))
@@ -323,7 +326,7 @@ class LanRun:
         )
 
     def _median_s(self) -> float:
-        """Return the median latency from the owner's start, over endpoints and who learns them."""
+        """Return the median latency from the owner's start, over all (endpoint, receiver) pairs."""
         latencies: list[tuple[int, int]] = []
         for source, count in enumerate(self.scenario.population.endpoints):
             begin = source * self.hosts

@@ -1,8 +1,8 @@
-"""Who takes part in the paper's experiments, and with how many endpoints.
+"""The participants and endpoint counts of the paper's experiments.
 
-Sources: [S002:tab.3] and [S002:tab.4].  Level-1 participants have few endpoints, Level-2 ones
-many.  Table 4 prints a total of 6,400 endpoints, with which none of its counts per participant
-comes out; with 9,400 all of them do, so that is what we use.
+Sources: [S002:tab.3] and [S002:tab.4]. Level-1 participants have few endpoints, and Level-2
+participants have many. Table 4 gives a total of 6,400 endpoints, which matches none of its
+per-participant counts. A total of 9,400 matches all of them, so this module uses it.
 """
 
 from bisect import bisect
@@ -24,9 +24,9 @@ TABLE_3_ENDPOINTS = (79, 630)
 
 TABLE_4_PARTICIPANTS = 64
 TABLE_4_ENDPOINTS = 9_400
-"""Of all participants together.  [S002:tab.4]"""
+"""Total endpoints of all participants, corrected. [S002:tab.4]"""
 TABLE_4_ENDPOINTS_PRINTED = 6_400
-"""What the table prints for it."""
+"""The total as published."""
 TABLE_4_SPLITS = {
     "2-1": (50, 14, 10),
     "2-2": (53, 11, 30),
@@ -39,19 +39,19 @@ in percent."""
 
 
 class LevelSplit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the participants of one level have, when its endpoints are dealt out evenly."""
+    """An even distribution of one level's endpoints over its participants."""
 
     participants: int
     endpoints: int
-    """Of all of them together."""
+    """The level's total."""
     floor: int
     ceiling: int
     with_ceiling: int
-    """How many of them have `ceiling` endpoints; the others have `floor`."""
+    """How many participants have `ceiling` endpoints; the others have `floor`."""
 
     @property
     def mean(self) -> float:
-        """Endpoints of a participant, as the table prints them."""
+        """Mean endpoints per participant, as listed in the table."""
         return self.endpoints / self.participants
 
 
@@ -66,7 +66,7 @@ class Population(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     @property
     def participants(self) -> int:
-        """How many there are."""
+        """The number of participants."""
         return len(self.endpoints)
 
     @property
@@ -75,12 +75,12 @@ class Population(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return sum(self.endpoints)
 
     def map_bytes(self, participant: int, endpoint_bytes: int = ENDPOINT_BYTES) -> int:
-        """Size of what one participant tells about itself in one piece: L_P + L_E · N_E."""
+        """Return the size of a participant's MAP: L_P + L_E · N_E."""
         return PARTICIPANT_BYTES + endpoint_bytes * self.endpoints[participant]
 
 
 def split_evenly(participants: int, endpoints: int) -> LevelSplit:
-    """Deal endpoints out to participants so that no two counts differ by more than one."""
+    """Distribute endpoints over participants so that counts differ by at most one."""
     assert participants > 0, f"{participants} participants"
     floor, rest = divmod(endpoints, participants)
     return LevelSplit(
@@ -95,7 +95,7 @@ def split_evenly(participants: int, endpoints: int) -> LevelSplit:
 def split_levels(
     total: int, level_1: int, level_2: int, level_1_percent: int
 ) -> tuple[LevelSplit, LevelSplit]:
-    """Split a total between two levels by the share of the first; refuses a broken share."""
+    """Split `total` endpoints between two levels. Level 1's share must be a whole number."""
     first, rest = divmod(total * level_1_percent, 100)
     assert rest == 0, f"{level_1_percent} % of {total} endpoints is no whole number"
     return split_evenly(level_1, first), split_evenly(level_2, total - first)
@@ -151,13 +151,13 @@ class TopicSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     topics: int = 2_000
     zipf_exponent: float = 0.0
-    """0 draws all topics alike; 0.8 draws a few of them much more often."""
+    """Skew of topic popularity: 0 is uniform, and 0.8 makes a few topics much more frequent."""
 
 
 def draw_topics(
     population: Population, settings: TopicSettings, seed: int
 ) -> list[list[tuple[int, bool]]]:
-    """Draw (topic, whether it writes) for every endpoint of every participant."""
+    """Return a random (topic, is writer) pair for every endpoint of every participant."""
     chance = stream(seed, "topics")
     weights = accumulate(
         float((rank + 1) ** -settings.zipf_exponent) for rank in range(settings.topics)
@@ -175,7 +175,7 @@ def draw_topics(
 def matching(
     endpoints: list[list[tuple[int, bool]]],
 ) -> dict[tuple[int, int], int]:
-    """Count, per (receiver, source), the endpoints of the source that one of the receiver matches.
+    """For each (receiver, source), count the source's endpoints that the receiver matches.
 
     A reader and a writer of one topic match.
     """
@@ -189,7 +189,7 @@ def matching(
 
 
 def match_ratio(endpoints: list[list[tuple[int, bool]]]) -> float:
-    """Share of all (receiver, endpoint of another) that match."""
+    """Return the share of (receiver, remote endpoint) pairs that match."""
     pairs = matching(endpoints)
     everything = (len(endpoints) - 1) * sum(len(mine) for mine in endpoints)
     return sum(pairs.values()) / everything

@@ -1,7 +1,7 @@
-"""Worked scenarios of Table 4: how endpoints are dealt out to the participants of two levels.
+"""Test vectors for Table 4: the distribution of endpoints over two levels of participants.
 
-Cases are given as objects or as lists, their shares beside them or as the table has them, and what
-is expected is told per case or per level; `tests/vectors/discovery/README.md` shows the shapes.
+Cases are objects or lists. Their shares are explicit or default to the table's. Expectations are
+given per case or per level. `tests/vectors/discovery/README.md` describes the formats.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ TABLE_4_PERCENTS = [percent for *_, percent in TABLE_4_SPLITS.values()]
 LEVELS = {"L1": 0, "level1": 0, "level_1": 0, "L2": 1, "level2": 1, "level_2": 1}
 """Names of the two levels."""
 MEAN_TOLERANCE = 0.051
-"""Means are printed with one digit."""
+"""The published means have one decimal place."""
 
 
 class _Case(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,7 +63,7 @@ def population(given: Any, expect: Any) -> Checks:
 
 
 def _cases(told: _Given) -> list[_Case]:
-    """Return the cases, each with its share: its own, that beside them, or the table's."""
+    """Return the cases. A case without a share takes it from `percent`, or else from Table 4."""
     if told.cases is not None and told.splits is not None:
         raise VectorError("cases and splits are the same; give one of them")
     given = told.cases if told.cases is not None else told.splits

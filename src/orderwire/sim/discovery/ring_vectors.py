@@ -1,4 +1,4 @@
-"""Worked scenarios of the ring: rows, trees, and what a newcomer is told, in ids and in bytes.
+"""Test vectors for the ring: successor rows, broadcast trees, and JOIN_ACK contents and sizes.
 
 The formats are those of `tests/vectors/discovery/README.md`.
 """
@@ -36,17 +36,17 @@ def equal(what: str, found: Any, expected: Any) -> str | None:
 
 
 class _Form(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An object of a scenario."""
+    """Base class of a vector's JSON objects."""
 
 
 class _Ring(_Form, frozen=True, kw_only=True):
-    """Who takes part."""
+    """The id space and the ring's members."""
 
     id_space: int = msgspec.field(name="M")
     members: list[int]
 
     def check(self, *others: int | None) -> None:
-        """Refuse ids outside the id space, and members named twice.  Raises VectorError."""
+        """Reject ids outside the id space and duplicate members. Raises VectorError."""
         if not 1 <= self.id_space <= ID_SPACE_MAX:
             raise VectorError(f"M is {self.id_space}, expected 1 to 2**64")
         if not 1 <= len(self.members) <= MEMBERS_MAX:
@@ -59,14 +59,14 @@ class _Ring(_Form, frozen=True, kw_only=True):
 
 
 def check_ids(named: Sequence[int], id_space: int) -> None:
-    """Refuse ids outside the id space.  Raises VectorError."""
+    """Reject ids outside the id space. Raises VectorError."""
     odd = sorted({each for each in named if not 0 <= each < id_space})
     if odd:
         raise VectorError(f"ids {odd} are not within 0 … {id_space - 1}")
 
 
 def _ids(keys: Sequence[str] | dict[str, Any], id_space: int) -> None:
-    """Refuse keys that are no ids.  Raises VectorError."""
+    """Reject keys that are not valid ids. Raises VectorError."""
     odd = [key for key in keys if str(whole(key)) != key]
     if odd:
         raise VectorError(f"{odd} are not valid ids")
@@ -74,7 +74,7 @@ def _ids(keys: Sequence[str] | dict[str, Any], id_space: int) -> None:
 
 
 def whole(text: str) -> int | None:
-    """Return the number that the text is, if it is one."""
+    """Parse a non-negative decimal integer, or return None."""
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= 20 else None
 
 
@@ -116,7 +116,7 @@ class _Served(_Ring, frozen=True, kw_only=True):
     policy: str | list[str] = "rank"
 
     def policies(self) -> list[RangePolicy]:
-        """Return which divisions the scenario is about.  Raises VectorError."""
+        """Return the range policies to check. Raises VectorError."""
         names = [self.policy] if isinstance(self.policy, str) else self.policy
         known = [each.value for each in RangePolicy]
         odd = [name for name in names if name not in known]
@@ -168,13 +168,13 @@ def _tree(given: Any, expect: Any) -> Checks:
 
 
 def _served(others: Sequence[int], edge: TreeEdge, size: int) -> list[int]:
-    """Return the members inside the range of this copy, nearest first."""
+    """Return the members in this edge's range, nearest first."""
     known = [each for each in others if each != edge.to]
     return [edge.to, *between(known, edge.to, edge.hi, size, edge.dir)]
 
 
 def _sets(found: list[TreeEdge], expected: list[dict[str, int]]) -> tuple[Any, Any]:
-    """Return both as sorted lists of what every expected edge states.  Raises VectorError."""
+    """Return both edge lists sorted, and reduced to the expected fields. Raises VectorError."""
     keys = sorted(expected[0]) if expected else ["to"]
     odd = sorted(set(keys) - set(TreeEdge._fields))
     if odd or not keys or any(sorted(each) != keys for each in expected):
@@ -188,7 +188,7 @@ def _sets(found: list[TreeEdge], expected: list[dict[str, int]]) -> tuple[Any, A
     )
 
 
-# -- what a newcomer is told ----------------------------------------------------------------
+# -- responses to a join --------------------------------------------------------------------
 
 
 class _JoinGiven(_Served, frozen=True, kw_only=True):
@@ -235,7 +235,7 @@ class _SizeGiven(_JoinGiven, frozen=True, kw_only=True):
         return MapRecord(1, bytes(size)).size_bytes
 
     def check_sizes(self) -> None:
-        """Refuse what gives no sizes.  Raises VectorError."""
+        """Reject missing endpoint counts and out-of-range sizes. Raises VectorError."""
         _ids(self.endpoints, self.id_space)
         missing = sorted(
             each for each in {*self.members, self.joiner} if str(each) not in self.endpoints

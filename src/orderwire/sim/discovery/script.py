@@ -1,4 +1,4 @@
-"""Scripts of discovery: who starts, crashes, leaves and changes when, and what must hold.
+"""Discovery scripts: timed starts, crashes, leaves and updates, with expectations.
 
 The format is that of `tests/vectors/discovery/README.md`, kind `script`.  Times in seconds.
 """
@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class ScriptParams(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Setting of a script."""
+    """A script's parameters."""
 
     id_space: int = msgspec.field(name="M")
     delay: float | tuple[float, float] = 0.001
@@ -62,7 +62,7 @@ class ScriptParams(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class ScriptEvent(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One thing that happens."""
+    """One scripted event."""
 
     at: float
     do: str
@@ -76,7 +76,7 @@ class ScriptEvent(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class ViewsAt(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the views are like at a time."""
+    """The expected state of the views at a given time."""
 
     at: float
     exact: bool = False
@@ -103,7 +103,7 @@ class Times(
 
 
 class GoneAt(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a leaver is gone."""
+    """The time window in which a participant must finish leaving."""
 
     who: str
     after: float = 0.0
@@ -111,14 +111,14 @@ class GoneAt(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class GoneEverywhere(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """By when nobody lists an id any more."""
+    """The time by which every view must have dropped an id."""
 
     id: int
     by: float
 
 
 class MessageExpected(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One message that is sent: of its fields those that are stated."""
+    """An expected message. Only the fields that are set are compared."""
 
     t: str
     sender: str | UnsetType = msgspec.field(name="frm", default=UNSET)
@@ -134,11 +134,11 @@ class MessageExpected(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     ver: int | UnsetType = UNSET
     hb: int | UnsetType = UNSET
     maps: list[int] | UnsetType | None = UNSET
-    """Ids whose MAPs a JOIN_ACK carries; None is none."""
+    """Ids whose MAPs a JOIN_ACK carries; None if it carries no MAPs."""
 
 
 class MessageCount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How often a message is sent."""
+    """Bounds on the number of messages of one type."""
 
     t: str
     min: int = 0
@@ -196,7 +196,7 @@ _NAMES: dict[type[Any], str] = {kind: _name_of(kind) for kind in get_args(Messag
 
 
 def read_script(raw: Any) -> Script:
-    """Return the script of a JSON object.  Raises VectorError with what is wrong with it."""
+    """Parse a script from a JSON object. Raises VectorError if it is invalid."""
     try:
         script = msgspec.convert(raw, Script, strict=False)
     except msgspec.ValidationError as error:
@@ -212,7 +212,7 @@ def read_script(raw: Any) -> Script:
 
 
 def _check_numbers(script: Script) -> None:
-    """Refuse times and ratios out of range."""
+    """Reject out-of-range times and ratios."""
     params, expect = script.params, script.expect
     low, high = params.delay if isinstance(params.delay, tuple) else (params.delay, params.delay)
     if not 0 <= low <= high <= SCRIPT_S_MAX:
@@ -248,7 +248,7 @@ def _check_events(script: Script) -> None:
 
 
 def _check_names(script: Script) -> None:
-    """Refuse names of participants that never start, and of messages that there are not."""
+    """Reject unknown message types, and names of participants that never start."""
     expect = script.expect
     started = {each.who for each in script.events if each.do in ("start", "restart")}
     if SERVER in started:
@@ -288,7 +288,7 @@ def _refuse_unknown(what: str, names: Iterable[Any], known: Iterable[Any]) -> No
 
 
 def _check_ids(script: Script) -> None:
-    """Refuse ids outside the id space."""
+    """Reject ids outside the id space."""
     expect = script.expect
     no_ids = [key for key in expect.holder if not (key.isascii() and key.isdecimal())]
     if no_ids:

@@ -1,4 +1,4 @@
-"""Runs of discovery's scripts, with the moments at which something is looked at.
+"""Runs discovery scripts and checks their expectations.
 
 The format is that of `orderwire.sim.discovery.script`.  Times in seconds.
 """
@@ -32,11 +32,11 @@ from orderwire.sim.discovery.world import DiscoveryWorld, Faults, Posted
 from orderwire.sim.engine.vector_format import VectorError
 
 TIME_TOLERANCE_S = 1e-6
-"""Times of messages are sums of delays, told in seconds."""
+"""Tolerance for message times, which scripts give as sums of delays in seconds."""
 
 
 class ScriptRun:
-    """One run of a script, with the moments at which something is looked at."""
+    """One run of a script, which pauses at the time of each check."""
 
     def __init__(self, script: Script) -> None:
         self.script = script
@@ -129,7 +129,7 @@ class ScriptRun:
         return act
 
     def _act_of(self, event: ScriptEvent, who: str, act: Callable[[], None]) -> None:
-        """Do what only those who are there can do.  Raises VectorError."""
+        """Run an action that requires a running participant. Raises VectorError."""
         what = f"{event.do} of {who} at {event.at} s"
         if who not in self.world.processes:
             raise VectorError(f"{what}: the participant is not running")

@@ -1,7 +1,7 @@
 """Runs of SDP and SDPBloom on the simulated LAN: how long discovery takes, and what it sends.
 
-Every datagram is on the LAN one by one; what a host's own queue drops costs no event.  A run ends
-when everybody has everything it should have, or at its limit.
+Each datagram is simulated individually, but one that its sender's queue drops costs no event. A run
+ends when every participant has all the endpoints that it needs, or at the time limit.
 """
 
 from array import array
@@ -21,10 +21,10 @@ from orderwire.sim.engine.world import COMMAND, TIMER, World
 from orderwire.sim.switched.lan import Lan, LanSettings
 
 SLICE_NS = ms(20)
-"""How often a run looks whether it is done."""
+"""Virtual time between checks for completion."""
 
 _Work: TypeAlias = tuple[int | None, SdpPdu | int]
-"""To whom (None is all) and a PDU, or the numbers of data as bits."""
+"""A destination (None for multicast), and a PDU or a bit mask of data sequence numbers."""
 
 
 class SdpScenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -36,13 +36,13 @@ class SdpScenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     topics: TopicSettings | None = None
     """With topics SDPBloom runs; without them SDP."""
     start_window_ns: int = 0
-    """Starts are spread over this, uniformly."""
+    """Start times are uniformly distributed over this window."""
     until_ns: int = 300 * NS_PER_S
-    """A run that is not done by then ends with pairs missing."""
+    """The time limit. A run that reaches it reports missing pairs."""
 
 
 class SdpParticipantRow(msgspec.Struct, frozen=True, kw_only=True):
-    """How long it took until everybody knew one participant's endpoints, in seconds."""
+    """The time in seconds until all peers had discovered one participant's endpoints."""
 
     participant: int
     level: int
@@ -53,7 +53,7 @@ class SdpParticipantRow(msgspec.Struct, frozen=True, kw_only=True):
     from_both_up_s: float
     """The largest over all peers, from the later one of the two starts."""
     pairs_missing: int
-    """Peers that have not learned all of it."""
+    """The number of peers that still lack some of its endpoints."""
 
 
 class SdpResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,9 +61,9 @@ class SdpResult(msgspec.Struct, frozen=True, kw_only=True):
 
     rows: tuple[SdpParticipantRow, ...]
     p50_s: float
-    """Median, over endpoints and those who learn them, from the owner's start."""
+    """Median latency from the owner's start, over all (endpoint, receiver) pairs."""
     sent: int
-    """Messages sent, a multicast as one to each receiver, what queues dropped included."""
+    """Messages sent, including those that queues dropped. A multicast counts per receiver."""
     received: int
     payload_bytes: int
     """Of all messages sent."""
@@ -85,12 +85,12 @@ class SdpResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def pairs_missing(self) -> int:
-        """Pairs (receiver, source) of which the receiver has not learned all it should."""
+        """The number of (receiver, source) pairs whose discovery is incomplete."""
         return sum(row.pairs_missing for row in self.rows)
 
     @property
     def reception_ratio(self) -> float:
-        """Received messages to sent ones: the paper's measure, which knows nothing of the rest."""
+        """Messages received per message sent: the paper's metric, which ignores completeness."""
         return self.received / self.sent
 
     def level_mean_s(self, level: int) -> float:
@@ -104,7 +104,7 @@ def run_sdp(scenario: SdpScenario, seed: int) -> SdpResult:
 
 
 class _Run:
-    """The cores, the LAN, and what was learned when."""
+    """The cores, the LAN and the discovery times of one run."""
 
     def __init__(self, scenario: SdpScenario, seed: int) -> None:
         self._scenario = scenario
@@ -163,7 +163,7 @@ class _Run:
         return blooms, [[counts.get((to, source), 0) for to in range(n)] for source in range(n)]
 
     def result(self) -> SdpResult:
-        """Run to the end and sum up."""
+        """Run to the end and return the measurements."""
         until_ns = self._scenario.until_ns
         while self._pairs_left and self._world.now_ns < until_ns:
             self._world.run(min(self._world.now_ns + SLICE_NS, until_ns))
@@ -264,7 +264,7 @@ class _Run:
             self._lan.send_datagram(host, to, size, pdu)
 
     def _send_data(self, host: int, to: int, numbers: int) -> int:
-        """Offer data to the host's queue; return what has found room there, as bits."""
+        """Offer data to the host's queue; return the bit mask of the numbers that fit."""
         size = self._sdp.endpoint_bytes * self._sdp.endpoints_per_datagram
         offered = numbers.bit_count()
         room = self._lan.room(host, size)
@@ -283,7 +283,7 @@ class _Run:
         return numbers ^ rest
 
     def _pump(self, host: int, _none: Any) -> None:
-        """Send what waits, in order, as far as there is room; then come back for the rest."""
+        """Send the backlog in order while the queue has space, and schedule the rest for later."""
         backlog = self._backlogs[host]
         self._pumping[host] = False
         while backlog:

@@ -1,7 +1,7 @@
-"""What a domain costs once it stands: silence, updates, a join, a goodbye and a crash, on the LAN.
+"""Steady-state costs of discovery on the LAN: idle traffic, updates, a join, a leave and a crash.
 
-The domain boots, becomes quiet, and is then disturbed by one thing after the other.  Each is
-measured by itself; `run_upkeep` returns all of it in one piece.
+The discovery domain boots and becomes quiescent. Each event is then applied and measured
+separately. `run_upkeep` returns all the measurements.
 """
 
 from collections import Counter
@@ -28,60 +28,60 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, ms
 from orderwire.sim.discovery.lan import SLICE_NS, DiscoveryScenario, LanRun
 
 SETTLE_NS = 4 * NS_PER_S
-"""After news anti-entropy needs a few rounds to slow down."""
+"""After an update, anti-entropy needs a few rounds to back off."""
 STEP_NS = 20 * NS_PER_MS
 WAIT_NS = 30 * NS_PER_S
-"""How long anything is waited for."""
+"""The timeout of each measurement."""
 BROADCAST_BYTES = 72
-"""What an UPDATE takes without its change."""
+"""The size of an UPDATE without its change."""
 JOINING = (RequestId, IdReply, Join, JoinAck, Pull, Maps)
 LEAVING = (Leave, LeaveAck, Release)
 
 
 class UpkeepPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is done to the domain; the scenario must have a participant to spare for a join."""
+    """The events to measure. The scenario needs a `spare` participant for the join."""
 
     updates: int = 4
     """Participants that change their MAP, one after the other."""
     update_bytes: int = 368
-    """Size of an UPDATE, head included."""
+    """The size of an UPDATE, including its header."""
     idle_ns: int = 10 * NS_PER_S
-    """How long the silence is listened to; 0 leaves it out, and all that comes after."""
+    """How long idle traffic is measured. 0 skips that, and the join, leave and crash."""
 
 
 class Upkeep(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it.  Times are seconds."""
+    """The measurements, with times in seconds."""
 
     boot_s: float
     pairs_missing: int
-    """Of the boot; with any, nothing else is measured."""
+    """Pairs left undiscovered. If the boot leaves any, nothing else is measured."""
     update_max_s: float = 0.0
-    """Mean over the updates of the time until all have it …"""
+    """Time until all peers have an update, averaged over the updates."""
     update_mean_s: float = 0.0
-    """… and until one of them has it, on average."""
+    """Time until a peer has an update, averaged over peers and updates."""
     update_messages: float = 0.0
     idle_messages_per_s: float = 0.0
-    """Of one participant: what it sends, and what the server answers it."""
+    """Per participant, including the server's responses."""
     idle_bytes_per_s: float = 0.0
-    """Payload bytes of them."""
+    """The payload bytes of those messages."""
     join_s: float = 0.0
-    """Until all know the newcomer and it knows all."""
+    """Time until the new participant and all others have discovered each other."""
     join_messages: int = 0
-    """Of a join, answers and what is fetched included."""
+    """Messages of one join, including responses and pulled MAPs."""
     join_bytes: int = 0
     leave_s: float = 0.0
-    """Until all know that it has left."""
+    """Time until all peers have seen the participant leave."""
     leave_messages: int = 0
     crash_first_s: float = 0.0
-    """From a silent crash until the first one notices …"""
+    """Time from a crash without connection resets until the first peer detects it."""
     crash_mean_s: float = 0.0
     crash_last_s: float = 0.0
-    """… and until all have."""
+    """Time until the last peer detects the crash."""
     events: int = 0
 
 
 class _UpkeepRun(LanRun):
-    """A run that is told what happens after the boot."""
+    """A run that carries out an `UpkeepPlan` after the boot."""
 
     def __init__(self, scenario: DiscoveryScenario, plan: UpkeepPlan, seed: int) -> None:
         self._form = _Change(max(1, plan.update_bytes - BROADCAST_BYTES))
@@ -92,11 +92,11 @@ class _UpkeepRun(LanRun):
         self._versions: dict[str, int] = {}
         """By receiver: when the subject's newest MAP was learned."""
         self._ends: dict[str, int] = {}
-        """By receiver: when it took note of the subject's end."""
+        """By receiver: when it detected the subject's leave or crash."""
         self._subject_id = -1
 
     def form(self) -> WholeMaps:
-        """Return how changes are told."""
+        """Return the encoding of MAP changes."""
         return self._form
 
     def _note(self, now_ns: int, address: str, indication: Any) -> None:
@@ -106,7 +106,7 @@ class _UpkeepRun(LanRun):
             self._ends.setdefault(address, now_ns)
 
     def _watch(self, host: int) -> int:
-        """Look at this participant from now on; return the time."""
+        """Make this participant the subject of measurement; return the current time."""
         self._subject = self.names[host]
         core: Any = self.domain.processes[self._subject].core
         self._subject_id = core.id if core.id is not None else -1
@@ -115,7 +115,7 @@ class _UpkeepRun(LanRun):
         return self.world.now_ns
 
     def _await(self, seen: dict[str, int], count: int) -> list[int]:
-        """Let time pass until so many have seen it; return when each did."""
+        """Run until `seen` has `count` entries or `WAIT_NS` passes; return its sorted times."""
         until_ns = self.world.now_ns + WAIT_NS
         while len(seen) < count and self.world.now_ns < until_ns:
             self.world.run(self.world.now_ns + STEP_NS)
@@ -125,7 +125,7 @@ class _UpkeepRun(LanRun):
         return sum(self.sent[kind] - sent[kind] for kind in kinds)
 
     def upkeep(self) -> Upkeep:
-        """Boot, and do what the plan says."""
+        """Boot, then carry out the plan."""
         self.boot()
         boot_s = self.world.now_ns / NS_PER_S
         found: dict[str, Any] = {}
@@ -215,13 +215,13 @@ class _UpkeepRun(LanRun):
 
 
 class _Change(WholeMaps):
-    """A change of a given size."""
+    """Encodes every MAP change with a fixed size."""
 
     def __init__(self, size_bytes: int) -> None:
         self._change = bytes(size_bytes)
 
     def difference(self, old: bytes, new: bytes) -> bytes:
-        """Return that many bytes."""
+        """Return zero bytes of the configured size."""
         return self._change
 
 

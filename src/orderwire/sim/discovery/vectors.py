@@ -1,7 +1,7 @@
-"""Worked scenarios of discovery: rings, merging, leases, populations, and scripts.
+"""Test vectors for discovery: rings, merging, leases, populations and scripts.
 
-The formats are those of `tests/vectors/discovery/README.md`.  What a file has beside them is
-refused, except remarks: nothing that is expected goes unread.
+`tests/vectors/discovery/README.md` describes the formats. Unknown keys other than comments are
+rejected, so that no expectation is silently ignored.
 """
 
 from collections.abc import Callable, Mapping
@@ -27,7 +27,7 @@ from orderwire.sim.discovery.script_run import check_script
 from orderwire.sim.engine.vector_format import VectorError, check_keys, read, without_remarks
 
 FRESH_TOLERANCE_S = 0.002
-"""Ages travel in whole milliseconds."""
+"""Ages are encoded in whole milliseconds."""
 FINALLY = "finally_id"
 HEAD_KEYS = frozenset(("id", "kind", "expect"))
 
@@ -41,7 +41,7 @@ class _MergeGiven(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """(at, id, inc, ver, hb, age, addr, state) of each."""
 
     def check(self) -> None:
-        """Refuse what is no header.  Raises VectorError."""
+        """Reject steps that are not valid headers. Raises VectorError."""
         if not 1 <= self.id_space <= ID_SPACE_MAX:
             raise VectorError(f"M is {self.id_space}, expected 1 to 2**64")
         check_ids([step[1] for step in self.steps], self.id_space)
@@ -70,7 +70,7 @@ def _merge(given: Any, expect: Any) -> Checks:
     for name in [each[1] for each in states or ()] + list(finally_.values()):
         _check_state(name)
     roster = Roster(_settings(told.t_fail), "participant 0")
-    # A large id space forgets old records, which no state of the format says. [FDP/1 R13]
+    # A large id space drops old records, which the format has no state for. [FDP/1 R13]
     roster.adopt(0, 1, min(told.id_space, SMALL_ID_SPACE))
     for number, step in enumerate(told.steps):
         at, identity, inc, ver, hb, age, addr, state = step
@@ -126,7 +126,7 @@ def _is_as_expected(
 
 
 class _BootstrapGiven(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is asked of the server: (at, what, who)."""
+    """Requests to the bootstrap server, as (time, operation, participant)."""
 
     id_space: int = msgspec.field(name="M")
     lease: float = 9.0
@@ -135,7 +135,7 @@ class _BootstrapGiven(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 class _BootstrapExpected(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     replies: list[str | None]
-    """`ID 3`, `ID any`, `FULL`, or None for none."""
+    """`ID 3`, `ID any`, `FULL`, or None for no reply."""
     incarnations_increase: bool = False
 
 
@@ -164,7 +164,7 @@ def _bootstrap(given: Any, expect: Any) -> Checks:
         now = Instant(round(at * NS_PER_S))
         if what == "release":
             held = granted.get(who)
-            # A stranger names what it cannot hold.
+            # A participant without a grant sends a release that matches no lease.
             release = Release(0, who, 0) if held is None else Release(held.id, who, held.inc)
             answers = server.receive(who, release, now)
         else:
@@ -206,7 +206,7 @@ KINDS: Mapping[str, Callable[[Any, Any], Checks]] = {
 
 
 def is_discovery(raw: Mapping[str, Any]) -> bool:
-    """Whether this scenario is one of discovery."""
+    """Whether `raw` is a discovery test vector."""
     kind = raw.get("kind")
     if kind == "script":
         return "params" in raw or "events" in raw

@@ -1,8 +1,8 @@
 """Participants of a discovery domain and their bootstrap server, in simulated time.
 
-Every process listens at an address.  Messages between two processes keep their order.  A process
-that crashes resets its connections, unless it does so silently; one that restarts at the same
-address loses what was on its way.
+Every process listens at an address, and each pair's messages are FIFO. A crash resets the process's
+connections, unless it is `silent`. A process that restarts at the same address loses the messages
+in flight to it.
 """
 
 from collections.abc import Callable
@@ -37,7 +37,7 @@ NEVER = 1 << 63
 
 
 class Posted(msgspec.Struct, frozen=True, gc=False):
-    """One message that left."""
+    """A record of one sent message."""
 
     time_ns: int
     source: Address
@@ -49,15 +49,15 @@ class DiscoveryCore(Protocol):
     """A participant or a server."""
 
     def submit(self, command: Any, now: Instant) -> DiscoveryEffects:
-        """Take a command."""
+        """Handle a command."""
         ...
 
     def receive(self, source: Address, message: Any, now: Instant) -> DiscoveryEffects:
-        """Take a message."""
+        """Handle a message."""
         ...
 
     def wake(self, now: Instant) -> DiscoveryEffects:
-        """Act on what is due."""
+        """Handle expired deadlines."""
         ...
 
     def next_deadline(self) -> Instant | None:
@@ -71,24 +71,24 @@ Arrive: TypeAlias = Callable[[Address, Address, int, Message], None]
 
 
 class Channel(Protocol):
-    """What carries messages."""
+    """A transport that replaces the built-in delay and fault model."""
 
     def send(self, source: Address, to: Address, message: Message) -> None:
-        """Let a message leave now."""
+        """Send a message."""
         ...
 
 
 class Faults(msgspec.Struct, kw_only=True):
-    """What the channel does beside delaying."""
+    """Message loss on the built-in channel."""
 
     loss_ratio: float = 0.0
-    """A message vanishes and nobody is told."""
+    """Probability that a message is dropped without notification."""
     dropped: frozenset[int] = frozenset()
-    """Indices of messages that vanish, counted from 0."""
+    """Indexes of the messages to drop, counted from 0."""
 
 
 class Process:
-    """One process at one address, one life."""
+    """One incarnation of the process at an address. `life` is its incarnation number."""
 
     def __init__(self, address: Address, core: DiscoveryCore, life: int) -> None:
         self.address = address
@@ -98,7 +98,7 @@ class Process:
 
 
 class DiscoveryWorld:
-    """A domain.  `say` is told every indication: time, address, indication."""
+    """A discovery domain. Each of `listeners` is called with (time, address, indication)."""
 
     def __init__(
         self,
@@ -133,15 +133,15 @@ class DiscoveryWorld:
         self.posted: list[Posted] = []
         self._record = record
         self.gone_ns: dict[Address, int] = {}
-        """When each participant that left was gone."""
+        """When each participant finished leaving."""
         self._refused: set[Address] = set()
-        """Who asked for an id and was told that there is none."""
+        """Participants whose request for an id was refused."""
         self.listeners: list[Callable[[int, Address, Any], None]] = []
 
     # -- processes --------------------------------------------------------------------------
 
     def server_up(self, *, lost: bool = False, recovery_ns: int | None = None) -> None:
-        """Start the server; `lost` says that it has forgotten its table."""
+        """Start or reconnect the server. With `lost`, it restarts without its table."""
         process = self.processes.get(SERVER)
         if process is not None:
             self._silent.discard(SERVER)
@@ -162,7 +162,7 @@ class DiscoveryWorld:
         self._begin(SERVER, server)
 
     def server_down(self) -> None:
-        """Cut the server off; it keeps its table."""
+        """Make the server unreachable; it keeps its table."""
         self._silent.add(SERVER)
 
     def start(
@@ -236,11 +236,11 @@ class DiscoveryWorld:
         self.command(address, Change(map=map_bytes, collect=collect))
 
     def leave(self, address: Address) -> None:
-        """Let a participant leave."""
+        """Make a participant leave."""
         self.command(address, End())
 
     def partition(self, group: set[Address]) -> None:
-        """Cut the group off from the rest; the server is reached by both."""
+        """Partition `group` from the other participants. Both sides still reach the server."""
         self._side = dict.fromkeys(group, 1)
 
     def heal(self) -> None:
@@ -254,7 +254,7 @@ class DiscoveryWorld:
         self._silent.discard(SERVER)
 
     def at(self, time_ns: int, act: Callable[[], object]) -> None:
-        """Do this at that time."""
+        """Schedule `act` for `time_ns`."""
         self.world.at(time_ns, FAULT, self._do, act)
 
     @staticmethod
@@ -262,7 +262,7 @@ class DiscoveryWorld:
         act()
 
     def run(self, until_ns: int) -> None:
-        """Let time pass up to there."""
+        """Run all events up to and including `until_ns`."""
         self.world.run(until_ns)
 
     # -- messages ---------------------------------------------------------------------------
@@ -303,11 +303,11 @@ class DiscoveryWorld:
         self.deliver(source.address, process, message)
 
     def deliver(self, source: Address, process: Process, message: Message) -> None:
-        """Hand a message to a process."""
+        """Pass a message to a process's core."""
         self._apply(process, process.core.receive(source, message, self.world.now_ns))
 
     def unreachable(self, address: Address, peer: Address) -> None:
-        """Tell a process that its connection to a peer has ended."""
+        """Notify a process that its connection to a peer has ended."""
         self._unreachable(self.processes[address], peer)
 
     def _tell_unreachable(self, process: Process, address: Address) -> None:
@@ -344,7 +344,7 @@ class DiscoveryWorld:
         for listener in self.listeners:
             listener(now, process.address, indication)
         if isinstance(indication, Learnt):
-            return  # As most are.
+            return  # The most common case.
         if isinstance(indication, Refused):
             self._refused.add(process.address)
         elif isinstance(indication, Joined):
@@ -357,10 +357,10 @@ class DiscoveryWorld:
         if self.processes.get(process.address) is process:
             del self.processes[process.address]
 
-    # -- judgement --------------------------------------------------------------------------
+    # -- checks -----------------------------------------------------------------------------
 
     def nodes(self) -> dict[Address, FdpNode]:
-        """Return the participants that are there and do not leave."""
+        """Return the participants that are running and not leaving."""
         return {
             address: process.core
             for address, process in self.processes.items()
@@ -368,7 +368,7 @@ class DiscoveryWorld:
         }
 
     def admitted(self) -> dict[Address, FdpNode]:
-        """Return those of them that were not refused an id: the domain is full, or recovers."""
+        """Return `nodes()` without those refused an id by a full or recovering domain."""
         return {
             address: node
             for address, node in self.nodes().items()
@@ -378,19 +378,19 @@ class DiscoveryWorld:
     def faults_of_views(
         self, *, ignore_extra: bool = False, ignore_refused: bool = False
     ) -> list[str]:
-        """Return what is wrong with the views: missing, dead or stale entries, in words.
+        """Describe the missing, dead and stale entries in the views.
 
-        `ignore_refused` says that whoever was refused an id takes no part.
+        `ignore_refused` excludes the participants that were refused an id.
         """
         nodes = self.admitted() if ignore_refused else self.nodes()
         return faults_of_views(nodes, ignore_extra=ignore_extra)
 
     def faults_at_rest(self) -> list[str]:
-        """Return what is wrong when all has come to rest: also with what views do not show.
+        """Describe the errors at quiescence, including those that the views do not show.
 
-        Contacts and suspicions are settled, everybody is sent to, and nobody is refused an id
-        while one is free.  Some of it is still under way within a lease and twice the fail time
-        after the last fault.
+        No contact or suspicion may remain, every ring must be complete, and no participant may be
+        refused an id while one is free. Reaching that state can take one lease plus twice the
+        failure timeout after the last fault.
         """
         nodes = self.admitted()
         full = len(nodes) >= self._bootstrap.id_space

@@ -1,7 +1,7 @@
-"""Streams as a fluid: a message occupies the uplink and the port for the time of its bytes.
+"""A fluid model of streams: a message occupies uplink and port for its transmission time.
 
-No segments, no acknowledgements, no loss: about a tenth of the events of `segments`, and the
-same times where queues are deep and links at least 100 Mbit/s.
+There are no segments, acknowledgements or losses. It needs about a tenth of the events of
+`segments`, and gives the same times if queues are deep and links have at least 100 Mbit/s.
 """
 
 from heapq import heappush
@@ -12,11 +12,11 @@ from orderwire.sim.switched.link import FRAME_BYTES_MIN, Frame
 from orderwire.sim.switched.streams import MSS_BYTES, TCP_OVERHEAD_BYTES, Connection, Streams
 
 PROBE_NS = 200_000_000
-"""When a host that has not answered is tried again; doubled each time."""
+"""The first retry interval for an unresponsive host; it doubles with each attempt."""
 
 
 class FluidStreams(Streams):
-    """Messages in one piece; no queue drops them."""
+    """Transmits each message as one unit, which queues never drop."""
 
     def _transmit(self, connection: Connection, side: int, payload_bytes: int, item: Any) -> None:
         link, world = self._link, self._world
@@ -37,7 +37,7 @@ class FluidStreams(Streams):
         heappush(world.heap, (at_ns, ARRIVAL, world.sequence(), self._at_port, to, message))
 
     def _at_port(self, to: int, message: Frame) -> None:
-        """Its first segment is at the switch: the port is busy for all of them from here on."""
+        """Reserve the port for the whole message when its first segment reaches the switch."""
         link, world = self._link, self._world
         free_ns, now_ns = link.port_free_ns[to], world.now_ns
         end_ns = (free_ns if free_ns > now_ns else now_ns) + message[2]
@@ -68,7 +68,7 @@ class FluidStreams(Streams):
             self._world.at(since_ns + PROBE_NS, TIMER, self._probe, connection, (side, 0, since_ns))
 
     def _probe(self, connection: Connection, what: tuple[int, int, int]) -> None:
-        """Send what was not answered again, until somebody answers or it has been too long."""
+        """Probe an unresponsive peer until it resets the connection or `give_up_ns` passes."""
         side, attempt, since_ns = what
         source, to = connection.ends[side], connection.ends[1 - side]
         if not self._holds(source, to, connection):

@@ -1,10 +1,9 @@
-"""One switch, n hosts, full-duplex links: queues that fill, drop and make everybody wait.
+"""A LAN with one switch, n hosts, full-duplex links and bounded queues.
 
-Source: [S002:sec.4], with the details that it omits filled in.  Every host has an
-output FIFO, every port of the switch another one; both drop what does not fit (tail drop).  A
-queue is kept as the instant up to which it is busy, so a frame that arrives costs two events, one
-that its own host drops none.  The switch stores and forwards.  A receiver may need time for each
-datagram and hold only so many of them.
+Source: [S002:sec.4], with its omitted details filled in. Each host and each switch port has an
+output FIFO with tail drop. A queue is represented by the time until which it is busy, so a frame
+that arrives costs two events, and one that its sender drops costs none. The switch stores and
+forwards. A receiver can have a service time per datagram and a bounded buffer.
 
 How protocols use it:
 
@@ -13,13 +12,14 @@ How protocols use it:
     lan.multicast(source, payload_bytes, item)           # a datagram to every other host
     lan.send_stream(source, to, payload_bytes, item)     # reliable and in order, or `broken`
 
-Hosts are 0 … hosts − 1 (a bootstrap server is one of them); an item is anything, and is handed
-over as it is: `deliver(to, source, item)`.  A pair of hosts shares one duplex connection, opened
-by a handshake when the first of them sends.  `broken(source, to)` tells `source` that its
-connection to `to` has ended, by a reset or because nobody answered for `give_up_ns`; what it had
-sent and what was not handed over by then is lost, and the next `send_stream` opens a new one.
-`down(host)` ends a host's process, `up(host)` starts the next one; `close(source, to)` ends a
-connection.  `counts[host]` and `streams.opened` say what it cost.
+Hosts are 0 … hosts − 1, including any bootstrap server. An item is any object, and is passed
+unchanged to `deliver(to, source, item)`. A pair of hosts shares one duplex connection, opened by a
+handshake on the first send. `broken(source, to)` notifies `source` that its connection to `to` was
+reset, or had no response for `give_up_ns`. Its undelivered messages are lost, and the next
+`send_stream` opens a new connection.
+
+`down(host)` stops a host's process, `up(host)` restarts it, and `close(source, to)` closes a
+connection. `counts[host]` and `streams.opened` hold the statistics.
 """
 
 from collections.abc import Callable, Sequence
@@ -54,18 +54,18 @@ class LanSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """FIFO of each port of the switch, in bytes on the wire; None is no limit."""
     switch_ns: int = 5_000
     propagation_ns: int = 1_000
-    """Of each of the two links on the way."""
+    """The propagation delay of each of a path's two links."""
     loss_ratio: float = 0.0
-    """Probability that a frame is lost on its way, independently of all others."""
+    """Independent loss probability of each frame."""
     service_ns: int = 0
     """Time that a receiver needs for one datagram; streams are not charged."""
     receive_buffer: int | None = None
-    """Most datagrams that wait at a receiver that needs time; None is no limit."""
+    """Most datagrams queued at a receiver with a service time; None is no limit."""
     streams: Literal["fluid", "segments"] = "fluid"
     """How connections are modelled: a message as one piece, or TCP segment by segment.  Use
     segments at 10 Mbit/s and less, for small queues and for loss."""
     give_up_ns: int = 10_000_000_000
-    """How long a connection goes without an answer before it is broken."""
+    """A connection fails after this long without a response."""
 
 
 class Lan(Link):
@@ -81,7 +81,7 @@ class Lan(Link):
         *,
         seed: int = 0,
     ) -> None:
-        """`deliver` gets every item; `broken` is asked for as soon as streams are used."""
+        """`deliver` is called with every item. `broken` is required if streams are used."""
         super().__init__(
             world,
             hosts,
@@ -107,7 +107,7 @@ class Lan(Link):
         self._arrive = self._queue_at_receiver if settings.service_ns else self._hand_over
 
     def send_datagram(self, source: int, to: int, payload_bytes: int, item: Any) -> bool:
-        """Send one datagram; return whether the host's own queue had room for it."""
+        """Send one datagram; return whether it fitted into the sender's queue."""
         return self.send_frame(
             source, to, payload_bytes + UDP_OVERHEAD_BYTES, payload_bytes, self._arrive, item
         )
@@ -115,9 +115,9 @@ class Lan(Link):
     def send_datagrams(
         self, source: int, to: int, payload_bytes: int, items: Sequence[Any], offered: int
     ) -> None:
-        """Send datagrams of one size in one instant: the first of `offered`, as far as they fit.
+        """Send a burst of `offered` datagrams of equal size.
 
-        `items` needs to hold `room` of them only; the rest is counted as dropped by the host.
+        `items` holds only those that fit, at most `room()`. The rest count as dropped by the host.
         """
         size = self.wire_bytes(payload_bytes + UDP_OVERHEAD_BYTES)
         wire_ns = self.wire_ns(size)
@@ -142,7 +142,7 @@ class Lan(Link):
         self.uplink_free_ns[source] = free_ns
 
     def room(self, source: int, payload_bytes: int) -> int | None:
-        """Return how many datagrams of this size fit into the host's queue now; None is any."""
+        """Return how many datagrams of this size fit into the host's queue; None if unbounded."""
         if self.host_queue_ns is None:
             return None
         backlog_ns = max(0, self.uplink_free_ns[source] - self.world.now_ns)
@@ -164,7 +164,7 @@ class Lan(Link):
         self.streams.send(source, to, payload_bytes, item)
 
     def close(self, source: int, to: int) -> None:
-        """End the connection of this pair, if there is one; the other end is told `broken`."""
+        """Close this pair's connection, if any; `broken` is called for the other end."""
         self.streams.close(source, to)
 
     def down(self, host: int, *, silent: bool = False) -> None:
@@ -173,11 +173,11 @@ class Lan(Link):
         self.streams.down(host, silent=silent)
 
     def up(self, host: int) -> None:
-        """Start the next process of this host; it has no connection yet."""
+        """Restart this host's process, without connections."""
         self.set_up(host)
 
     def _queue_at_receiver(self, to: int, frame: Frame) -> None:
-        """Let the datagram wait for its turn at the receiver, or drop it."""
+        """Queue the datagram for the receiver's service, or drop it if the buffer is full."""
         now_ns = self.world.now_ns
         served_ns = max(self._served_ns[to], now_ns)
         if self._buffer_ns is not None and served_ns - now_ns > self._buffer_ns:

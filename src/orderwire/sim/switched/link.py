@@ -1,7 +1,7 @@
-"""Frames on the links of one switch: two queues, two rates, and who is up.
+"""The link layer of the switched LAN: frames, queues and host states.
 
-A frame leaves its host when all before it have left, crosses the link and the switch, waits for
-the port of its receiver and crosses that link.  What would not fit into a queue is dropped there.
+A frame waits in its sender's queue, crosses the uplink and the switch, waits in the queue of the
+receiver's port, and crosses the downlink. A full queue drops it.
 """
 
 from collections import deque
@@ -13,10 +13,10 @@ from typing import Any, TypeAlias
 from orderwire.sim.engine.world import ARRIVAL, Entry, World
 
 Frame: TypeAlias = tuple[int, int, int, Callable[[int, Any], None], Any]
-"""Source, bytes on the wire, time on the wire in ns, what to do with the receiver, and an item."""
+"""(source, wire bytes, transmission time in ns, arrival callback, item)."""
 
 FRAME_BYTES_MIN = 84
-"""Least that a frame takes on the wire, with preamble and gap."""
+"""The minimum wire size of a frame, including preamble and interframe gap."""
 
 _UP = 0
 _DOWN = 1
@@ -24,9 +24,9 @@ _SILENT = 2
 
 
 class HostCounts:
-    """What one host has sent, received and lost.  A frame lost on its way counts at its receiver.
+    """One host's frame counters. A frame lost in transit is counted at its receiver.
 
-    A multicast is one frame sent and one for every receiver.
+    A multicast counts once at its sender and once at each receiver.
     """
 
     __slots__ = (
@@ -44,20 +44,20 @@ class HostCounts:
 
     def __init__(self) -> None:
         self.frames = 0
-        """Frames that the host wanted to send, those that its queue dropped included."""
+        """Frames sent, including those that the host's queue dropped."""
         self.wire_bytes = 0
         """Their bytes on the wire."""
         self.payload_bytes = 0
         """Bytes of the datagrams and stream messages in them, once each."""
         self.received = 0
-        """Frames handed over to this host; acknowledgements of a stream are among them."""
+        """Frames received, including stream acknowledgements."""
         self.received_bytes = 0
         self.dropped_at_host = 0
         self.dropped_at_switch = 0
         self.dropped_at_receiver = 0
         self.dropped_while_down = 0
         self.lost = 0
-        """Frames to this host lost by chance."""
+        """Frames to this host that random loss dropped."""
 
 
 class Link:
@@ -76,7 +76,7 @@ class Link:
         loss_ratio: float,
         chance: Random,
     ) -> None:
-        """`hop_ns` is from the end of a frame at its host to its queueing at the port."""
+        """`hop_ns` is the time from the end of a frame's transmission until it reaches the port."""
         self.world = world
         self.hosts = hosts
         self.bits_per_s = bits_per_s
@@ -93,8 +93,11 @@ class Link:
         self.host_queue_ns = self._queue_ns(host_queue_bytes)
         self._switch_queue_ns = self._queue_ns(switch_queue_bytes)
         self._queues: list[deque[tuple[int, int | None, Frame]]] = [deque() for _ in range(hosts)]
-        """Frames of each host on their way to the switch: when, to whom and what.  The heap holds
-        the first of them only, so it stays small however long the queues are."""
+        """Each host's frames in flight to the switch: (arrival time, destination, frame).
+
+        Only the first is in the event heap, which therefore stays small however long the queues
+        are.
+        """
         self._draw = chance.random
         self._wire_ns: dict[int, int] = {}
 
@@ -102,31 +105,31 @@ class Link:
         return None if queue_bytes is None else queue_bytes * 8_000_000_000 // self.bits_per_s
 
     def wire_bytes(self, size_bytes: int) -> int:
-        """Bytes on the wire of a frame with this many, overhead included."""
+        """Pad a frame's size, which includes its overhead, to the minimum."""
         return max(size_bytes, FRAME_BYTES_MIN)
 
     def wire_ns(self, size_bytes: int) -> int:
-        """Nanoseconds that so many bytes take on a link, rounded down."""
+        """Return the transmission time of `size_bytes` in nanoseconds, rounded down."""
         known = self._wire_ns.get(size_bytes)
         if known is None:
             known = self._wire_ns[size_bytes] = size_bytes * 8_000_000_000 // self.bits_per_s
         return known
 
     def is_down(self, host: int) -> bool:
-        """Whether this host's process has ended and the next one not started."""
+        """Whether this host's process has stopped and not yet restarted."""
         return self.states[host] != _UP
 
     def is_silent(self, host: int) -> bool:
-        """Whether this host is down and does not even answer with resets."""
+        """Whether this host is down and does not even send resets."""
         return self.states[host] == _SILENT
 
     def set_down(self, host: int, *, silent: bool) -> None:
-        """Let this host receive nothing from now on."""
+        """Mark the host as down, so that it receives nothing."""
         assert not self.is_down(host), f"host {host} is down already"
         self.states[host] = _SILENT if silent else _DOWN
 
     def set_up(self, host: int) -> None:
-        """Let this host receive again."""
+        """Mark the host as up."""
         assert self.is_down(host), f"host {host} is up already"
         self.states[host] = _UP
 

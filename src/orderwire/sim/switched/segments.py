@@ -1,10 +1,10 @@
-"""Streams as TCP segments: slow start, AIMD, fast retransmit, time-outs, one ACK a segment.
+"""Streams as TCP segments: slow start, AIMD, fast retransmit, timeouts, one ACK per segment.
 
-A window of 64 kB, ten segments at first, no SACK: after three duplicate acknowledgements one
-segment is sent again, and a partial acknowledgement shows the next hole (NewReno).  A time-out is
-at least 200 ms, doubles, and goes back to the first byte that is not acknowledged.  The handshake
-is the first round trip that is measured, as in present systems: where an application opens many
-connections at once and then fills its own queue, the first time-outs are needless.  [S002:dec.9]
+The receive window is 64 kB, the initial window is ten segments, and there is no SACK. Three
+duplicate ACKs trigger one retransmission, and a partial ACK reveals the next gap (NewReno). The
+retransmission timeout is at least 200 ms, doubles, and resends from the first unacknowledged byte.
+As in current TCP stacks, the handshake gives the first RTT sample. An application that opens many
+connections at once and then fills its own queue therefore sees spurious timeouts. [S002:dec.9]
 """
 
 from bisect import insort
@@ -22,7 +22,7 @@ from orderwire.sim.switched.streams import (
 )
 
 WINDOW_BYTES = 65_536
-"""What a receiver lets a sender have under way."""
+"""The receive window: most bytes in flight."""
 FIRST_WINDOW_BYTES = 10 * MSS_BYTES
 RTO_MIN_NS = 200_000_000
 RTO_MAX_NS = 60_000_000_000
@@ -31,7 +31,7 @@ DUPLICATES = 3
 
 
 class _Half:
-    """One direction of a connection: what its sender and its receiver know."""
+    """The sender's and receiver's state for one direction of a connection."""
 
     __slots__ = (
         "congestion",
@@ -56,7 +56,7 @@ class _Half:
 
     def __init__(self) -> None:
         self.messages: deque[tuple[int, Any]] = deque()
-        """Where in the stream each message that was not handed over ends, and its item."""
+        """The end offset and item of each undelivered message."""
         self.end = 0
         """Bytes of all messages so far."""
         self.next = 0
@@ -66,7 +66,7 @@ class _Half:
         self.duplicates = 0
         self.recovering = False
         self.recover = 0
-        """Where the stream was when the last loss was seen."""
+        """The send offset when the last loss was detected, as in NewReno."""
         self.rto_ns = SYN_RETRY_NS
         self.smoothed_ns = 0
         self.deviation_ns = 0
@@ -74,13 +74,13 @@ class _Half:
         """Byte whose acknowledgement ends a measured round trip, and when it was sent."""
         self.deadline_ns: int | None = None
         self.timer = False
-        """Whether an event looks after the deadline."""
+        """Whether a timer event is scheduled."""
         self.unanswered_ns = 0
-        """Since when nothing new was acknowledged, while something is under way."""
+        """The time since which data has been in flight without a new acknowledgement."""
         self.received = 0
-        """Bytes received without a hole."""
+        """Contiguous bytes received."""
         self.early: list[tuple[int, int]] = []
-        """Pieces received behind a hole, sorted."""
+        """Byte ranges received out of order, sorted."""
 
 
 class SegmentStreams(Streams):
@@ -94,7 +94,7 @@ class SegmentStreams(Streams):
 
     def _begin(self, connection: Connection, side: int) -> None:
         trip_ns = self._world.now_ns - connection.asked_ns[side]
-        if trip_ns < SYN_RETRY_NS:  # Later it may be the answer to either of two.
+        if trip_ns < SYN_RETRY_NS:  # After a retransmission, the RTT sample is ambiguous.
             self._measure(self._half(connection, side), trip_ns)
         super()._begin(connection, side)
 
@@ -105,7 +105,7 @@ class SegmentStreams(Streams):
         self._send_more(connection, side, half)
 
     def _send_more(self, connection: Connection, side: int, half: _Half) -> None:
-        """Send what the window lets through."""
+        """Send as many segments as the window allows."""
         window = min(half.congestion, WINDOW_BYTES)
         if half.next == half.unacknowledged:
             half.unanswered_ns = self._world.now_ns
@@ -162,7 +162,7 @@ class SegmentStreams(Streams):
         while messages and messages[0][0] <= half.received:
             self._deliver(to, source, messages.popleft()[1])
             if not self._holds(to, source, connection):
-                return  # Whoever got it has left.
+                return  # The delivery callback closed the connection.
 
     def _acknowledgement_arrives(self, to: int, frame: Frame) -> None:
         source, (connection, side, acknowledged) = frame[0], frame[4]
@@ -186,7 +186,7 @@ class SegmentStreams(Streams):
         self._send_more(connection, side, half)
 
     def _advance(self, connection: Connection, side: int, half: _Half, acknowledged: int) -> None:
-        """Take an acknowledgement of something new."""
+        """Handle an acknowledgement of new data."""
         now_ns = self._world.now_ns
         newly = acknowledged - half.unacknowledged
         half.unacknowledged = acknowledged
@@ -212,7 +212,7 @@ class SegmentStreams(Streams):
             half.deadline_ns = None
 
     def _repeat(self, connection: Connection, side: int, half: _Half) -> None:
-        """Send the first segment that is not acknowledged again; its round trip says nothing."""
+        """Retransmit the first unacknowledged segment, and discard the ambiguous RTT sample."""
         half.timed = None
         start = half.unacknowledged
         self._send_segment(connection, side, start, min(start + MSS_BYTES, half.next))
@@ -233,7 +233,7 @@ class SegmentStreams(Streams):
             self._world.at(half.deadline_ns, TIMER, self._look, connection, side)
 
     def _look(self, connection: Connection, side: int) -> None:
-        """The deadline may have moved since this was planned, or nothing be under way."""
+        """Handle the retransmission timer, whose deadline may have moved or been cancelled."""
         half = self._half(connection, side)
         half.timer = False
         source, to = connection.ends[side], connection.ends[1 - side]

@@ -1,9 +1,9 @@
-"""Connections between the hosts of a LAN: handshakes, resets, and who learns what.
+"""Connection management on the LAN: handshakes, resets and failure notifications.
 
-One duplex connection serves a pair.  Its opener sends SYN until it has an answer, with a second
-try after one second; two that open at once keep the connection of the smaller host.  Each end has
-its own view: a host that went down has forgotten its connections, and answers what still arrives
-on them with a reset, unless it is silent.
+Each pair of hosts has one duplex connection. The opener retransmits its SYN until it gets a
+response, first after one second. In a simultaneous open, the connection of the lower host id wins.
+Each end has its own state. A host that went down has lost its connections, and responds to their
+frames with a reset unless it is `silent`.
 """
 
 from abc import ABC, abstractmethod
@@ -14,11 +14,11 @@ from orderwire.sim.engine.world import TIMER
 from orderwire.sim.switched.link import Frame, Link
 
 TCP_OVERHEAD_BYTES = 90
-"""Preamble, Ethernet, gap between frames, IP and TCP with time stamps: also a bare segment."""
+"""Preamble, Ethernet, interframe gap, IP and TCP with timestamps: an empty segment's size."""
 MSS_BYTES = 1_448
 """Most bytes of a message in one segment."""
 SYN_RETRY_NS = 1_000_000_000
-"""When a handshake that has no answer is tried again; doubled each time."""
+"""The handshake's first retransmission timeout; it doubles with each attempt."""
 WAITING_MAX = 100_000
 """Most messages that wait for one handshake."""
 
@@ -27,7 +27,7 @@ Broken: TypeAlias = Callable[[int, int], None]
 
 
 class Connection:
-    """One duplex connection, as both its ends and the wire between them know it."""
+    """The state of both ends of one duplex connection."""
 
     __slots__ = ("asked_ns", "dead", "ends", "halves", "open", "opened_ns", "probing", "waiting")
 
@@ -35,17 +35,17 @@ class Connection:
         self.ends = (opener, other)
         self.opened_ns = opened_ns
         self.asked_ns = [opened_ns, opened_ns]
-        """When each end sent what the other's answer opens it by: its SYN, or the answer to one."""
+        """When each end first sent its SYN or SYN-ACK."""
         self.open = [False, False]
         """Whether each end may send: the opener's and the other's."""
         self.dead = False
-        """Whether an end has left."""
+        """Whether either end has closed or lost the connection."""
         self.waiting: tuple[list[tuple[int, Any]], list[tuple[int, Any]]] = ([], [])
-        """What each end wants to send once the connection is open."""
+        """Each end's messages queued until the handshake completes."""
         self.halves: Any = None
-        """State of each direction, of the model that needs it."""
+        """Per-direction state, used only by the segment model."""
         self.probing = [False, False]
-        """Whether each end is waiting for a silent host."""
+        """Whether each end is probing an unresponsive peer."""
 
     def side(self, host: int) -> int:
         """0 for the opener, 1 for the other end."""
@@ -53,7 +53,7 @@ class Connection:
 
 
 class Streams(ABC):
-    """All connections of a LAN; how bytes move on an open one is the subclass's."""
+    """All connections of a LAN. Subclasses implement the data transfer."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Streams(ABC):
         self.opened = 0
         """Connections whose handshake was completed."""
         self.broke = 0
-        """How often an end was told that its connection is broken."""
+        """The number of `broken` notifications."""
 
     @abstractmethod
     def _transmit(self, connection: Connection, side: int, payload_bytes: int, item: Any) -> None:
@@ -100,7 +100,7 @@ class Streams(ABC):
             waiting.append((payload_bytes, item))
 
     def close(self, source: int, to: int) -> None:
-        """Leave the connection; the other end gets a reset."""
+        """Close the connection; the other end gets a reset."""
         connection = self._ends[source].pop(to, None)
         if connection is not None:
             connection.dead = True
@@ -124,7 +124,7 @@ class Streams(ABC):
         return self._ends[host].get(other) is connection
 
     def _received(self, to: int, frame: Frame) -> bool:
-        """Count a frame that has arrived; return False when nobody is there to read it."""
+        """Count an arriving frame; return False if the host is down and `silent`."""
         counts = self._link.counts[to]
         if self._link.is_silent(to):
             counts.dropped_while_down += 1
@@ -157,13 +157,13 @@ class Streams(ABC):
         if mine is not None and first:
             if mine.ends[0] == to and not mine.open[0]:
                 if to < source:
-                    return  # Both open at once: mine stays, and the other end will take it.
+                    return  # Simultaneous open: the peer will adopt this host's connection.
                 connection.waiting[1].extend(mine.waiting[0])
                 mine.dead = True
             else:
-                self._break(to, source, mine)  # The other end has forgotten it.
+                self._break(to, source, mine)  # The peer has lost the old connection.
                 if self._ends[to].get(source) is not None:
-                    return  # Whoever was told has opened another one.
+                    return  # The `broken` callback opened a new connection.
         self._ends[to][source] = connection
         if first:
             connection.asked_ns[1] = self._world.now_ns
@@ -206,7 +206,7 @@ class Streams(ABC):
             self._begin(connection, 1)
 
     def _begin(self, connection: Connection, side: int) -> None:
-        """Let this end send, first what has waited."""
+        """Open this end and transmit its queued messages."""
         connection.open[side] = True
         waiting = connection.waiting[side]
         for payload_bytes, item in waiting:
@@ -222,7 +222,7 @@ class Streams(ABC):
             self._break(to, source, connection)
 
     def _break(self, host: int, other: int, connection: Connection) -> None:
-        """Let this end forget the connection and say so."""
+        """Drop the connection at `host` and call `broken`."""
         assert self._tell_broken is not None
         del self._ends[host][other]
         connection.dead = True
